@@ -15,6 +15,7 @@ import pytest
 from agent.daemons.supervisor import Supervisor
 from agent.reconciler.inputs import DaemonLifecycle
 from agent.spec.spec_file import DaemonSpec, Resources
+from tests.fleet.harness import wait_for
 
 NODE = "00000000000000aa"
 TIMEOUT_S = 60.0
@@ -105,7 +106,7 @@ def sh(script: str, *, name: str = "d", **fields: Any) -> DaemonSpec:
 
 
 async def wait_until(condition: Callable[[], object], description: str = "") -> None:
-    """Waits until a condition is true. AssertionError with the description after 15 s."""
+    """Waits until a condition is true. AssertionError with the description after TIMEOUT_S."""
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, f"not within {TIMEOUT_S:g} s: {description}"
@@ -113,8 +114,16 @@ async def wait_until(condition: Callable[[], object], description: str = "") -> 
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    entries = Path(f"/proc/{pid}/environ").read_bytes().decode().split("\0")
+    """Returns the environment of a daemon. The kernel shows an empty one while a process executes a program, also for a
+    moment after Popen has returned, so this waits until there is one."""
+    entries = wait_for(lambda: _read_environ(pid), f"the environment of {pid}").decode().split("\0")
     return dict(entry.split("=", 1) for entry in entries if "=" in entry)
+
+
+def _read_environ(pid: int) -> bytes:
+    """Reads with one system call, so that an exec can't cut the result short."""
+    with Path(f"/proc/{pid}/environ").open("rb", buffering=0) as file:
+        return file.read(1 << 20)
 
 
 def notify(pid: int, *lines: str) -> None:

@@ -162,6 +162,7 @@ def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
         async with supervised(folder, daemon) as harness:
             adopted += "d" in harness.supervisor.names()
             await harness.supervisor.start("d")
+            await wait_until(lambda: harness.pid() in pids_with_argument(argument), "its command is shown")
             assert pids_with_argument(argument) == [harness.pid()]
             assert harness.failures == []
         assert pids_with_argument(argument) == []
