@@ -69,6 +69,17 @@ def _exit_reason(code: object, state: Mapping[str, Any]) -> str | None:
     return f"killed by {signal_text(code - 128)}" if 128 < code < 160 else f"exit status {code}"
 
 
+def crash_reason(events: Iterable[Mapping[str, Any]]) -> str | None:
+    """Returns the reason of a container's last exit in these events; None if it ended well, or if they have no exit."""
+    code = 0
+    for event in events:
+        attributes = mapping(mapping(event.get("Actor")).get("Attributes"))
+        status = str(attributes.get("exitCode") or attributes.get("containerExitCode") or "")
+        if event.get("Action") == "die" and status.isdecimal():
+            code = int(status)
+    return None if code in CLEAN_EXIT_STATUSES else _exit_reason(code, {})
+
+
 # --- ends that somebody on the host asked for
 
 END_ACTIONS = ("kill", "stop", "cleanup")

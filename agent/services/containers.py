@@ -16,6 +16,7 @@ from agent.services.container_state import (
     PODMAN_CLEANUP_MS,
     container_health,
     container_state,
+    crash_reason,
     end_event,
     ended_on_request,
     mapping,
@@ -24,7 +25,7 @@ from agent.services.container_state import (
 from agent.services.container_units import BootRules, read_boot_rules, starts_again
 from agent.services.docker_api import DockerApi
 from agent.services.engine_sockets import find_engines, status_command
-from agent.services.service import Service, State
+from agent.services.service import CRASH_SHOWN_MS, START_CHECK_S, Service, State, with_crash
 from discovery.errors import Refused, Unreachable
 
 LIST_TIMEOUT_S = 3.0
@@ -35,7 +36,6 @@ EVENTS_BEFORE_S = 600
 EVENTS_AFTER_S = 5
 """Time before and after the end of a container from which its events are read."""
 EVENTS_TIMEOUT_S = 0.5
-START_CHECK_S = 0.15
 RESTART_CHECK_S = 2.0
 """Interval of checks for a restart, while the log of an ended container is followed."""
 VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
@@ -68,6 +68,12 @@ class Container(NamedTuple):
     @property
     def paused(self) -> bool:
         return self.state.get("Status") == "paused"
+
+    @property
+    def restarts(self) -> int | None:
+        """Number of restarts by its restart policy since somebody started it."""
+        count = self.details.get("RestartCount")
+        return count if isinstance(count, int) else None
 
     @property
     def policy(self) -> str:
@@ -124,8 +130,8 @@ class Containers:
         self._stopped_by = stopped_by
         self._ends: dict[str, tuple[object, bool]] = {}
         """Last end of each container that ended badly, and True if somebody had stopped it."""
-        self.has_health_checks = False
-        """True if the last list had a container with a health check."""
+        self.needs_polling = False
+        """True if the last list had a container with a health check or a recent crash. Both change while it runs."""
         self.images: dict[str, str] = {}
         """Image of each container in the last list, by the container's name."""
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
@@ -146,24 +152,27 @@ class Containers:
                     started = units or any(container.policy != "no" for container in listed)
                     rules = await read_boot_rules(engine, units) if started else BootRules(None)
                     stopped = await asyncio.gather(*(self._was_stopped(container) for container in listed))
+                    crashes = await asyncio.gather(*map(_recent_crash, listed))
                 complete = complete and not any(map(_ended_just_now, listed))
-                for container, was_stopped in zip(listed, stopped, strict=True):
+                for container, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
                     ids[container.id] = container.name
                     images.setdefault(container.name, container.image)
-                    rows.setdefault(container.name, self.describe(container, rules, was_stopped))
+                    rows.setdefault(
+                        container.name, with_crash(self.describe(container, rules, was_stopped), crash)
+                    )
             except (Refused, Unreachable) as why:
                 complete = complete and isinstance(why, Refused)
                 notes.append(str(why))
             except TimeoutError:
                 complete = False
                 notes.append(f"{engine.name}: no answer yet, so its containers are not shown; try again")
-        self.has_health_checks = any(row.health is not None for row in rows.values())
+        self.needs_polling = any(row.health is not None for row in rows.values())
         self._ends = {id_: end for id_, end in self._ends.items() if id_ in ids}
         self.images = images
         return HostContainers(list(rows.values()), ids, notes, complete)
 
     async def failed(self) -> list[Service]:
-        """Returns the containers that ended badly, or whose health check fails. Unreachable if that is not certain yet."""
+        """Returns the containers that crashed, or whose health check fails. Unreachable if that is not certain yet."""
         found = await self.rows()
         if not found.complete:
             raise Unreachable("; ".join(found.notes) or "podman: still at work on a container that ended")
@@ -189,12 +198,8 @@ class Containers:
         if known is not None and known[0] == ended_at:
             return known[1]
         until_s = min(ended_ms, wall_ms() - EVENTS_AFTER_S * 1000) // 1000 + EVENTS_AFTER_S
-        try:
-            async with asyncio.timeout(EVENTS_TIMEOUT_S):
-                events = await container.engine.past_events(
-                    container.id, ended_ms // 1000 - EVENTS_BEFORE_S, until_s
-                )
-        except (Refused, Unreachable, TimeoutError, ValueError):
+        events = await _past_events(container, ended_ms // 1000 - EVENTS_BEFORE_S, until_s)
+        if events is None:
             return False
         ends = [end for event in events if (end := end_event(event, ended_ms)) is not None]
         stopped = ended_on_request(container.details, ends)
@@ -212,7 +217,6 @@ class Containers:
         under_way = [VERB_STATES[verb] for id_, verb in self._commands if id_ == container.id]
         if state == "running" and under_way:
             state = under_way[0]  # Docker calls it running until it has ended
-        restarts = container.details.get("RestartCount")
         since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
         return Service(
             name=container.name,
@@ -221,7 +225,7 @@ class Containers:
             reason=reason,
             since_ms=age_ms(since),
             pid=container.pid,
-            restarts=restarts if isinstance(restarts, int) else None,
+            restarts=container.restarts,
             enabled=container.starts_at_boot(rules),
             health=None if health is None else health[0].value,
             wanted_as=self._wanted_as().get(container.name),
@@ -279,9 +283,12 @@ class Containers:
         await command
         if verb == "stop":
             return "done", "stopped", f"{name} is stopped, but {again}" if again else None
+        started_ms = wall_ms()
         await asyncio.sleep(START_CHECK_S)
         now = await inspect_container(container.engine, container.id)
         after, reason, bad = container_state(now.state) if now is not None else ("stopped", None, False)
+        if now is not None and (crash := await _last_crash(now, started_ms)):
+            reason, bad = crash, True
         if bad:
             raise Refused(
                 "failed", f"{name} did not {verb}: {reason}; `qd logs {node}/{name}` shows its output"
@@ -324,6 +331,31 @@ def check_not_own(container: Container) -> None:
     """Refused `off_limits` for the container in which the agent itself runs."""
     if container.id in own_containers():
         raise Refused("off_limits", f"{container.name} is the container in which the agent itself runs")
+
+
+async def _past_events(container: Container, since_s: float, until_s: float) -> list[dict[str, Any]] | None:
+    """Returns the events of a container between two Unix times; None if its engine doesn't answer at once."""
+    try:
+        async with asyncio.timeout(EVENTS_TIMEOUT_S):
+            return await container.engine.past_events(container.id, since_s, until_s)
+    except (Refused, Unreachable, TimeoutError, ValueError):
+        return None
+
+
+async def _recent_crash(container: Container) -> str | None:
+    """Returns the reason if the engine restarted a container after a crash within the last minute."""
+    started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+    if wall_ms() - started_ms > CRASH_SHOWN_MS:
+        return None
+    return await _last_crash(container, started_ms - CRASH_SHOWN_MS)
+
+
+async def _last_crash(container: Container, since_ms: int) -> str | None:
+    """Returns the reason if the engine restarted a container after a crash since that time. After a restart only the
+    events have the exit status."""
+    if not container.restarts:
+        return None
+    return crash_reason(await _past_events(container, since_ms / 1000, wall_ms() / 1000) or ())
 
 
 def _ended_just_now(container: Container) -> bool:

@@ -81,10 +81,10 @@ class DockerApi:
                 if len(incomplete) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: an event is too long")
 
-    async def past_events(self, container: str, since_s: int, until_s: int) -> list[dict[str, Any]]:
+    async def past_events(self, container: str, since_s: float, until_s: float) -> list[dict[str, Any]]:
         """Events of a container in that time, as far as the engine remembers them."""
         filters = json.dumps({"type": ["container"], "container": [container]})
-        query = {"since": str(since_s), "until": str(until_s), "filters": filters}
+        query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}
         async with self._request("GET", "/events", query) as body:
             lines = b"".join([part async for part in body]).split(b"\n")
         return [event for line in lines if line.strip() and isinstance(event := json.loads(line), dict)]

@@ -77,7 +77,7 @@ class FailedServices:
 
     async def _find(self, asked: bool) -> list[Service]:
         changed_ns, now = _containers_changed_ns(), time.monotonic()
-        must_ask = changed_ns is None or self._host_services.has_health_checks
+        must_ask = changed_ns is None or self._host_services.needs_polling
         is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
         if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
             self._containers_at = now

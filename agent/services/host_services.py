@@ -147,9 +147,9 @@ class HostServices:
         return self._containers.images
 
     @property
-    def has_health_checks(self) -> bool:
-        """True if some container had a result of a health check when the containers were last listed."""
-        return self._containers.has_health_checks
+    def needs_polling(self) -> bool:
+        """True if some container had a health check or a recent crash when the containers were last listed."""
+        return self._containers.needs_polling
 
     async def find(self, args: ServiceArgs) -> FoundService:
         """Finds the unit or container for a name that no daemon has. Refused `unknown`, with the engines that could not be

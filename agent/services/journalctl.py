@@ -209,15 +209,19 @@ def _cut(line: str) -> str:
 def failure_line(lines: list[dict[str, Any]]) -> str:
     """Reason that a failed unit gave since its last start: its first error line, or else its last line."""
     messages: list[str] = []
-    early: list[
-        str
-    ] = []  # systemd's process for the program may log its error before the manager logs "Started"
+    # systemd's process for the program may log its error before the manager logs "Started"
+    early: list[str] = []
+    restarts = False
     for line in lines:
         if line["by"] != "systemd":
             messages.append(line["line"])
             early += [line["line"]] if str(line["by"]).startswith("(") else []
         elif line["line"].startswith("Started "):
             messages, early = early, []
+        elif "Scheduled restart job" in line["line"]:
+            restarts = True
+        elif line["line"].startswith("Stopped ") and restarts:
+            restarts = False  # keeps the error of the last run, in case the start limit allows no further one
         elif line["line"].startswith(("Starting ", "Stopped ")):
             messages, early = [], []
     from agent.views.safe_text import shorten  # imported here because an agent needs it only after a failure

@@ -27,6 +27,10 @@ DAEMON_STATES: Mapping[str, State] = {
     "crash_looping": "failed",
 }
 """Maps the engine's state of a daemon to the state shown for any service."""
+CRASH_SHOWN_MS = 60_000
+"""Time for which a crash is still shown after systemd or the container engine has restarted the service."""
+START_CHECK_S = 1.0
+"""Time for which a service must run before its start counts as done. A program with a wrong setting crashes sooner."""
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +56,15 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Other names of a unit that are installed."""
     bad: bool = False
     """True if it ended badly and nobody had stopped it."""
+
+
+def with_crash(row: Service, reason: str | None) -> Service:
+    """Marks a service that was restarted after a crash with this reason, unless it has a worse problem now."""
+    if reason is None or row.bad or row.state not in ("running", "starting"):
+        return row
+    return msgspec.structs.replace(
+        row, reason=f"restarted after a crash: {reason}", health="degraded", bad=True
+    )
 
 
 def short_list(rows: Iterable[Service]) -> list[Service]:

@@ -15,7 +15,15 @@ from agent.daemons.log_query import LogQuery
 from agent.event_log import wall_ms
 from agent.services.journalctl import FailureMessages, may_read_journal, no_permission, read_journal
 from agent.services.process_table import user_of
-from agent.services.service import Service, State, check_not_protected, unit_reason, unit_state
+from agent.services.service import (
+    START_CHECK_S,
+    Service,
+    State,
+    check_not_protected,
+    unit_reason,
+    unit_state,
+    with_crash,
+)
 from agent.services.systemd_dbus import (
     MANAGER,
     ROOT,
@@ -27,6 +35,7 @@ from agent.services.systemd_dbus import (
     lacks_user_bus,
     open_systemd,
 )
+from agent.services.unit_crashes import UnitCrashes, last_crash
 from agent.services.unit_details import (
     BY_OTHERS,
     UnitOutput,
@@ -45,8 +54,6 @@ LIST_TIMEOUT_S = 4.5
 """Time for the list of units. Without an answer the rest of the host is still shown."""
 STOP_CHECK_S = 1.0
 """Interval of checks for the end of a service whose stop takes longer than that."""
-START_CHECK_S = 0.15
-"""Delay before the state is checked after a start, because a program may end right after its execution."""
 UNSET_COUNT = 2**63
 FAILED_STATES = ("failed", "auto-restart", "auto-restart-queued")
 JOB_METHODS = {"start": "StartUnit", "stop": "StopUnit", "restart": "RestartUnit"}
@@ -81,6 +88,7 @@ class SystemdServices:
         self._wanted_as = wanted_as
         """Maps a unit to the daemon of the spec that adopts it."""
         self._failure_messages = FailureMessages()
+        self._crashes = UnitCrashes()
         self._late_stops: set[asyncio.Task[None]] = set()
         self._failed: dict[Bus, list[Service]] = {}
         """Failed services of each manager, when it last answered."""
@@ -110,15 +118,19 @@ class SystemdServices:
         return list(found.values()), notes if managers or notes else [NO_SYSTEMD]
 
     async def failed(self) -> list[Service]:
-        """Returns the services that have failed, also those that are about to be restarted. Of a manager without an
-        answer they are those of its last one.
+        """Returns the services that have failed, also those that are about to be restarted or just were. Of a manager
+        without an answer they are those of its last one.
         """
         found: dict[str, Service] = {}
         for bus in find_buses():
             with contextlib.suppress(Refused, Unreachable, TimeoutError):
                 async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
                     units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
-                    self._failed[bus] = [await self._row(manager, unit, None) for unit in units]
+                    if crashes := await self._crashes.recent(manager):
+                        units += [unit for unit in await manager.services() if unit.name in crashes]
+                    rows = [await self._row(manager, unit, None) for unit in units]
+                    rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+                    self._failed[bus] = [row for row in rows if row.bad]
             for row in self._failed.get(bus, ()):
                 found.setdefault(row.name, row)
         return list(found.values())
@@ -127,14 +139,19 @@ class SystemdServices:
         adopted = self._wanted_as()
         loaded = {unit.name: unit for unit in await manager.services()}
         states = {name: unit_state(unit.active, unit.sub) for name, unit in loaded.items()}
+        crashes = await self._crashes.recent(manager)
         queried = [
             name
             for name, state in states.items()
-            if state in ("failed", "restarting") or name in adopted or (every and state in ACTIVE_STATES)
+            if state in ("failed", "restarting")
+            or name in adopted
+            or name in crashes
+            or (every and state in ACTIVE_STATES)
         ]
         rows = await asyncio.gather(
             *(self._row(manager, loaded[name], adopted.get(name)) for name in queried)
         )
+        rows = [with_crash(row, crashes.get(row.name)) for row in rows]
         others = await manager.services("failed", suffixes=OTHER_SUFFIXES)
         rows += await asyncio.gather(*(self._row(manager, unit, None) for unit in others))
         if not every:
@@ -277,13 +294,16 @@ class SystemdServices:
                 return result, state, reason
             if state == "stopped" and (condition := await unmet_condition(manager, path)):
                 raise Refused("failed", f"{name} did not {verb}: {condition} does not hold on {node}")
-            if result != "failed":
-                return result, state, reason
-            why = unit_reason(*await manager.get_all(path, *_RESULT_PROPERTIES)) or reason
-            changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
-            message = await self._failure_messages.message_of(name, changed, own=manager.bus.own)
-        explanation = ": ".join(filter(None, (why, message)))
-        raise Refused("failed", f"{name} did not {verb}: {explanation}; `qd logs {node}/{name}` shows more")
+            started_ms = wall_ms() - round(START_CHECK_S * 1000)
+            failure = None if reason else await last_crash(name, started_ms, own=bus.own)
+            if failure is None and result == "failed":
+                why = unit_reason(*await manager.get_all(path, *_RESULT_PROPERTIES)) or reason or "it exited"
+                changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
+                message = await self._failure_messages.message_of(name, changed, own=bus.own)
+                failure = ": ".join(filter(None, (why, message)))
+        if failure is not None:
+            raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")
+        return result, state, reason
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[dict[str, Any], None]:
         """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line"}`, with `number` where places are
@@ -370,7 +390,8 @@ async def _clear_failure_after_stop(bus: Bus, name: str) -> None:
 async def _run_job(
     manager: SystemdConnection, path: str, verb: str, name: str
 ) -> tuple[str, State, str | None]:
-    """Runs a job in the manager and waits for its end. Returns (done, accepted or failed, state, reason)."""
+    """Runs a job in the manager and waits for its end. Returns (done, accepted or failed, state, reason). There is
+    no reason if the job itself went as expected."""
     job_results: dict[str, str] = {}
     job_removed = asyncio.Event()
 
@@ -403,7 +424,9 @@ async def _run_job(
     if verb == "stop" and state == "failed":
         await _clear_failure(manager, name)
         return "done", "stopped", None
-    if job_results[job] != "done" or state in ("failed", "restarting"):
+    if job_results[job] != "done":
         return "failed", state, JOB_RESULTS.get(job_results[job], f"its job ended with {job_results[job]}")
+    if state in ("failed", "restarting"):
+        return "failed", state, None
     ended = verb != "stop" and state == "stopped"
     return "done", state, f"{name} finished its work and exited" if ended else None

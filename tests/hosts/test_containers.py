@@ -103,3 +103,28 @@ def test_container_is_as_healthy_as_its_own_check_says(operator: Operator, host:
     wait_for(lambda: daemon(operator, "slow")["health"] == "degraded", "it is paused", 30)
     ask(operator, "start", "web-1/slow", "--yes")
     wait_for(lambda: daemon(operator, "slow")["health"] is None, "it goes on", 30)
+
+
+def test_container_that_podman_restarts_at_once_is_listed_only_if_it_crashed(
+    operator: Operator, host: NspawnHost
+) -> None:
+    for name, script in (("worker", "sleep 3"), ("flap", "sleep 3; exit 3")):
+        assert (
+            host.ssh(f"podman run -d --name {name} --restart always box /bin/sh -c '{script}'").returncode
+            == 0
+        )
+
+    def reasons(*names: str) -> dict[str, str | None]:
+        rows = ask(operator, "services", *names)
+        return {row["name"]: row["reason"] for row in rows if row["state"] == "running" and row["restarts"]}
+
+    wait_for(lambda: reasons().get("flap") == "restarted after a crash: exit status 3", "it is listed", 30)
+    wait_for(lambda: reasons("worker") == {"worker": None}, "the worker is restarted without a crash", 30)
+    host.ssh("podman rm -f -t 0 worker flap")
+
+
+def test_start_of_container_that_crashes_within_a_second_fails(operator: Operator, host: NspawnHost) -> None:
+    host.ssh("podman create --name typo --restart always box /bin/sh -c 'sleep 0.3; exit 2'")
+    (started,) = ask(operator, "start", "web-1/typo")
+    assert "typo did not start: exit status 2" in started["reason"]
+    host.ssh("podman rm -f -t 0 typo")

@@ -21,6 +21,9 @@ UNITS = {
     "echo.service": SLEEP,
     "echo.socket": "[Socket]\nListenStream=127.0.0.1:9009\n",
     "long.service": '[Service]\nType=oneshot\nExecStart=python3 -c "print(5000 * str(7))"\n',
+    "flap.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 3; echo ERROR no database; exit 3"\n',
+    "worker.service": "[Service]\nRestart=always\nExecStart=sleep 3\n",
+    "typo.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 0.4; echo ERROR bad setting; exit 2"\n',
     "save.service": '[Service]\nType=oneshot\nExecStart=sh -c "test ! -e /full"\n',
     "save.timer": "[Timer]\nOnCalendar=*:*:0/2\nAccuracySec=1ms\n[Install]\nWantedBy=timers.target\n",
 }
@@ -102,3 +105,33 @@ def test_failed_unit_marks_its_node_and_leaves_its_state(operator: Operator, hos
     (row,) = [row for row in ask(operator, "nodes") if row["name"] == "web-1"]
     assert row["state"] in ("alive", "degraded") and "echo.service failed" in row["reason"]
     assert "web-1: echo.service failed" in operator.network.qd("doctor", home=operator.home).stdout
+
+
+def test_unit_that_systemd_restarts_at_once_is_listed_only_if_it_crashed(
+    operator: Operator, host: NspawnHost
+) -> None:
+    host.ssh("systemctl start worker flap")
+    row = wait_for(
+        lambda: next(
+            (r for r in ask(operator, "services") if (r["name"], r["state"]) == ("flap.service", "running")),
+            None,
+        ),
+        "it is listed while it runs",
+        30,
+    )
+    assert row["reason"] == "restarted after a crash: exit status 3: ERROR no database"
+    wait_for(lambda: "flap.service" in [row["target"] for row in ask(operator, "failures")], "a failure", 30)
+    wait_for(
+        lambda: (
+            [(r["state"], r["reason"]) for r in ask(operator, "services", "worker") if r["restarts"]]
+            == [("running", None)]
+        ),
+        "the worker is restarted without a crash",
+        30,
+    )
+    host.ssh("systemctl stop worker flap")
+
+
+def test_start_of_unit_that_crashes_within_a_second_fails(operator: Operator) -> None:
+    (started,) = ask(operator, "start", "web-1/typo")
+    assert "typo.service did not start: exit status 2: ERROR bad setting" in started["reason"]

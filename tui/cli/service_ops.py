@@ -182,6 +182,7 @@ async def _wait(
     loop = asyncio.get_running_loop()
     began, reached = loop.time(), False
     since, process = began, None
+    daemon: Mapping[str, Any] = {}
     while not reached and loop.time() < until:
         with contextlib.suppress(QuarterdeckError):
             daemon = await _daemon(target, name) or {"state": "stopped"}
@@ -194,5 +195,7 @@ async def _wait(
     result["wait"] = {"state": wanted, "reached": reached, "ms": round((loop.time() - began) * 1000)}
     if not reached:
         text = f"{target.name}: not {wanted} within {scope.more['timeout'] / 1000:g} s"
-        click.echo(error_line(text, TIMED_OUT, verb), err=True)
+        why = f" ({daemon['reason']})" if daemon.get("reason") else ""
+        cure = f"see `qd logs {target.name}`, or allow more time with --timeout"
+        click.echo(error_line(f"{text}{why}; {cure}", TIMED_OUT, verb), err=True)
     return OK if reached else TIMED_OUT

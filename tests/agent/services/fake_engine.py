@@ -28,6 +28,7 @@ class FakeEngine:
             "StartedAt": "2026-01-02T03:04:05.123456789Z", "FinishedAt": "0001-01-01T00:00:00Z",
         }  # fmt: skip
         self.policy = "no"
+        self.restarts = 0
         self.asked: list[str] = []
         """Commands about the container."""
         self.targets: list[str] = []
@@ -60,7 +61,7 @@ class FakeEngine:
 
     def ends(self, code: int) -> None:
         self.state |= {"Status": "exited", "Running": False, "Pid": 0, "ExitCode": code, "FinishedAt": now()}
-        self.tell("die")
+        self.tell("die", exitCode=str(code))
 
     def inspected(self) -> dict[str, Any]:
         policy = {"RestartPolicy": {"Name": self.policy, "MaximumRetryCount": 0}}
@@ -68,7 +69,7 @@ class FakeEngine:
             "Id": ID,
             "Name": "/box",
             "State": self.state,
-            "RestartCount": 0,
+            "RestartCount": self.restarts,
             "HostConfig": policy,
             "Config": {"Tty": False},
         }

@@ -178,3 +178,19 @@ def test_own_container_is_not_stopped(socket_folder: Path, monkeypatch: pytest.M
 def test_log_line_without_time_is_returned_unchanged() -> None:
     assert parse_log_line(b"no time at all") == {"at_ms": None, "line": "no time at all"}
     assert parse_time_ms("0001-01-01T00:00:00Z") is None
+
+
+@pytest.mark.parametrize(("code", "reason"), [(3, "restarted after a crash: exit status 3"), (0, None)])
+def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crashed(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, code: int, reason: str | None
+) -> None:
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        there.ends(code)
+        there.starts()
+        there.restarts = 1
+        (row,) = (await containers.rows()).rows
+        assert (row.state, row.reason, row.bad) == ("running", reason, reason is not None)
+        there.state["StartedAt"] = "2026-01-02T03:04:05Z"
+        assert await containers.failed() == []
+
+    run_scene(socket_folder, monkeypatch, scene)

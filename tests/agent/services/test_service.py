@@ -201,5 +201,14 @@ def test_failure_line_is_first_error_since_last_start() -> None:
     end = [line("systemd", "nginx.service: Failed with result 'exit-code'.")]
     assert failure_line([*before, *now, *end]) == "[emerg] unknown directive"
     assert failure_line([*before, now[0], now[2]]) == "test failed" and failure_line([]) == ""
+    limit = [
+        "web.service: Scheduled restart job",
+        "Stopped web.service.",
+        "Start request repeated too quickly.",
+    ]
+    assert (
+        failure_line([*now, *end, *(line("systemd", text) for text in limit)]) == "[emerg] unknown directive"
+    )
+    assert failure_line([*now, line("systemd", "Stopped web.service.")]) == ""
     early = [line("(web)", "web.service: Failed at step EXEC"), line("systemd", "Started web.service.")]
     assert failure_line([*now, *early, *end]) == "web.service: Failed at step EXEC"
