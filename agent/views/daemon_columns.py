@@ -87,8 +87,8 @@ def _said(daemon: DaemonRow) -> str:
 
 DAEMONS: tuple[Column[DaemonRow], ...] = (
     Column(
-        "name", "SERVICE", "text", (10, 32), 0, _name, lambda d, now: d.name, "the name of the daemon, unit or container",
-        ideal=lambda d, s: width(d.name), grows=(3,),
+        "name", "SERVICE", "text", (10, 24, 32), 0, _name, lambda d, now: d.name,
+        "the name of the daemon, unit or container", ideal=lambda d, s: width(d.name), grows=(1, 3),
     ),
     Column("state", "STATE", "word", (13,), 0, _state, lambda d, now: d.state or None,
         "running, starting, stopping, stopped, backing_off, crash_looping; units and containers also failed, restarting; "
@@ -120,8 +120,8 @@ DAEMONS: tuple[Column[DaemonRow], ...] = (
         "how busy it is, by its own report", right=True, needs="saturation",
     ),
     Column(
-        "node", "NODE", "text", (16, 40), 1, text_cell(lambda d: d.node), lambda d, now: d.node or None,
-        "the node that runs it", ideal=lambda d, s: width(d.node), grows=(3,),
+        "node", "NODE", "text", (8, 16, 40), 1, text_cell(lambda d: d.node), lambda d, now: d.node or None,
+        "the node that runs it", ideal=lambda d, s: width(d.node), grows=(1, 3),
     ),
     Column(
         "mesh", "MESH", "word", (5, 16), 6, text_cell(lambda d: d.mesh), lambda d, now: d.mesh or None,
