@@ -188,18 +188,12 @@ class SystemdServices:
         with contextlib.suppress(Refused):
             changed, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
             reason = None
-            if row.bad:
-                why = unit_reason(*await manager.get_all(unit.path, *_RESULT_PROPERTIES))
-                reason = ": ".join(
-                    filter(
-                        None,
-                        (
-                            why,
-                            await self._failure_messages.message_of(unit.name, changed, own=manager.bus.own),
-                        ),
-                    )
-                )
-            elif unit.sub == "exited":
+            why = unit_reason(*await manager.get_all(unit.path, *_RESULT_PROPERTIES)) if row.bad else None
+            bad = state == "failed" or why is not None
+            if bad:
+                message = await self._failure_messages.message_of(unit.name, changed, own=manager.bus.own)
+                reason = ": ".join(filter(None, (why, message)))
+            elif unit.sub == "exited" or state == "restarting":
                 reason = "finished its work and exited"
             if state in ("failed", "stopped") and (job := await read_job(manager, unit.path)) is not None:
                 reason = "; ".join(filter(None, (reason, job.status(wall_ms()))))
@@ -211,6 +205,7 @@ class SystemdServices:
             return msgspec.structs.replace(
                 row,
                 reason=reason,
+                bad=bad,
                 since_ms=None if since_ms is None else max(0, since_ms),
                 pid=pid or None,
                 restarts=restarts if restarts < UNSET_COUNT else None,

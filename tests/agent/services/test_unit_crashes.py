@@ -82,3 +82,15 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
     monkeypatch.setattr(unit_crashes, "read_journal", read_journal)
     run_scene(socket_folder, monkeypatch, scene)
+
+
+@needs("dbus-daemon")
+def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        there.add("worker.service", "activating", SubState="auto-restart")
+        there.add("web.service", "activating", SubState="auto-restart", Result="exit-code", ExecMainStatus=3)
+        assert [row.name for row in await SystemdServices(dict).failed()] == ["web.service"]
+
+    run_scene(socket_folder, monkeypatch, scene)
