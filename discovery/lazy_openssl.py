@@ -13,6 +13,8 @@ import importlib
 import importlib.util
 import sys
 
+from discovery.replaced_modules import replaced_modules
+
 _USERS = ("asyncio.sslproto", "asyncio.base_events", "asyncio.selector_events")
 _HASHES = ("_md5", "_sha1", "_sha3", "_blake2", "_sha256" if sys.version_info < (3, 12) else "_sha2")
 """Python's own hash modules; some Python builds lack them."""
@@ -25,14 +27,9 @@ def _load() -> None:
         hidden.add("ssl")
     if not {"hashlib", "_hashlib"} & sys.modules.keys() and all(map(importlib.util.find_spec, _HASHES)):
         hidden.add("_hashlib")
-    for name in hidden:
-        sys.modules[name] = None  # type: ignore[assignment]
-    try:
+    with replaced_modules(dict.fromkeys(hidden)):
         for name in ("asyncio", "hashlib", "hmac"):
             importlib.import_module(name)
-    finally:
-        for name in hidden:
-            del sys.modules[name]
 
 
 def load_tls() -> None:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+from discovery.replaced_modules import replaced_modules
 
-if "typing_extensions" not in sys.modules:
-    sys.modules["typing_extensions"] = None  # type: ignore[assignment]
-    try:
-        import msgspec  # noqa: F401
-    finally:
-        del sys.modules["typing_extensions"]
+with replaced_modules({"typing_extensions": None}):
+    import msgspec  # noqa: F401

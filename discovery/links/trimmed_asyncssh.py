@@ -15,6 +15,8 @@ import warnings
 from types import ModuleType
 from typing import Any
 
+from discovery.replaced_modules import replaced_modules
+
 _NEVER_USED = ("oqs", "nettle")
 _OPTIONAL = ("asyncssh.crypto.x509", "ifaddr")
 """Modules that asyncssh does without. ifaddr runs `ldconfig`, for a keyword of SSH's configuration files."""
@@ -40,18 +42,14 @@ def _load() -> None:
     find = ctypes_util.find_library
     hidden: dict[str, ModuleType | None] = dict.fromkeys(_OPTIONAL)
     hidden |= {name: _EmptyClasses(name) for name in _NOT_OFFERED}
-    if "typing_extensions" not in sys.modules:
-        hidden["typing_extensions"] = typing
+    hidden["typing_extensions"] = typing
     ctypes_util.find_library = lambda name: None if any(lib in name for lib in _NEVER_USED) else find(name)
-    sys.modules.update(hidden)  # type: ignore[arg-type]
     try:
-        with warnings.catch_warnings():
+        with replaced_modules(hidden), warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="DSA is deprecated")
             import asyncssh  # noqa: F401
     finally:
         ctypes_util.find_library = find
-        for name in hidden:
-            sys.modules.pop(name, None)
 
 
 _load()
