@@ -17,8 +17,9 @@ with StartupInterrupt():
 
     import click
 
-    from agent.config import AGENT_OPTIONS, Settings, click_options, load
+    from agent.config import Settings, load
     from agent.home import Home
+    from agent.options import AGENT_OPTIONS, click_options
     from agent.process import pid1
     from discovery.errors import QuarterdeckError
 

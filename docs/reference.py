@@ -17,7 +17,7 @@ import click  # noqa: E402
 import msgspec  # noqa: E402
 from msgspec import inspect as types  # noqa: E402
 
-from agent.config import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS, Option, default_text  # noqa: E402
+from agent.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS, Option, default_text  # noqa: E402
 from agent.spec import spec_file  # noqa: E402
 from agent.spec.parser import ADOPTED_KEYS, TABLES  # noqa: E402
 from agent.views.registry import VIEWS  # noqa: E402

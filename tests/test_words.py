@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from agent.config import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS
+from agent.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS
 from agent.views.event_text import KIND_TEXTS
 from agent.views.registry import VIEWS
 from tui.cli.program import program

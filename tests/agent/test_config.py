@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent import config
-from agent.config import AGENT_OPTIONS, click_options, load, read_section
+from agent.config import load, read_section
 from agent.option_parsers import host_port
+from agent.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
 from agent.quantities import duration_ms
 from discovery.errors import LocalError
 from discovery.lifecycle import State
@@ -238,7 +239,7 @@ def test_keys_and_choices_are_accepted_in_any_case(tmp_path: Path) -> None:
 
 def test_client_keys_are_legal_in_the_file(tmp_path: Path) -> None:
     home = write(tmp_path, 'via = "beta"\ntimeout = "5s"')
-    values = config.resolve(config.CLIENT_OPTIONS, {}, home, {})
+    values = config.resolve(CLIENT_OPTIONS, {}, home, {})
     assert (values["via"], values["timeout"], values["read_only"]) == ("beta", 5000, False)
     assert load({"mesh": "a"}, home, {}).mesh == "a"
 

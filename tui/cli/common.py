@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 import click
 import msgspec
 
-from agent.config import AGENT_OPTIONS, CLIENT_OPTIONS, click_options, resolve
+from agent.config import resolve
 from agent.home import Home
+from agent.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
 from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:

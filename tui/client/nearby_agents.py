@@ -11,8 +11,9 @@ import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from agent.config import AGENT_OPTIONS, resolve
+from agent.config import resolve
 from agent.home import Home
+from agent.options import AGENT_OPTIONS
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
 from discovery.member import Addr
