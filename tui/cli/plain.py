@@ -202,8 +202,9 @@ async def _print_state(scope: Scope) -> None:
     from agent.views.spans import line_text
     from tui.cli.fleet import daemons_and_trouble
     from tui.client.all_nodes import all_nodes, watch
-    from tui.model.overview import overview, trouble_sentence
+    from tui.model.overview import overview
     from tui.model.status_lines import ranked_notices
+    from tui.model.trouble_text import trouble_sentence
 
     fleet, daemons, chains, alerts = Fleet(), list[Any](), list[Any](), list[Any]()
     async with await scope.attach() as client:

@@ -1,28 +1,21 @@
-"""Lists what is wrong in the whole fleet in a few lines, the worst first, each with the key of its view.
-
-Similar troubles share a line. Troubles that began since the user last looked are marked, and those that have
-ended meanwhile are listed if there is room.
-"""
+"""Finds what is wrong in the whole fleet, the worst first. Similar troubles of several nodes or services become one."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from agent.views import formatting
 from agent.views.alerts import AlertRow
 from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
 from agent.views.fleet import NodeRow, only_busy
 from agent.views.fleet_columns import node_detail
-from agent.views.glyphs import RANK, UNICODE, UNSEEN, Glyphs
+from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import clean, elide, shorten, shorten_reason, width
-from agent.views.spans import Line, line_width
+from agent.views.safe_text import clean, width
 
-LINES_MAX = 5
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""
 SERVICE_LINES_MAX = 2
@@ -106,7 +99,7 @@ def _nodes(
         of.sort(key=lambda row: (row.since_ms(now) or 0.0, row.name))
         why = node_detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
         if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
-            why = "; ".join(filter(None, (f"ran {_named(lost, 3)}", why)))
+            why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
         since = tuple(_began(row, now, seen_ms) for row in of)
         names, ids = tuple(row.name for row in of), tuple(row.id for row in of)
         found.append(Trouble(rank, role, names, what, "nodes", why, "fleet", ids, since))
@@ -248,7 +241,7 @@ def _alerts(alerts: Iterable[AlertRow], told: str, now: float) -> list[Trouble]:
     for name, of in names.items():
         word, why = "fires", of[0].reason
         if len(of) > 1:
-            word, why = f"fires {len(of)} times", _named([alert.subject for alert in of], NAMES_MAX)
+            word, why = f"fires {len(of)} times", name_list([alert.subject for alert in of], NAMES_MAX)
         since, ids = tuple(alert.age_ms(now) for alert in of), tuple(alert.id for alert in of)
         found.append(Trouble(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", ids, since))
     return found
@@ -275,7 +268,7 @@ def recovered(
     return Trouble(RECOVERED, "alive", names, "healthy again", "nodes", view="events")
 
 
-def _named(names: Sequence[str], most: int, cells: int = 10**6) -> str:
+def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:
     """Returns `a, b, +3 more`, with as many names as there is room for."""
     count = min(len(names), most)
     while True:
@@ -284,69 +277,3 @@ def _named(names: Sequence[str], most: int, cells: int = 10**6) -> str:
         if count <= 1 or width(said) <= cells:
             return said
         count -= 1
-
-
-def trouble_sentence(trouble: Trouble, cells: int, ellipsis: str = "…") -> Line:
-    """Returns `web-3 dead 12s: process gone` or `3 nodes dead: web-3, db-1, +1 more`, in at most `cells`."""
-    names, why = trouble.names, trouble.reason
-    if not names:
-        return [(shorten_reason(trouble.what, cells, ellipsis), "text")]
-    known = [ms for ms in trouble.since_ms if ms is not None]
-    age = f" {formatting.age(min(known))}" if known and len(names) == 1 else ""
-    if len(names) == 1:
-        name = elide(names[0], max(12, cells // 2), ellipsis)
-        line: Line = [(name, "name"), (f" {trouble.what}{age}", trouble.role or "text")]
-    else:
-        line = [(f"{len(names)} {trouble.noun} {trouble.what}", trouble.role or "text")]
-        why = "; ".join(filter(None, (_named(names, NAMES_MAX, cells - line_width(line) - 2), why)))
-    room = cells - line_width(line) - 2
-    full = "; ".join(filter(None, (why, trouble.wait)))
-    why = full if width(full) <= room else why
-    return (
-        [*line, (f": {shorten_reason(why, room, ellipsis)}", "text")]
-        if why and room >= REASON_CELLS_MIN
-        else line
-    )
-
-
-REASON_CELLS_MIN = 8
-"""Width below which no reason is shown."""
-
-
-def trouble_words(trouble: Trouble) -> str:
-    """Returns a trouble in a few words, for the last line."""
-    if not trouble.names:
-        return trouble.what.partition(":")[0]
-    who = trouble.names[0] if len(trouble.names) == 1 else f"{len(trouble.names)} {trouble.noun}"
-    return f"{who} {trouble.what}"
-
-
-def trouble_lines(
-    troubles: Sequence[Trouble],
-    cells: int,
-    most: int = LINES_MAX,
-    *,
-    looked_ms: float | None = None,
-    key_of: Callable[[str], str] = str,
-    glyphs: Glyphs = UNICODE,
-) -> list[Line]:
-    """Returns at most `most` lines; further troubles are named in the last one.
-
-    `looked_ms`: time since the user last looked. `key_of`: returns the key of a view.
-    """
-    shown = list(troubles if len(troubles) <= most else troubles[: most - 1])
-    out = []
-    for trouble in shown:
-        sign = glyphs.state(trouble.role) if trouble.role in RANK else "!"
-        fresh = trouble.count_new(looked_ms)
-        new = "" if not fresh else "new" if fresh == len(trouble.since_ms) else f"{fresh} new"
-        key = key_of(trouble.view) if trouble.view else ""
-        tail: Line = [(f"  {new}", "accent")] if new else []
-        tail += [("  ", "text"), (key or " ", "key"), (" ", "text")]
-        said = trouble_sentence(trouble, cells - 3 - line_width(tail), glyphs.ellipsis)
-        gap = cells - 3 - line_width(said) - line_width(tail)
-        out.append([(f" {sign} ", trouble.role or "hot"), *said, (" " * gap, "text"), *tail])
-    if rest := troubles[len(shown) :]:
-        said_rest = shorten(f"and {', '.join(map(trouble_words, rest))}", cells - 4, glyphs.ellipsis)
-        out.append([("   ", "text"), (said_rest, "text")])
-    return out

@@ -16,7 +16,8 @@ from agent.views.spans import line_text, line_width
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
-from tui.model.overview import NOTED, overview, recovered, trouble_lines
+from tui.model.overview import NOTED, overview, recovered
+from tui.model.trouble_text import trouble_lines
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
 
@@ -29,7 +30,7 @@ def overview_lines(*given: dict[str, Any], cells: int = 100, **more: Any) -> lis
     looked = more.pop("looked_ms", None)
     return [
         line_text(line)
-        for line in trouble_lines(overview(rows(*given), 0.0, **more), cells, looked_ms=looked)
+        for line, _ in trouble_lines(overview(rows(*given), 0.0, **more), cells, looked_ms=looked)
     ]
 
 
@@ -94,8 +95,18 @@ def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:
     reason = "exit status 1: OSError: [Errno 98] Address already in use"
     proxy = daemon("proxy", "web-2", 1, state="crash_looping", reason=reason, until_ms=60_000)
     for cells, said in ((120, f"{reason}; retry in 1:00"), (96, "[Errno 98] Address already in use")):
-        (line,) = overview_lines(daemons=Daemons.read([proxy]), cells=cells)
-        assert said in line and ("retry" in line) is ("retry" in said)
+        ((line, _),) = trouble_lines(overview([], 0.0, daemons=Daemons.read([proxy])), cells, most=1)
+        assert said in line_text(line) and ("retry" in line_text(line)) is ("retry" in said)
+
+
+def test_reason_that_does_not_fit_gets_its_own_line_unless_another_trouble_needs_it() -> None:
+    reason = "exit status 1: OSError: [Errno 98] Address already in use"
+    proxy = daemon("proxy", "web-2", 1, state="crash_looping", reason=reason)
+    first, second = overview_lines(daemons=Daemons.read([proxy]), cells=80)
+    assert "proxy on web-2 crash looping" in first and second.strip() == reason
+    notes = [(NOTED, "", f"note {number}") for number in range(4)]
+    told = overview_lines(daemons=Daemons.read([proxy]), cells=80, notes=notes)
+    assert len(told) == 5 and "exit status 1" in told[0] and "note 3" in told[4]
 
 
 def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
@@ -179,7 +190,9 @@ def test_recovered_nodes_are_listed_last() -> None:
     fleet.events.extend(event("node.changed", f"web-{n}", at, id=f"{n:016x}", to=to) for n, to, at in told)
     over = recovered(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
     assert over is not None and over.names == ("web-1 (dead)", "web-2 (degraded)")
-    assert "2 nodes healthy again: web-1 (dead), web-2 (degraded)" in line_text(trouble_lines([over], 100)[0])
+    assert "2 nodes healthy again: web-1 (dead), web-2 (degraded)" in line_text(
+        trouble_lines([over], 100)[0][0]
+    )
     assert recovered(fleet.events.items, fleet.rows, WALL_MS, 1_000) is None
 
 

@@ -19,8 +19,9 @@ from tui.console.trouble_poll import PanePoll, TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
-from tui.model.overview import LINES_MAX, Trouble, overview, recovered, trouble_lines
+from tui.model.overview import Trouble, overview, recovered
 from tui.model.status_lines import build_text, lease_text, ranked_notices, state_counts
+from tui.model.trouble_text import LINES_MAX, trouble_lines
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -57,6 +58,7 @@ class FleetView(PanedTable):
         self.grid.holders = lambda: deck.fleet.directory.holders
         self.grid.glyphs = deck.glyphs
         self.troubles: list[Trouble] = []
+        self._trouble_of_line: list[Trouble] = []
         self._looked_at = float("-inf")
         self.lookout = TroublePoll(deck, self, self._look)
         self.peek = PanePoll(deck, lambda: self.pane.remake())
@@ -108,7 +110,8 @@ class FleetView(PanedTable):
             self.troubles, cells, min(LINES_MAX, deck.size.height // 5), looked_ms=deck.looks.ago_ms,
             key_of=partial(self._key_of, cells >= WIDE), glyphs=deck.glyphs,
         )  # fmt: skip
-        return [[(text, "dim") for text, _ in line] for line in found] if deck.blind() else found
+        self._trouble_of_line = [trouble for _, trouble in found]
+        return [[(text, "dim") for text, _ in line] if deck.blind() else line for line, _ in found]
 
     def _key_of(self, wide: bool, view: str) -> str:
         key = self.deck.key_of(f"view_{view}")
@@ -116,7 +119,7 @@ class FleetView(PanedTable):
 
     def _pick(self, _x: int, y: int) -> None:
         """Handles a click on a line of that list."""
-        if y < len(self.troubles) and (trouble := self.troubles[y]).view:
+        if y < len(self._trouble_of_line) and (trouble := self._trouble_of_line[y]).view:
             self._lead(trouble.view)
             if trouble.ids:
                 self.deck.call_after_refresh(self.deck.view_shown().reach, trouble.ids[0])
