@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.harness import Fleet
+from tests.fleet.harness import Fleet, wait_for
 
 pytestmark = pytest.mark.fleet
 
@@ -22,6 +22,7 @@ def test_earlier_spec_is_listed_compared_and_applied_again_with_its_comments(
     fleet: Fleet, tmp_path: Path
 ) -> None:
     fleet.agent("n1").start().wait("node.ready")
+    assert "mesh alpha has no earlier spec" in fleet.qd("apply", "--restore", "previous").stderr
     for text in (FIRST, FIRST.replace("1000", "none") + '[[chain]]\nname = "diary"\n'):
         (tmp_path / "spec.toml").write_text(text)
         assert fleet.qd("apply", str(tmp_path / "spec.toml")).returncode == 0
@@ -35,7 +36,8 @@ def test_earlier_spec_is_listed_compared_and_applied_again_with_its_comments(
 
     review = fleet.qd("apply", "--restore", good["id"].lower(), "--dry-run").stdout
     assert 'command: ["sleep","none"] → ["sleep","1000"]' in review and "nothing was sent" in review
-    assert fleet.qd("apply", "--restore", good["id"]).returncode == 0
+    assert fleet.qd("specs", "show", "previous").stdout == FIRST
+    assert fleet.qd("apply", "--restore", "previous").returncode == 0
     assert fleet.qd("apply", "--show").stdout == FIRST
     assert [row["in_force"] for row in fleet.qd_json("specs")] == [True, False, False]
 
@@ -51,3 +53,26 @@ def test_earlier_spec_is_listed_compared_and_applied_again_with_its_comments(
     assert "alert there:" not in review
     unknown = fleet.qd("apply", "--restore", "nonsense")
     assert unknown.returncode and "no such spec in mesh alpha; `qd specs` lists them" in unknown.stderr
+
+
+def test_earlier_spec_of_another_mesh_is_applied_again_through_a_node_of_this_one(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    fleet.init("beta")
+    for name, mesh in (("a1", "alpha"), ("b1", "beta")):
+        fleet.agent(name, mesh=mesh, kind="gateway").start().wait("node.ready")
+    for text in (FIRST, FIRST.replace("1000", "2000")):
+        (tmp_path / "spec.toml").write_text(text)
+        assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--via", "b1").returncode == 0
+    through_alpha = ("--via", "a1", "--mesh", "beta")
+    wait_for(
+        lambda: (
+            {row["name"]: row["state"] for row in fleet.qd_json("nodes", "--via", "a1")}.get("b1") == "alive"
+        ),
+        "a1 sees b1",
+    )
+    assert [row["mesh"] for row in fleet.qd_json("specs", *through_alpha)] == ["beta", "beta"]
+    done = fleet.qd("apply", "--restore", "previous", *through_alpha)
+    assert done.returncode == 0, done.stderr
+    assert fleet.qd("apply", "--show", "--via", "b1").stdout == FIRST
+    assert fleet.qd_json("specs", "--via", "a1") == []

@@ -10,7 +10,7 @@ import click
 from discovery.errors import LocalError
 from tui.cli.common import Scope, document, must_confirm, out, read_text, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
-from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.specs import print_spec
 from tui.exit_codes import FAILED, OK, USAGE, Fail, op_failure
 from tui.ops.apply_spec import (
@@ -41,7 +41,9 @@ SKEW_TOLD_MS = 30_000
 @click.command()
 @click.argument("spec", required=False, metavar="SPEC.toml")
 @click.option(
-    "--restore", metavar="ID", help="Apply a spec again that was applied before; `qd specs` lists them."
+    "--restore",
+    metavar="ID",
+    help="Apply an earlier spec again: one that `qd specs` lists, or `previous` for the one before the present one.",
 )
 @confirm_option(
     "Go back to the previous spec after this time, such as 5m, unless you run `qd confirm` before."
@@ -78,7 +80,7 @@ async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
     """Applies an earlier spec, as if its text were in a file."""
     from tui.ops.spec_history import read_history
 
-    async with await attach_in_mesh(scope) as client:
+    async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
         earlier = history.find(name)
         text = await history.text(earlier)

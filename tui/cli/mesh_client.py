@@ -25,6 +25,25 @@ async def attach_in_mesh(scope: Scope) -> Client:
     return client
 
 
+async def connect_to_mesh(scope: Scope) -> Client:
+    """Returns a client of a node of `--mesh`. If a node of another mesh answers, this connects to one that it sees, as the
+    console does. A session over ssh has no key for that, and stays with its node."""
+    from tui.client import attach
+    from tui.client.mesh_clients import MeshClients
+
+    if attach.given_client is not None:
+        return await attach_in_mesh(scope)
+    client = await scope.attach()
+    if scope.mesh is None or scope.mesh == client.mesh:
+        return client
+    async with client:
+        await known_meshes(client, scope.mesh)
+        running = [
+            row for row in await client.nodes(scope.mesh) if row.get("state") not in ("dead", "leaving")
+        ]
+    return await MeshClients(scope.home, scope.operator_key).client(scope.mesh, running)
+
+
 async def known_meshes(client: Client, mesh: str | None) -> list[dict[str, Any]]:
     """Returns rows of the meshes that the agent knows, or of the one named. Refused if the agent doesn't know that
     one."""

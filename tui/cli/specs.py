@@ -9,7 +9,7 @@ import click
 
 from discovery.errors import LocalError
 from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
-from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.mesh_client import connect_to_mesh
 from tui.ops.spec_history import AppliedSpec, SpecHistory, read_history
 
 
@@ -30,7 +30,7 @@ def specs(ctx: click.Context, scope: Scope) -> None:
 
 
 async def _list(scope: Scope) -> None:
-    async with await attach_in_mesh(scope) as client:
+    async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
     if scope.json:
         keys = ("id", "at_ms", "by", "in_force", "changes", "undone")
@@ -77,7 +77,7 @@ def show(scope: Scope, spec: str) -> None:
 
 
 async def _show(scope: Scope, name: str) -> None:
-    async with await attach_in_mesh(scope) as client:
+    async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
         spec = history.find(name)
         text = await history.text(spec)
@@ -118,7 +118,7 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
 
     from agent.views.safe_text import clean
 
-    async with await attach_in_mesh(scope) as client:
+    async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
         found = history.find(name)
         old, new = (history.before(found), found) if other is None else (found, history.find(other))

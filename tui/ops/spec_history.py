@@ -11,6 +11,9 @@ from tui.ops.find_by_id import find_id
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+PREVIOUS = "previous"
+"""Word that may stand for an id. No id contains it: ids have no I, O or U."""
+
 
 @dataclass(frozen=True)
 class AppliedSpec:
@@ -37,7 +40,15 @@ class SpecHistory:
     """The time of the agent that answered."""
 
     def find(self, text: str) -> AppliedSpec:
-        """Returns the spec with this id, or with this beginning or end of it. Refused `unknown` or `ambiguous`."""
+        """Returns the spec with this id, or with this beginning or end of it. `previous` is the last spec that differs
+        from the one in force. Refused `unknown` or `ambiguous`."""
+        if text.lower() == PREVIOUS:
+            in_force = next((spec for spec in self.specs if spec.in_force), None)
+            if in_force is None or (previous := self.before(in_force, other_text=True)) is None:
+                raise Refused(
+                    "unknown", f"previous: mesh {self.mesh} has no earlier spec; `qd specs` lists all"
+                )
+            return previous
         specs = {spec.id: spec for spec in self.specs}
         return specs[find_id(text, specs, f"spec in mesh {self.mesh}", "qd specs")]
 
