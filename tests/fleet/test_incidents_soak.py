@@ -31,6 +31,19 @@ SPEC_BACK_OF_TWO: tuple[Step, ...] = (*SPEC_BACK[:1], ("b", "Type 2"), ("2", "")
 NAMED_KEYS = ("Enter", "Escape", "Down")
 
 
+def typed(line: str, then: str = "") -> tuple[Step, ...]:
+    """Returns the steps that type a line into `qd --plain`."""
+    return ((line, ""), ("Enter", then))
+
+
+def confirmed(command: str) -> tuple[Step, ...]:
+    """Returns the steps that type a command into `qd --plain`, and answer its question with yes."""
+    return (*typed(command, "[y/N]"), *typed("y"))
+
+
+PLAIN_SPEC_BACK = confirmed("apply --restore previous")
+
+
 @dataclass(frozen=True)
 class Incident:
     """`begin` causes it. `cause` are texts that a person needs to see to know the cause, after the keys `know` in a console
@@ -44,9 +57,11 @@ class Incident:
     cure: tuple[Step, ...] = ()
     by_hand: Callable[[Site], object] = lambda site: None
     """Repair outside the console: plug in a cable, correct a clock."""
-    plain: tuple[str, ...] = ()
-    """Lines for `qd --plain` that show the cause."""
+    plain_know: str = ""
+    """Line for `qd --plain` that prints the cause, if the summary doesn't have it."""
     plain_cause: tuple[str, ...] = ()
+    """Texts in `qd --plain`, if they differ from `cause`."""
+    plain_cure: tuple[Step, ...] = ()
     operator_key: str = ""
     """Name of a key other than the one of the home."""
     mesh: str = "alpha"
@@ -70,6 +85,11 @@ def kill_host_with_a_program(site: Site) -> None:
     site.apply(SPEC + daemon("mover", f"echo here; {SLEEPS}", "node=web-1,job-1", "count = 1"))
     wait_for(lambda: site.runs("mover"), "the program runs")
     (row,) = [row for row in site.rows("daemons") if row["name"] == "mover"]
+    journal = f"node/{row['node']}"
+    wait_for(
+        lambda: any(r["name"] == journal and r["held"] > 1 and not r["missing"] for r in site.rows("chains")),
+        "other hosts know what it runs",
+    )
     site.pull_plug(row["node"])
 
 
@@ -144,6 +164,7 @@ INCIDENTS = [
         ("db on db-1 crash looping", "unknown option --datadir"),
         lambda site: site.runs("db"),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "a link is cut",
@@ -158,6 +179,7 @@ INCIDENTS = [
         ("1 node runs an older version than installed",),
         lambda site: site.node("job-1")["fresh"] is True,
         cure=((":", ""), ("fleet stale", ""), ("Enter", "1 of 7 nodes"), ("u", "Enter"), ("Enter", "")),
+        plain_cure=confirmed("update job-1"),
         mesh="",
     ),
     Incident(
@@ -166,6 +188,7 @@ INCIDENTS = [
         ("pay on job-1 logs errors", "card service: 401"),
         no_longer_wanted("pay"),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "a file has one copy left",
@@ -180,6 +203,7 @@ INCIDENTS = [
         ("report runs on 0 of 1 nodes", "job-1 is cordoned"),
         lambda site: site.runs("report"),
         cure=(("4", "no node can run it"), ("p", "node job-1"), ("C", "Enter"), ("Enter", "")),
+        plain_cure=confirmed("uncordon job-1"),
     ),
     Incident(
         "the first error of a loud log matters",
@@ -193,7 +217,8 @@ INCIDENTS = [
             ("g", ""),
         ),
         cure=SPEC_BACK,
-        plain=("logs job-1/shop --grep sda1",),
+        plain_cure=PLAIN_SPEC_BACK,
+        plain_know="logs job-1/shop --grep sda1",
         mesh="",
     ),
     Incident(
@@ -202,6 +227,7 @@ INCIDENTS = [
         ("import on job-1", "disk quota exceeded"),
         no_longer_wanted("import"),
         cure=SPEC_BACK_OF_TWO,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "two causes at once",
@@ -209,6 +235,7 @@ INCIDENTS = [
         ("web-2 dead", "feed on job-1", "no space left on device"),
         lambda site: is_alive("web-2")(site) and no_longer_wanted("feed")(site),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
         by_hand=lambda site: site.switch_on("web-2"),
     ),
     Incident(
@@ -217,6 +244,7 @@ INCIDENTS = [
         ("cache on cache-1", "no such volume: data"),
         lambda site: site.runs("cache"),
         cure=(("E", "Spec of mesh beta"), *SPEC_BACK[1:]),
+        plain_cure=confirmed("apply --restore previous --mesh beta"),
         mesh="",
     ),
     Incident(
@@ -241,8 +269,9 @@ INCIDENTS = [
         know=(("/", ""), ("web-1", "web-1  1 of 7"), ("Enter", ""), ("d", "")),
         by_hand=lambda site: site.qd("operators", "grant", f"{site.base}/night.pub", "--role", "operate"),
         cure=(("", "operate ▪ rw"), ("d", "Enter to confirm"), ("Enter", "")),
-        plain=("fleet",),
-        plain_cause=("web-1",),
+        plain_know="drain web-1 --yes",
+        plain_cause=("needs role operate", "ask an admin"),
+        plain_cure=confirmed("drain web-1"),
         operator_key="night",
     ),
     Incident(
@@ -252,7 +281,8 @@ INCIDENTS = [
         is_alive("web-1"),
         know=(("/", ""), ("web-1", "web-1  1 of 7"), ("Enter", ""), ("d", "")),
         cure=(("Escape", ""), ("r", "Resume 1 node"), ("Enter", "")),
-        plain=("fleet web-1",),
+        plain_know="fleet web-1",
+        plain_cure=confirmed("resume web-1"),
         plain_cause=("web-1", "drain"),
     ),
     Incident(
@@ -264,6 +294,7 @@ INCIDENTS = [
         ("shop on web-1", "waits for store"),
         no_longer_wanted("shop"),
         cure=SPEC_BACK_OF_TWO,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "a port is in use",
@@ -271,6 +302,7 @@ INCIDENTS = [
         ("proxy on web-2", "Address already in use"),
         no_longer_wanted("proxy"),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "a file is missing on one host only",
@@ -279,6 +311,7 @@ INCIDENTS = [
         lambda site: site.runs("mail", 2),
         by_hand=lambda site: (site.base / "mail.web-2").write_text("secret"),
         cure=(("4", "; crash looping"), ("r", "Enter"), ("Enter", "")),
+        plain_cure=confirmed("restart web-2/mail"),
     ),
     Incident(
         "memory runs out",
@@ -292,6 +325,7 @@ INCIDENTS = [
         ("import on job-1", "MemoryError"),
         no_longer_wanted("import"),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
     Incident(
         "one host can't resolve names",
@@ -305,6 +339,7 @@ INCIDENTS = [
         ("feed on web-1", "name resolution"),
         no_longer_wanted("feed"),
         cure=SPEC_BACK,
+        plain_cure=PLAIN_SPEC_BACK,
     ),
 ]
 
@@ -316,30 +351,58 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(net, tmp_path, stack)
 
 
-@pytest.mark.parametrize("incident", INCIDENTS, ids=lambda incident: incident.name.replace(" ", "_"))
-def test_cause_is_on_the_screen_and_cured_from_the_console(incident: Incident, site: Site) -> None:
+every_incident = pytest.mark.parametrize(
+    "incident", INCIDENTS, ids=lambda incident: incident.name.replace(" ", "_")
+)
+
+
+@every_incident
+@pytest.mark.parametrize(("columns", "rows"), [(160, 45), (80, 24)])
+def test_cause_is_on_the_screen_and_cured_from_the_console(
+    incident: Incident, columns: int, rows: int, site: Site
+) -> None:
     incident.begin(site)
-    with site.console("--plain", columns=200) as plain:
-        plain.shows("qd>", timeout_s=30)
-        cause = incident.plain_cause or incident.cause
-        for line in incident.plain or ("",):
-            wait_for(partial(_answers, plain, line, cause), f"{cause} in lines", 90, 1.0)
     only = ["--mesh", incident.mesh] if incident.mesh else []
-    if incident.operator_key:
-        only += ["--operator-key", str(site.base / incident.operator_key)]
-    with site.console(*only, columns=80, rows=24) as small, site.console(*only) as wide:
-        for screen, cause in ((small, incident.cause[:1]), (wide, incident.cause)):
-            screen.shows("nodes", "rw", timeout_s=30)
-            press(screen, incident.know)
-            screen.shows(*cause, timeout_s=90)  # at once: the console shows a message for a few seconds only
+    with site.console(*only, *key_option(incident, site), columns=columns, rows=rows) as screen:
+        screen.shows("nodes", "rw", timeout_s=30)
+        press(screen, incident.know)
+        screen.shows(
+            *incident.cause, timeout_s=90
+        )  # at once: the console shows a message for a few seconds only
         incident.by_hand(site)
-        press(wide, incident.cure)
-        try:
-            wait_for(lambda: incident.well(site), "all is well", 75)
-        except AssertionError:
-            print(wide.screen)
-            raise
-    print(f"\n| {incident.name} | {count(incident.know)} | {count(incident.cure)} |", flush=True)
+        press(screen, incident.cure)
+        wait_or_print(screen, lambda: incident.well(site), "all is well")
+    print(
+        f"\n| {columns}×{rows} | {incident.name} | {count(incident.know)} | {count(incident.cure)} |",
+        flush=True,
+    )
+
+
+@every_incident
+def test_cause_is_printed_and_cured_in_plain_lines(incident: Incident, site: Site) -> None:
+    incident.begin(site)
+    with site.console("--plain", *key_option(incident, site), columns=200) as screen:
+        screen.shows("qd>", timeout_s=30)
+        cause = incident.plain_cause or incident.cause
+        wait_or_print(screen, partial(_answers, screen, incident.plain_know, cause), f"{cause} in lines", 1.0)
+        incident.by_hand(site)
+        press(screen, incident.plain_cure)
+        wait_or_print(screen, lambda: incident.well(site), "all is well")
+    know = count(typed(incident.plain_know)) if incident.plain_know else 0
+    print(f"\n| plain | {incident.name} | {know} | {count(incident.plain_cure)} |", flush=True)
+
+
+def key_option(incident: Incident, site: Site) -> list[str]:
+    return ["--operator-key", str(site.base / incident.operator_key)] if incident.operator_key else []
+
+
+def wait_or_print(screen: Terminal, condition: Callable[[], bool], what: str, step_s: float = 0.1) -> None:
+    """Waits for a condition, and prints the screen if it doesn't come true."""
+    try:
+        wait_for(condition, what, 90, step_s)
+    except AssertionError:
+        print(screen.screen)
+        raise
 
 
 def press(screen: Terminal, steps: tuple[Step, ...]) -> None:
@@ -356,9 +419,7 @@ def count(steps: tuple[Step, ...]) -> int:
 
 def _answers(plain: Terminal, line: str, texts: tuple[str, ...]) -> bool:
     """Types a line into `qd --plain`. Returns True if these texts are on the screen."""
-    plain.keys(*([line] if line else []), "Enter")
-    return _says(plain.screen, texts)
-
-
-def _says(screen: str, texts: tuple[str, ...]) -> bool:
-    return all(text in screen for text in texts)
+    if all(text in plain.screen for text in texts):
+        return True
+    press(plain, typed(line))
+    return False
