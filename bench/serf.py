@@ -61,6 +61,9 @@ class Serfs:
         self._rest[name] = b""
         self._selector.register(process.stdout, selectors.EVENT_READ, (name, process))
         self.processes[name] = process
+        until = time.monotonic() + LIMIT_S
+        while not seeds and (name, name) not in self.told and time.monotonic() < until:
+            self.read(0.01)  # the others join through the first agent, and exit if it doesn't listen yet
 
     def read(self, wait_s: float) -> None:
         """Reads the logs for that long and dates each line."""
