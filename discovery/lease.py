@@ -117,9 +117,9 @@ class Lease:
         self._sign, self._verify = sign, verify
         self._candidates: dict[int, int] = {}
         """Candidates' tiers by node id."""
-        self._former_candidates: dict[int, None] = {}
-        """Former candidates. Their claims are void until they are back. A node that never was a candidate may just be
-        unknown still, so its claims are valid until they expire."""
+        self._former_candidates: dict[int, float] = {}
+        """Former candidates, and since when; see `_is_void`. A node that never was a candidate may just be unknown still,
+        so its claims are valid until they expire."""
         self._newest_orders: dict[int, tuple[int, int]] = {}
         """Newest (epoch, renewal) of each holder; anything not newer is a repetition."""
         self._highest_epoch = 0
@@ -150,6 +150,13 @@ class Lease:
     def holder(self) -> int | None:
         """Id of the holder as far as this node knows; None if the lease is vacant (as of the last input)."""
         return None if self._reported is None else self._reported[0]
+
+    @property
+    def last_holder(self) -> int | None:
+        """Id of the holder of the current claim, even if that has expired here; None after a release. A node that gets
+        no renewals may only ever see old claims."""
+        held = self._current
+        return None if held is None or held.claim.released else held.claim.holder_id
 
     @property
     def candidate(self) -> bool:
@@ -193,11 +200,12 @@ class Lease:
 
     def set_candidates(self, kinds: Mapping[int, str], now: float) -> None:
         """Sets the kinds by id of all nodes that are present and not Updating, this node included if it may hold the
-        lease. Call this on every change. If the holder is no longer a candidate, the lease is vacant at once."""
+        lease. Call this on every change, also of `last_holder`. If the holder is no longer a candidate, the lease is vacant
+        at once."""
         self._set_time(now)
-        ids = eligible_holders(kinds, self.holder)
+        ids = eligible_holders(kinds, self.last_holder)
         for node in self._candidates.keys() - ids.keys():
-            self._former_candidates[node] = None
+            self._former_candidates[node] = now
         for node in ids:
             self._former_candidates.pop(node, None)
         while len(self._former_candidates) > _MAX_HOLDERS:
@@ -353,9 +361,19 @@ class Lease:
         claim, holder = entry.claim, entry.claim.holder_id
         if holder == self.id:
             return self._is_holder
-        if claim.released or holder in self._former_candidates:
+        if claim.released or self._is_void(entry):
             return False
         return now < entry.expires or (not self.candidate and holder in self._candidates)
+
+    def _is_void(self, entry: _HeardClaim) -> bool:
+        """Returns True for a claim of a node that is no candidate any more.
+
+        Later claims of a stand-in count again: it may be alive and only have lost its place among the few candidates. Two
+        such holders would otherwise ignore and outbid each other for ever."""
+        since = self._former_candidates.get(entry.claim.holder_id)
+        if since is None:
+            return False
+        return entry.claim.tier < STAND_IN or entry.made_at < since + self.config.direct_fresh_s
 
     def _weight(self, entry: _HeardClaim, at: float, now: float) -> Weight:
         """Returns the weight of a claim whose holder was last known to be active at `at`. A node that gets no renewals
@@ -534,7 +552,7 @@ class Lease:
                 reason = reason or "heard"
             else:
                 self._vacant_at = now
-                gone = held.claim.holder_id in self._former_candidates
+                gone = self._is_void(held)
                 reason = reason or ("released" if held.claim.released else "gone" if gone else "expired")
             self._effects.append(LeaseChanged(state and state[0], pub, self.epoch, reason, self._is_holder))
         self._expected_wake_at = max(now, self.deadline())

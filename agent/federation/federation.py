@@ -194,6 +194,7 @@ class Federation:
             self.inventory_sync.update_members()
             self.candidates.update()
             self.directory_server.schedule_update()
+        self.candidates.update_if_holder_changed()
         for effect in self.lease.drain():
             self._apply_lease_effect(effect)
         for event in self.directory.drain():

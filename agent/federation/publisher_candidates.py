@@ -47,6 +47,8 @@ class PublisherCandidates:
         self._changed = swim.watch_changes()
         self._regulars: dict[int, Member] = {}
         """Present gateways and consoles, with this node if it is one."""
+        self._holder: int | None = None
+        """Holder of the lease when the candidates were last chosen."""
 
     @property
     def active(self) -> bool:
@@ -58,9 +60,14 @@ class PublisherCandidates:
         if self._is_regular:
             self._join_backbone()
 
+    def update_if_holder_changed(self) -> None:
+        """Updates the candidates if another node has claimed the lease, because a stand-in that holds it is one of them."""
+        if self._federation.lease.last_holder != self._holder:
+            self.update()
+
     def update(self) -> None:
         """Updates the lease's candidates, and the gateways that relay to this node, after members have changed."""
-        swim = self._swim
+        swim, self._holder = self._swim, self._federation.lease.last_holder
         for node in (swim.local.id, *self._changed):
             member = swim.local if node == swim.local.id else swim.present.get(node)
             if member is not None and member.present and member.record.kind in TIERS:
@@ -83,7 +90,7 @@ class PublisherCandidates:
 
     def _stand_ins(self) -> dict[int, str]:
         """Returns the first few nodes by id, and the lease holder. No more than these ever stand in."""
-        swim, holder = self._swim, self._federation.lease.holder
+        swim, holder = self._swim, self._holder
         candidates = [swim.local] if self._may_hold(swim.local) else []
         others = (swim.present[node] for node in swim.ring)
         candidates += islice((member for member in others if self._may_hold(member)), STAND_INS)

@@ -38,6 +38,8 @@ class Side:
     epoch: int = 0
     """On its disk."""
     candidates: dict[int, str] = field(default_factory=dict)
+    holder: int | None = None
+    """Last holder when the candidates were set."""
     can_publish: bool = True
     told: list[LeaseTold] = field(default_factory=list)
     published: list[float] = field(default_factory=list)
@@ -142,8 +144,8 @@ class LeaseNet(Net):
             and member.state is not State.UPDATING
             and (member.record.kind in CANDIDATES or not (side.old or self.side(self.by_id[member.id]).old))
         }
-        if may != side.candidates:
-            side.candidates = may
+        if (may, lease.last_holder) != (side.candidates, side.holder):
+            side.candidates, side.holder = may, lease.last_holder
             lease.set_candidates(may, now)
         while effects := lease.drain():
             for effect in effects:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from discovery.lifecycle import State
@@ -301,6 +303,38 @@ def test_a_mesh_without_gateways_has_one_holder_and_gives_the_lease_to_the_gatew
     assert net.run_until(lambda: net.one_holder() and the_holder(net) is gateway, 8), net.report()
     net.kill(gateway)
     assert net.run_until(lambda: net.one_holder() and the_holder(net) is not gateway, 12), net.report()
+
+
+def assert_one_lasting_holder(net: LeaseNet) -> None:
+    net.run(40)
+    since = net.now
+    net.run(60)
+    assert net.one_holder() and changes_since(net, since) == [], net.report()
+
+
+@pytest.mark.parametrize("seed", [19, 30, 52])
+def test_stand_ins_that_held_the_lease_during_splits_agree_on_one_holder(seed: int) -> None:
+    rng, net = random.Random(seed), LeaseNet(seed)
+    net.mesh(*["compute"] * 7)
+    net.run(12)
+    for _ in range(3):
+        net.split(rng.sample(range(7), rng.choice((1, 1, 2, 3))))
+        net.run(40)
+        net.heal()
+        net.run(45)
+    assert_one_lasting_holder(net)
+
+
+@pytest.mark.parametrize("seed", [68, 86, 223, 331])
+def test_stand_ins_that_start_on_busy_hosts_agree_on_one_holder(seed: int) -> None:
+    rng, net = random.Random(seed), LeaseNet(seed)
+    for index in range(12):
+        net.add(kind="compute", seeds=(rng.randrange(index),) if index else ())
+        if rng.random() < 0.3 and not (busy := rng.choice(net.nodes)).paused:
+            net.pause(busy)
+            net.at(net.now + rng.uniform(0.2, 2), net.resume, busy)
+        net.run(rng.uniform(0, 0.9))
+    assert_one_lasting_holder(net)
 
 
 def test_a_gateway_that_is_back_soon_finds_nobody_in_its_place() -> None:

@@ -31,9 +31,8 @@ class World:
             local=member(1, kind), present=present, ring=sorted(present), watch_changes=lambda: set(present)
         )
         me: Any = SimpleNamespace(settings=SimpleNamespace(kind="console"))
-        meshes: Any = SimpleNamespace(
-            identity=object(), lease=SimpleNamespace(holder=None, set_candidates=self._take)
-        )
+        self.lease = SimpleNamespace(last_holder=None, set_candidates=self._take)
+        meshes: Any = SimpleNamespace(identity=object(), lease=self.lease)
         contacts: Any = SimpleNamespace(keep_gateway_link=self._keep)
         self.candidates = PublisherCandidates(me, swim, self.life, contacts, meshes)
         self.names = {one.id: one.record.name for one in (swim.local, *others)}
@@ -63,6 +62,15 @@ def test_candidates_without_gateway_or_console_are_few_stand_ins() -> None:
     known = [member(number, "compute") for number in range(3, 9)]
     world = World(member(2, "compute", fresh=None), *known, kind="compute")
     assert world.update() == {"web1", "web3", "web4", "web5"}
+
+
+def test_stand_in_becomes_a_candidate_when_its_claim_arrives() -> None:
+    others = [member(number, "compute") for number in range(2, 9)]
+    world = World(*others, kind="compute")
+    assert "web8" not in world.update()
+    world.lease.last_holder = others[-1].id
+    world.candidates.update_if_holder_changed()
+    assert others[-1].id in world.kinds
 
 
 def test_stopping_node_is_no_candidate() -> None:
