@@ -83,6 +83,9 @@ class DaemonRunner:
         except Exception:
             traceback.print_exc()
             return 1
+        finally:
+            # Otherwise Python prints an error if SIGTERM comes after the event loop has closed its wake-up socket.
+            signal.set_wakeup_fd(-1)
 
     async def _run_process(self) -> int:
         """Runs `process` and returns the exit status. Keeps a `sys.exit` for the caller of `run`.

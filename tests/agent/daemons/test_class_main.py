@@ -252,3 +252,30 @@ def test_class_has_tls_and_all_hashes_though_its_process_starts_without_openssl(
             assert harness.lines() == ["runs 0", "False", "SSLError"]
 
     asyncio.run(play())
+
+
+SIGNAL_WHILE_LOOP_CLOSES = """
+import asyncio, signal
+from agent.daemons.sdk import MeshDaemon
+
+class Inner(MeshDaemon):
+    name = "inner"
+    async def process(self):
+        loop = asyncio.get_running_loop()
+        close = loop._close_self_pipe
+        loop._close_self_pipe = lambda: (close(), signal.raise_signal(signal.SIGTERM), print("closed"))
+"""
+
+
+def test_stop_signal_that_comes_while_the_class_ends_leaves_no_traceback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install_class(tmp_path / "site", SIGNAL_WHILE_LOOP_CLOSES, monkeypatch)
+
+    async def play() -> None:
+        async with supervised(tmp_path / "place", SPEC) as harness:
+            await harness.supervisor.start("d")
+            await harness.wait_for_line("closed")
+            assert not any("Error" in line for line in harness.lines()), harness.lines()
+
+    asyncio.run(play())
