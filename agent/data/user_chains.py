@@ -287,6 +287,7 @@ class UserChains:
         self._state.keep.pop(name, None)
         self._known_other_holders.pop(name, None)
         self._replicas.held_chains.discard(name)
+        self.notify_readers(name)
         end = self._store.head_of(name, self._store.pub)
         if end.id and end.id >= self._own_end_number(name):
             self._state.ends[name] = end
@@ -448,7 +449,7 @@ class UserChains:
     # --- reading
 
     def notify_readers(self, chain: str) -> None:
-        """Wakes readers that follow a chain, because it has new records."""
+        """Wakes readers that follow a chain, because it has new records or was dropped."""
         for event, name in self._reader_events.items():
             if name == chain:
                 event.set()
