@@ -3,7 +3,7 @@
 Reads commands from stdin, and writes events as JSON lines to stdout. Started by `python -m
 tests.agent.daemons.supervisor_child FOLDER SPECS`. The commands are `start NAME`, and `exec`, which executes the
 program anew in the same process. With `--forks` each line of stdin is a folder: a forked copy of this process
-supervises there, writes `{"at": "start"}` and starts every daemon."""
+supervises there, writes `{"at": "start", "pid": PID}` and starts every daemon."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def supervise(folder: Path, specs: dict[str, DaemonSpec], commands: bool) 
     )
     write_line({"adopted": await supervisor.adopt_processes(specs), "pid": os.getpid()})
     if not commands:
-        write_line({"at": "start"})
+        write_line({"at": "start", "pid": os.getpid()})
         await asyncio.gather(*(supervisor.start(name) for name in specs))
         await asyncio.sleep(60)
         return
@@ -57,7 +57,6 @@ def main() -> None:
         if pid == 0:
             asyncio.run(supervise(Path(line.strip()), specs, commands=False))
             os._exit(0)
-        write_line({"forked": pid})
         os.waitpid(pid, 0)
 
 

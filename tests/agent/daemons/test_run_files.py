@@ -171,8 +171,7 @@ def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
         for n in range(ROUNDS):
             folder = tmp_path / str(n)
             zygote.send(str(folder))
-            pid = zygote.read_line("forked")["forked"]
-            zygote.read_line("at")
+            pid = zygote.read_line("at")["pid"]
             time.sleep(n * 0.002)
             os.kill(pid, signal.SIGKILL)
             asyncio.run(take_over(folder))
@@ -186,8 +185,7 @@ def test_orphans_of_agent_killed_at_any_moment_of_a_start_are_killed(tmp_path: P
         for n in range(ROUNDS // 2):
             folder = tmp_path / str(n)
             zygote.send(str(folder))
-            pid = zygote.read_line("forked")["forked"]
-            zygote.read_line("at")
+            pid = zygote.read_line("at")["pid"]
             time.sleep(n * 0.003)
             os.kill(pid, signal.SIGKILL)
             ended += end_daemons([folder]) == ["d"]
