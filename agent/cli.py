@@ -17,10 +17,10 @@ with StartupInterrupt():
 
     import click
 
-    from agent.config import Settings, load
-    from agent.home import Home
-    from agent.options import AGENT_OPTIONS, click_options
+    from agent.core.settings.config import Settings, load
+    from agent.core.settings.options import AGENT_OPTIONS, click_options
     from agent.process import pid1
+    from agent.process.home import Home
     from discovery.errors import QuarterdeckError
 
 USAGE_ERROR = 2
@@ -61,7 +61,7 @@ def run(settings: Settings, home: Home) -> int:
     gc.disable()
     import asyncio
 
-    from agent import build_id
+    from agent.process import build_id
 
     build_id.running_build()  # has the next import read one file in place of hundreds
     from agent.node.node import Node
@@ -85,10 +85,10 @@ def _raise_descriptor_limit() -> None:
 
 def check_self(settings: Settings, home: Home) -> int:
     """Checks that the code on disk starts with these settings: imports everything, and reads keys and state."""
-    from agent import build_id
-    from agent.admission.keyring import KeyFile
-    from agent.event_log import wall_ms
+    from agent.mesh.admission.keyring import KeyFile
     from agent.node.node import Node
+    from agent.process import build_id
+    from agent.process.event_log import wall_ms
 
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)

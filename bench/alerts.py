@@ -9,8 +9,8 @@ from agent.alerts.alert_record import AlertBook, new_alert_id
 from agent.alerts.evaluation import Evaluation, Now, Rule
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows
-from agent.spec.spec_file import AlertSpec
-from agent.views.fleet import NodeRow
+from agent.core.spec.spec_file import AlertSpec
+from agent.core.views.fleet import NodeRow
 from bench.figures import Figure
 from bench.fleet import Hangar
 from bench.table import rows

@@ -13,18 +13,18 @@ from pathlib import Path
 
 import psutil
 
-from agent.data.blob_server import BlobServer
-from agent.data.blobs import BlobStore
-from agent.data.chunks import CHUNK_BYTES, chunk_count, hash_chunks, list_digest
-from agent.data.holdings import Holdings, Item, OwnHoldings
-from agent.reconciler.fold import fold
-from agent.reconciler.inputs import Tick
-from agent.reconciler.reconcile import run_pass
-from agent.reconciler.state import EngineState
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.fold import fold
+from agent.core.reconciler.inputs import Tick
+from agent.core.reconciler.reconcile import run_pass
+from agent.core.reconciler.state import EngineState
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.copies.blob_server import BlobServer
+from agent.engine.copies.blobs import BlobStore
+from agent.engine.copies.chunks import CHUNK_BYTES, chunk_count, hash_chunks, list_digest
+from agent.engine.copies.holdings import Holdings, Item, OwnHoldings
 from bench.figures import Figure
 from bench.fleet import Hangar
-from tests.agent.data.replica_simulation import Sim, in_virtual_time
+from tests.agent.engine.copies.replica_simulation import Sim, in_virtual_time
 from tests.discovery.links.loopback_links import listening
 
 MIB = 2**20
@@ -32,8 +32,8 @@ MIB = 2**20
 PULLER = """
     import asyncio, sys, time
     from pathlib import Path
-    from agent.data.blobs import BlobStore
-    from agent.data.blob_fetch import LinkSource, WantedBlob, fetch
+    from agent.engine.copies.blobs import BlobStore
+    from agent.engine.copies.blob_fetch import LinkSource, WantedBlob, fetch
     from tests.discovery.links.loopback_links import dial_as_client
     place, port, hash, size, digest = Path(sys.argv[1]), *sys.argv[2:]
 

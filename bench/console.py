@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from agent.home import Home
+from agent.process.home import Home
 from bench.figures import Figure
 from bench.fleet import BIN, Fleet, Hangar, end, environment
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.figures import Figure
 from bench.fleet import Hangar
-from tests.agent.network.fake_members import fake_mesh
+from tests.agent.mesh.network.fake_members import fake_mesh
 
 SIZES = (100, 1_000, 3_000, 10_000)
 REST_S = 3.0

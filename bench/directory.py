@@ -17,9 +17,9 @@ from typing import Any
 
 import psutil
 
-from agent.admission.bootstrap import create_mesh
-from agent.home import Home, read_identity, read_secret
-from agent.host.addresses import host_fingerprint
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home, read_identity, read_secret
+from agent.process.system.addresses import host_fingerprint
 from bench.figures import Figure
 from bench.fleet import Hangar, end, environment
 from discovery.backbone import GossipBackbone

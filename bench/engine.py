@@ -6,9 +6,8 @@ import random
 import time
 from collections.abc import Callable, Iterator
 
-from agent.engine.loop import LoopClock, MeshLoop
-from agent.reconciler.fold import fold
-from agent.reconciler.inputs import (
+from agent.core.reconciler.fold import fold
+from agent.core.reconciler.inputs import (
     ActionOutcome,
     DaemonIntent,
     DaemonLifecycle,
@@ -22,10 +21,11 @@ from agent.reconciler.inputs import (
     Scores,
     Tick,
 )
-from agent.reconciler.reconcile import reconcile, run_pass
-from agent.reconciler.snapshot import SnapshotBuilder
-from agent.reconciler.state import EngineState
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.reconcile import reconcile, run_pass
+from agent.core.reconciler.snapshot import SnapshotBuilder
+from agent.core.reconciler.state import EngineState
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.loop import LoopClock, MeshLoop
 from bench.figures import Figure
 from bench.fleet import Hangar
 

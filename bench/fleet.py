@@ -23,8 +23,8 @@ from typing import Any
 
 import msgspec
 
-from agent.admission.bootstrap import create_mesh
-from agent.home import Home
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home
 
 BIN = Path(sys.executable).parent
 MESH = "bench"

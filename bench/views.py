@@ -19,7 +19,7 @@ import psutil
 from bench.console import Screen, on_terminal
 from bench.figures import Figure
 from bench.fleet import BIN, Hangar, end
-from tests.agent.network.fake_members import fake_mesh
+from tests.agent.mesh.network.fake_members import fake_mesh
 
 SIZES = (1_000, 5_000)
 VIEWS = "1234567890"

@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 if TYPE_CHECKING:
-    from agent.home.home import Home
+    from agent.process.home.home import Home
     from tui.client.client import Client
 
 HOSTS = {
@@ -141,7 +141,7 @@ async def draw_picture(home: Home, name: str, keys: Sequence[str], folder: Path)
 
 async def draw(folder: Path) -> None:
     """Starts the fleet, causes the trouble, draws every picture, and stops the fleet."""
-    from agent.home.home import Home
+    from agent.process.home.home import Home
 
     with tempfile.TemporaryDirectory(prefix="qd-") as root:
         home = Home.open(root)
@@ -185,7 +185,7 @@ def tidy(svg: str) -> str:
 
 
 def cells(text: str) -> int:
-    from agent.views.safe_text import width
+    from agent.core.views.safe_text import width
 
     return width(text)
 

@@ -8,7 +8,7 @@ import sys
 CODE = """
 import sys
 import agent.cli, agent.node.node
-unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.views"}
+unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.core.views"}
 unused |= {"asyncssh.process", "difflib", "statistics", "typing_extensions"}
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
@@ -37,7 +37,7 @@ asyncio.run(main())
 HASHING = """
 import sys
 import discovery.lazy_openssl, hashlib
-from agent.data.chunks import hash_chunks
+from agent.engine.copies.chunks import hash_chunks
 before, slow = hashlib.sha256, hashlib.sha256(b"abc").digest()
 hash_chunks([b"abc"])
 assert "_hashlib" in sys.modules and hashlib.sha256 is not before and hashlib.sha256(b"abc").digest() == slow

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from agent.ops import message as opmessage
+from agent.core.ops import message as opmessage
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 
 OK, FAILED, USAGE, UNREACHABLE, NOT_AUTHORISED, TIMED_OUT, STALE = range(7)
@@ -85,7 +85,7 @@ def status_of(error: QuarterdeckError) -> int:
 def error_line(text: str, status: int, command: str | None) -> str:
     """Formats an error as `qd: <what>: <why>; <what to do>` on one line that is safe to print. What to do follows from
     a refusal's code in brackets at the end of the text, else from the status."""
-    from agent.views.safe_text import clean
+    from agent.core.views.safe_text import clean
 
     said = " ".join(clean(text).split()).rstrip(".") or "failed"
     if ": " not in said:

@@ -19,18 +19,18 @@ from agent.alerts.alert_record import RECORD_KIND, Alert, AlertBook, with_news
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.notifier_election import ELECTED, Candidate, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
-from agent.chain.admin.admin_state import Acked, AdminState
-from agent.chain.hlc import Position, parse_stamp
-from agent.chain.replication.feed_server import ALERTS, Peer
+from agent.core.chain.admin.admin_state import Acked, AdminState
+from agent.core.chain.hlc import Position, parse_stamp
+from agent.core.chain.replication.feed_server import ALERTS, Peer
+from agent.core.node_context import NodeContext
+from agent.core.reconciler.inputs import LocalFailure
+from agent.core.spec.alert_rules import with_job_alert
+from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.node_context import NodeContext
+from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
-from agent.reconciler.inputs import LocalFailure
-from agent.spec.alert_rules import with_job_alert
-from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.gossip_pool import GossipPool
 from discovery.identity import node_id
@@ -405,7 +405,7 @@ class AlertManager:
         can never fire."""
         if not self.spec:
             return []
-        from agent.alerts.matchers import can_never_fire  # late: loads agent.views
+        from agent.alerts.matchers import can_never_fire  # late: loads agent.core.views
 
         told = [alert for alert in self.spec.values() if alert.to or alert.run]
         able = {alert.name: self.count_able(alert.name) for alert in told}

@@ -11,9 +11,12 @@ import msgspec
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
-from agent.chain.admin.admin_state import AdminState, Silence
-from agent.event_log import wall_ms
-from agent.network.call_params import (
+from agent.core.chain.admin.admin_state import AdminState, Silence
+from agent.core.node_context import NodeContext
+from agent.core.spec.alert_rules import needs_of
+from agent.core.spec.parser import read_spec
+from agent.core.spec.spec_file import AlertSpec, FleetSpec
+from agent.mesh.network.call_params import (
     CARRIERS,
     MEMBER,
     OPERATE,
@@ -26,11 +29,8 @@ from agent.network.call_params import (
     streams,
     text_of,
 )
-from agent.node_context import NodeContext
+from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Fanout, rows_of
-from agent.spec.alert_rules import needs_of
-from agent.spec.parser import read_spec
-from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.links import Handler, Link
 from discovery.member import Member

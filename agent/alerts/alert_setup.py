@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from agent.alerts.alert_manager import AlertManager
+from agent.core.node_context import NodeContext
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
-from agent.inventory.inventory import Inventory
-from agent.node_context import NodeContext
+from agent.mesh.inventory.inventory import Inventory
 from agent.process.shutdown import Shutdown
 from agent.rpc.member_rows import MemberRows
 from discovery.gossip_pool import GossipPool
@@ -47,7 +47,9 @@ def make_alerts(
 
     @functools.cache
     def rows() -> LocalRows:
-        from agent.alerts.local_rows import LocalRows  # late: loads agent.views, which only notifiers need
+        from agent.alerts.local_rows import (
+            LocalRows,  # late: loads agent.core.views, which only notifiers need
+        )
 
         return LocalRows(pool.swim, view, inventory)
 

@@ -13,7 +13,7 @@ from agent.alerts.alert_record import DAEMON, DEAD, Alert
 from agent.alerts.dispatch import dispatch, make_notification
 from agent.alerts.evaluation import FIRING, NEVER, OVER, mark_notified
 from agent.alerts.partition import MeshSight
-from agent.event_log import wall_ms
+from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 300.0

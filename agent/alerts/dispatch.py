@@ -9,8 +9,8 @@ from agent.alerts.alert_record import DEAD, Alert
 from agent.alerts.evaluation import OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification, notify
 from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
-from agent.event_log import wall_ms
-from agent.spec.spec_file import AlertSpec
+from agent.core.spec.spec_file import AlertSpec
+from agent.process.event_log import wall_ms
 
 
 async def dispatch(

@@ -32,13 +32,13 @@ from agent.alerts.matchers import (
 from agent.alerts.partition import MeshSight
 from agent.alerts.recent_starts import RecentStarts
 from agent.alerts.remote_rows import POLL_EVERY_S, RemoteRows
-from agent.chain.admin.admin_state import AdminState
-from agent.event_log import wall_ms
+from agent.core.chain.admin.admin_state import AdminState
+from agent.core.spec.alert_rules import for_ms, reminder_ms
+from agent.core.views.fleet import NodeRow
+from agent.core.views.registry import LocatorError
+from agent.core.views.safe_text import shorten
+from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.spec.alert_rules import for_ms, reminder_ms
-from agent.views.fleet import NodeRow
-from agent.views.registry import LocatorError
-from agent.views.safe_text import shorten
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from agent.event_log import wall_ms
-from agent.inventory.inventory import Inventory
-from agent.inventory.inventory_entry import UNTRACKED_KIND
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
+from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows
 from discovery.identity import id_text
 from discovery.lifecycle import State

@@ -17,16 +17,16 @@ from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert,
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.evaluation import Now, span_text
 from agent.alerts.match_groups import MatchGroups
-from agent.chain.admin.admin_state import Silence
-from agent.spec.spec_file import AlertSpec
-from agent.views import formatting
-from agent.views.alerts import AlertRow
-from agent.views.daemons import DaemonRow
-from agent.views.failures import FailureRow
-from agent.views.fleet import NodeRow
-from agent.views.locator import Field, Locator, Predicate, Term, compile_filter, parse
-from agent.views.meshes import MeshRow
-from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
+from agent.core.chain.admin.admin_state import Silence
+from agent.core.spec.spec_file import AlertSpec
+from agent.core.views import formatting
+from agent.core.views.alerts import AlertRow
+from agent.core.views.daemons import DaemonRow
+from agent.core.views.failures import FailureRow
+from agent.core.views.fleet import NodeRow
+from agent.core.views.locator import Field, Locator, Predicate, Term, compile_filter, parse
+from agent.core.views.meshes import MeshRow
+from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 
 STATE_COLUMNS = frozenset(
     {

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import NamedTuple
 
-from agent.spec.alert_rules import ReceiverNeeds, needs_of
-from agent.spec.assignment_bits import AssignmentBits
-from agent.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import ReceiverNeeds, needs_of
+from agent.core.spec.assignment_bits import AssignmentBits
+from agent.core.spec.spec_file import AlertSpec
 
 START_BYTES = 6
 CAPABILITIES_MAX = 256

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
-from agent.views.fleet import NodeRow
+from agent.core.views.fleet import NodeRow
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
 from discovery.member import Member

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.host.textfiles import decode_text
-from agent.spec.alert_rules import ReceiverNeeds, is_url
-from agent.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import ReceiverNeeds, is_url
+from agent.core.spec.spec_file import AlertSpec
+from agent.process.system.textfiles import decode_text
 
 FOLDER = "contacts"
 URLS_MAX = 32

@@ -7,14 +7,14 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.core.views.chains import Chains
+from agent.core.views.daemons import Daemons
+from agent.core.views.failures import FailureRow, Failures
+from agent.core.views.jobs import Jobs
+from agent.core.views.meshes import mesh_rows
+from agent.core.views.services import with_services
 from agent.daemons.supervisor import UNWATCHED_END
-from agent.federation.federation import Federation
-from agent.views.chains import Chains
-from agent.views.daemons import Daemons
-from agent.views.failures import FailureRow, Failures
-from agent.views.jobs import Jobs
-from agent.views.meshes import mesh_rows
-from agent.views.services import with_services
+from agent.mesh.federation.federation import Federation
 
 POLL_EVERY_S = {"meshes": 1.0, "daemons": 5.0, "chains": 5.0, "failures": 5.0, "jobs": 5.0}
 """Seconds between two fetches of each view, while an alert uses it."""

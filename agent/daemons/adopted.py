@@ -1,6 +1,6 @@
 """Interfaces of the units and containers that a spec adopts, as the supervisor uses them.
 
-`agent.services` implements them with systemd and the container engines.
+`agent.host.services` implements them with systemd and the container engines.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.reported_health import Condition
-from agent.spec.spec_file import DaemonSpec
 
 TAKEN_OVER_MS = 1_000
 """Age from which on a program that is reported as started was not started by this agent."""
@@ -19,7 +19,7 @@ def taken_over_text(running_ms: int) -> str:
     """Returns the reason of a start that was none: the program had run before; empty for a real start."""
     if running_ms < TAKEN_OVER_MS:
         return ""
-    from agent.views.formatting import age  # imported here because an idle agent needs no views
+    from agent.core.views.formatting import age  # imported here because an idle agent needs no views
 
     return f"taken over, it had run for {age(running_ms)}"
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.spec.parser import read_resources
+from agent.core.spec.spec_file import DaemonSpec, Resources
 from agent.daemons.launch import command_of, run_command
 from agent.daemons.run_files import new_run
 from agent.daemons.supervisor_context import SupervisorContext
-from agent.reconciler.actions import DispatchError
-from agent.spec.parser import read_resources
-from agent.spec.spec_file import DaemonSpec, Resources
 from discovery.errors import LocalError
 
 LOAD_TIMEOUT_S = 30.0

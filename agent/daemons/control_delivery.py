@@ -14,17 +14,17 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from agent.daemons.launch import run_command, signal_by_name
-from agent.daemons.notify_socket import abstract_address
-from agent.reconciler.actions import DispatchError
-from agent.reconciler.daemon_controls import (
+from agent.core.reconciler.actions import DispatchError
+from agent.core.reconciler.daemon_controls import (
     BackpressureOff,
     BackpressureOn,
     DaemonControl,
     DrainFinish,
     DrainStart,
 )
-from agent.spec.spec_file import ControlHooks, DaemonSpec, Hook
+from agent.core.spec.spec_file import ControlHooks, DaemonSpec, Hook
+from agent.daemons.launch import run_command, signal_by_name
+from agent.daemons.notify_socket import abstract_address
 
 HOOK_TIMEOUT_S = 30.0
 QUEUE_MAX = 16

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from agent.reconciler.daemon_controls import DaemonControl
-from agent.reconciler.inputs import DaemonHealth
+from agent.core.reconciler.daemon_controls import DaemonControl
+from agent.core.reconciler.inputs import DaemonHealth
 
 Health: TypeAlias = DaemonHealth | tuple[DaemonHealth, str]
 HEALTHY = DaemonHealth.HEALTHY

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from agent.daemons import safe_files
 from agent.daemons.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.daemons.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
-from agent.host.textfiles import strip_colours
+from agent.process.system.textfiles import strip_colours
 
 MEMORY_LINES = 2048
 MEMORY_BYTES = 1 << 20

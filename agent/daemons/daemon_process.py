@@ -11,6 +11,10 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.reconciler.daemon_controls import DaemonControl, Shutdown
+from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.adopted import taken_over_text
 from agent.daemons.control_delivery import ControlSender, hook_environment, limit_grace
 from agent.daemons.daemon_log import DaemonLog
@@ -46,10 +50,6 @@ from agent.process.process_id import (
     signal_one,
     stat_of,
 )
-from agent.reconciler.actions import DispatchError
-from agent.reconciler.daemon_controls import DaemonControl, Shutdown
-from agent.reconciler.inputs import DaemonHealth, DaemonLifecycle
-from agent.spec.spec_file import DaemonSpec
 
 EARLY_EXIT_S = 60.0
 """An exit before this time is taken for a fault of the command or its settings, and explained with its output."""

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.reconciler.daemon_controls import DaemonControl, Shutdown
+from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons import safe_files
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES, MeshDaemon, condition_of, overrides
-from agent.reconciler.daemon_controls import DaemonControl, Shutdown
-from agent.reconciler.inputs import DaemonHealth
 
 REPORT_INTERVAL_S = 0.5
 REPEAT_INTERVAL_S = 15.0

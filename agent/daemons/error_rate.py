@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from agent.daemons.daemon_log import LogLine
-from agent.host.log_levels import level_of
-from agent.host.textfiles import strip_colours
+from agent.process.system.log_levels import level_of
+from agent.process.system.textfiles import strip_colours
 
 WINDOW_MS = 60_000
 SAMPLE_LINES = 200

@@ -6,10 +6,10 @@ import errno
 import os
 from typing import NamedTuple
 
+from agent.core.reconciler.inputs import DaemonLifecycle
 from agent.daemons.daemon_log import escaped
 from agent.daemons.run_files import RunFile
 from agent.process.process_id import UNKNOWN_END, ProcessEnd, signal_name
-from agent.reconciler.inputs import DaemonLifecycle
 
 CLEAN_END = ProcessEnd(0, None)
 

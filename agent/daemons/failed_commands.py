@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.ops.message import is_op_id
 from agent.daemons.daemon_log import escaped
 from agent.daemons.safe_files import write_whole
-from agent.ops.message import is_op_id
 
 LOG_PREFIX = "run:"
 """Stands before the id of a command where the name of a log is expected."""

@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Mapping
 from urllib.parse import SplitResult, urlsplit
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.spec.spec_file import DaemonSpec, HealthCheck
 from agent.daemons.daemon_log import escaped
 from agent.daemons.launch import run_command
 from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
-from agent.reconciler.actions import DispatchError
-from agent.reconciler.inputs import DaemonHealth
-from agent.spec.spec_file import DaemonSpec, HealthCheck
 from discovery.lazy_openssl import load_tls
 
 FIRST_CHECK_S = 1.0

@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.daemon_log import escaped
 from agent.daemons.exec_errors import directory_error, exec_error
 from agent.process.process_id import ProcessEnd, end_of, signal_group
-from agent.reconciler.actions import DispatchError
-from agent.spec.spec_file import DaemonSpec
 
 WITHHELD = re.compile(
     r"QD_.*|SSH_(AUTH_SOCK|AGENT_PID|CONNECTION|CLIENT|TTY|ORIGINAL_COMMAND)|SUDO_.*"

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from agent.host.log_levels import LEVELS, is_as_loud
-from agent.network.call_params import LIMIT_MAX, limit_of, mapping
+from agent.mesh.network.call_params import LIMIT_MAX, limit_of, mapping
+from agent.process.system.log_levels import LEVELS, is_as_loud
 from discovery.errors import RemoteError
 
 LINES_DEFAULT = 2048

@@ -17,8 +17,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.event_log import plain
-from agent.reconciler.inputs import DaemonHealth
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.process.event_log import plain
 
 DATAGRAM_MAX_BYTES = 4096
 STATUS_MAX = 256

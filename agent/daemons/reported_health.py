@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from agent.reconciler.inputs import DaemonHealth, DaemonLifecycle
+from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 
 Condition = tuple[DaemonHealth, str]
 """Health, and the reason or ""."""

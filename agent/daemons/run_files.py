@@ -19,11 +19,11 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.spec.spec_file import RESTARTING_KEYS, DaemonSpec
 from agent.daemons import safe_files
 from agent.daemons.log_timestamps import FileId
 from agent.process.process_id import ProcessId, boot_id
-from agent.reconciler.inputs import DaemonHealth
-from agent.spec.spec_file import RESTARTING_KEYS, DaemonSpec
 from discovery.errors import LocalError
 
 LOCK_TIMEOUT_S = 5.0

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from agent.daemons.daemon_api import HEALTHY, Health, MeshDaemon, degraded, unhealthy
-from agent.daemons.daemon_runner import DaemonRunner
-from agent.reconciler.daemon_controls import (
+from agent.core.reconciler.daemon_controls import (
     BackpressureOff,
     BackpressureOn,
     DaemonControl,
@@ -14,7 +12,9 @@ from agent.reconciler.daemon_controls import (
     DrainStart,
     Shutdown,
 )
-from agent.reconciler.inputs import DaemonHealth
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.daemons.daemon_api import HEALTHY, Health, MeshDaemon, degraded, unhealthy
+from agent.daemons.daemon_runner import DaemonRunner
 
 __all__ = [
     "HEALTHY",

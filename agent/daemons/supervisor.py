@@ -14,6 +14,11 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.reconciler.daemon_controls import DaemonControl
+from agent.core.reconciler.daemon_state import same_process
+from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
+from agent.core.spec.spec_file import DaemonSpec, Resources
 from agent.daemons.adopted import AdoptedUnit, AdoptedUnits
 from agent.daemons.class_requirements import read_requirements
 from agent.daemons.daemon_log import DaemonLog
@@ -22,11 +27,6 @@ from agent.daemons.exec_errors import resource_error
 from agent.daemons.run_files import RunFile, SupervisorLock, fingerprint_of, read_run
 from agent.daemons.supervisor_context import SupervisorContext
 from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run
-from agent.reconciler.actions import DispatchError
-from agent.reconciler.daemon_controls import DaemonControl
-from agent.reconciler.daemon_state import same_process
-from agent.reconciler.inputs import DaemonHealth, DaemonLifecycle
-from agent.spec.spec_file import DaemonSpec, Resources
 from discovery.topic import Topic
 
 POLL_INTERVAL_S = 1.0

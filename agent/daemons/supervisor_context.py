@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
+from agent.core.reconciler.inputs import DaemonLifecycle
 from agent.daemons.launch import environment, readiness_of, user_of
 from agent.daemons.notify_socket import socket_name
 from agent.daemons.run_files import RunFile
 from agent.process.process_id import RUN_MARK
-from agent.reconciler.inputs import DaemonLifecycle
 
 
 class SupervisorContext(msgspec.Struct):

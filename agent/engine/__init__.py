@@ -1,1 +1,1 @@
-"""Engine of a node: runs the pure reconciler (`agent.reconciler`), feeds it with events and carries out its actions."""
+"""Engine of a node: runs the pure reconciler (`agent.core.reconciler`), feeds it with events and carries out its actions."""

@@ -12,20 +12,20 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from agent.chain.journal.journal import TAKEN_ON
+from agent.core.chain.journal.journal import TAKEN_ON
+from agent.core.node_context import NodeContext
+from agent.core.reconciler.inputs import DaemonIntent, Surveyed
+from agent.core.spec.assignment_bits import AssignmentBits
+from agent.core.spec.placement import Candidate, Plan, Planner, Settling, is_bound_to_node, may_run
+from agent.core.spec.resources import UNKNOWN, Capacity, ResourceReservations
+from agent.core.spec.selector import read_selector
+from agent.core.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from agent.daemons.run_files import fingerprint_of
-from agent.data.holdings import Key
-from agent.data.snapshot_restore import SnapshotRestore
+from agent.engine.copies.holdings import Key
+from agent.engine.copies.snapshot_restore import SnapshotRestore
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
-from agent.node_context import NodeContext
 from agent.process.shutdown import Shutdown
-from agent.reconciler.inputs import DaemonIntent, Surveyed
-from agent.spec.assignment_bits import AssignmentBits
-from agent.spec.placement import Candidate, Plan, Planner, Settling, is_bound_to_node, may_run
-from agent.spec.resources import UNKNOWN, Capacity, ResourceReservations
-from agent.spec.selector import read_selector
-from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from discovery.member import Member, Record
 from discovery.swim import Swim
 
@@ -209,7 +209,7 @@ class Assignments:
         """Returns which snapshot of another host a daemon was started from; empty if there was none."""
         if (origin := self.restore.origins.get(name)) is None:
             return ""
-        from agent.views.formatting import age  # imported here because an idle agent needs no views
+        from agent.core.views.formatting import age  # imported here because an idle agent needs no views
 
         return f"from the snapshot of {origin.node}, {age(origin.age_ms)} old"
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.chain.journal.journal import CRASHES, Journal
-from agent.event_log import wall_ms
+from agent.core.chain.journal.journal import CRASHES, Journal
+from agent.core.reconciler.daemon_state import export_backoffs
+from agent.core.reconciler.inputs import BackoffRestored
+from agent.core.reconciler.state import EngineState
+from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
-from agent.reconciler.daemon_state import export_backoffs
-from agent.reconciler.inputs import BackoffRestored
-from agent.reconciler.state import EngineState
 
 REASON_CHARS = 256
 

@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from agent.inventory.inventory import Inventory
-from agent.network.call_params import mapping, octets
-from agent.network.router import Router
-from agent.spec import compat
-from agent.spec.parser import read_spec
+from agent.core.spec import compat
+from agent.core.spec.parser import read_spec
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.network.call_params import mapping, octets
+from agent.mesh.network.router import Router
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.links import Link

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 
-from agent.chain.admin.admin_chain import AdminChain
-from agent.chain.admin.admin_state import Spec, parse_grant
+from agent.core.chain.admin.admin_chain import AdminChain
+from agent.core.chain.admin.admin_state import Spec, parse_grant
+from agent.core.ops.message import ApplySpec, Forget, Grant, Op
+from agent.core.ops.order_args import OrderArgs
+from agent.core.spec.alert_rules import check_mesh
+from agent.core.spec.parser import read_spec
 from agent.engine.build_support import BuildSupport
 from agent.engine.spec_trial import SpecTrial
-from agent.event_log import wall_ms
-from agent.ops.message import ApplySpec, Forget, Grant, Op
-from agent.ops.order_args import OrderArgs
-from agent.spec.alert_rules import check_mesh
-from agent.spec.parser import read_spec
+from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim

@@ -1,6 +1,6 @@
 """Engine of a node, connected to the other parts of the agent.
 
-The pure reconciler (`agent.reconciler`) decides. This module brings its decisions to the daemons, gossip, the event
+The pure reconciler (`agent.core.reconciler`) decides. This module brings its decisions to the daemons, gossip, the event
 stream and the journal, and brings observations of this node and of its peers to the reconciler. Operator settings
 (drain, cordon, maintenance, replicas to drop) are stored durably, so the next process restores them.
 """
@@ -14,23 +14,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from agent.daemons.supervisor import Supervisor
-from agent.data.member_fitness import exempt_chains
-from agent.engine.backoff_store import BackoffStore
-from agent.engine.engine_runtime import EngineRuntime
-from agent.engine.executor import journal_outcomes
-from agent.engine.full_disks import explain_crash, freed_disks, used_folders
-from agent.engine.history_writer import HistoryWriter
-from agent.engine.operator_state import read_operator_state, restored_events, save_operator_state
-from agent.engine.peer_monitor import PeerMonitor
-from agent.engine.recorder import Recorder
-from agent.event_log import wall_ms
-from agent.host.interpreter import replaced_python
-from agent.network.connections import ConnectionPool
-from agent.node_context import NodeContext
-from agent.process.shutdown import Shutdown
-from agent.process.tasks import Tasks
-from agent.reconciler.actions import (
+from agent.core.node_context import NodeContext
+from agent.core.reconciler.actions import (
     Action,
     ApplyBackoff,
     CommitMaintenanceTransition,
@@ -39,9 +24,9 @@ from agent.reconciler.actions import (
     StartDaemon,
     StopDaemon,
 )
-from agent.reconciler.daemon_controls import DaemonControl, DrainFinish, DrainStart
-from agent.reconciler.explain import explain
-from agent.reconciler.inputs import (
+from agent.core.reconciler.daemon_controls import DaemonControl, DrainFinish, DrainStart
+from agent.core.reconciler.explain import explain
+from agent.core.reconciler.inputs import (
     Admin,
     AdminOp,
     DaemonLifecycle,
@@ -53,12 +38,27 @@ from agent.reconciler.inputs import (
     Started,
     Stopping,
 )
-from agent.reconciler.node_lifecycle import Transition
-from agent.reconciler.snapshot import Snapshot
-from agent.reconciler.tuning import EngineConfig
-from agent.services.adoption import ServiceAdoption
-from agent.services.service_managers import ServiceManagers
-from agent.spec.spec_file import DaemonSpec, Resources
+from agent.core.reconciler.node_lifecycle import Transition
+from agent.core.reconciler.snapshot import Snapshot
+from agent.core.reconciler.tuning import EngineConfig
+from agent.core.spec.spec_file import DaemonSpec, Resources
+from agent.daemons.supervisor import Supervisor
+from agent.engine.backoff_store import BackoffStore
+from agent.engine.copies.member_fitness import exempt_chains
+from agent.engine.engine_runtime import EngineRuntime
+from agent.engine.executor import journal_outcomes
+from agent.engine.full_disks import explain_crash, freed_disks, used_folders
+from agent.engine.history_writer import HistoryWriter
+from agent.engine.operator_state import read_operator_state, restored_events, save_operator_state
+from agent.engine.peer_monitor import PeerMonitor
+from agent.engine.recorder import Recorder
+from agent.host.services.adoption import ServiceAdoption
+from agent.host.services.service_managers import ServiceManagers
+from agent.mesh.network.connections import ConnectionPool
+from agent.process.event_log import wall_ms
+from agent.process.shutdown import Shutdown
+from agent.process.system.interpreter import replaced_python
+from agent.process.tasks import Tasks
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text

@@ -12,16 +12,16 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+from agent.core.reconciler.actions import Action
+from agent.core.reconciler.daemon_controls import DaemonControl
+from agent.core.reconciler.inputs import Id, Shutdown
+from agent.core.reconciler.node_lifecycle import Transition
+from agent.core.reconciler.snapshot import Snapshot
+from agent.core.reconciler.tuning import EngineConfig
 from agent.engine.executor import ActionDispatcher, Executor, OutcomeWriter
 from agent.engine.loop import HealthProbe, LoopClock, LoopClosed, MeshLoop, RttProbe, Scorer
 from agent.engine.recorder import Recorder
 from agent.process.ticker import due
-from agent.reconciler.actions import Action
-from agent.reconciler.daemon_controls import DaemonControl
-from agent.reconciler.inputs import Id, Shutdown
-from agent.reconciler.node_lifecycle import Transition
-from agent.reconciler.snapshot import Snapshot
-from agent.reconciler.tuning import EngineConfig
 
 SHUTDOWN_S = 5.0
 """Time for the loop to end by itself at a shutdown; after that its task is cancelled."""

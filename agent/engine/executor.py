@@ -1,6 +1,6 @@
 """Executor: carries out actions, retries those that failed, and records how each one ended.
 
-`agent.reconciler.outbox` decides what is next; the clock, the tasks and the calls are here. A few dispatches run side by
+The reconciler's outbox decides what is next; the clock, the tasks and the calls are here. A few dispatches run side by
 side, so one that hangs blocks no other; each is cancelled after a minute. An exception from a dispatcher or from the
 record, even `SystemExit`, is reported and counted, and the next action goes on. Every outcome goes to the loop as an
 event, and to the record. Only cancelling `run` ends the executor.
@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from agent.chain.record import DISPATCHED, Disposition, Failed, Gated
-from agent.reconciler.actions import Action, document
-from agent.reconciler.actions import DispatchError as DispatchError
-from agent.reconciler.admit import Admission
-from agent.reconciler.inputs import ActionOutcome, Backpressure, Event, Id
-from agent.reconciler.outbox import Blocked, Dispatch, Dropped, Outbox
-from agent.reconciler.tuning import EngineConfig
+from agent.core.chain.record import DISPATCHED, Disposition, Failed, Gated
+from agent.core.reconciler.actions import Action, document
+from agent.core.reconciler.actions import DispatchError as DispatchError
+from agent.core.reconciler.admit import Admission
+from agent.core.reconciler.inputs import ActionOutcome, Backpressure, Event, Id
+from agent.core.reconciler.outbox import Blocked, Dispatch, Dropped, Outbox
+from agent.core.reconciler.tuning import EngineConfig
 
 CANCELLED_RETRY_MS = 1000
 """Delay before an action is sent again whose dispatch was cancelled from inside, by something that it waited for."""

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.reconciler.inputs import DaemonLifecycle, DiskFreed
+from agent.core.reconciler.state import EngineState
+from agent.core.spec.spec_file import DaemonSpec
 from agent.host.disk_usage import on_local_disks
-from agent.host.full_disk import is_full, mount_of, nearest_folder
-from agent.reconciler.inputs import DaemonLifecycle, DiskFreed
-from agent.reconciler.state import EngineState
-from agent.spec.spec_file import DaemonSpec
+from agent.process.system.full_disk import is_full, mount_of, nearest_folder
 
 
 def explain_crash(crash: DaemonLifecycle, folders: list[Path]) -> DaemonLifecycle:

@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.journal.journal import Journal
-from agent.chain.journal.load_records import sample_of
-from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
-from agent.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, fold_postmortem
-from agent.chain.record import FAILURE_KIND_PREFIX, Failed
-from agent.event_log import wall_ms
-from agent.reconciler.failure_record import FailureRecord
-from agent.reconciler.snapshot import Snapshot
+from agent.core.chain.journal.journal import Journal
+from agent.core.chain.journal.load_records import sample_of
+from agent.core.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
+from agent.core.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, fold_postmortem
+from agent.core.chain.record import FAILURE_KIND_PREFIX, Failed
+from agent.core.reconciler.failure_record import FailureRecord
+from agent.core.reconciler.snapshot import Snapshot
+from agent.process.event_log import wall_ms
 from discovery.member import Vitals
 
 STORE_VITALS_EVERY_S = 60.0

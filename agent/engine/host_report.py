@@ -16,13 +16,13 @@ from typing import Any
 import msgspec
 
 from agent.daemons.log_query import LogQuery
-from agent.event_log import wall_ms
 from agent.host.disk_usage import DiskUsage
 from agent.host.kernel_log import KernelLog
+from agent.host.services.host_services import HostServices
+from agent.host.services.largest_processes import LargestProcesses
+from agent.host.services.service import FoundService
+from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.services.host_services import HostServices
-from agent.services.largest_processes import LargestProcesses
-from agent.services.service import FoundService
 from discovery.errors import QuarterdeckError
 from discovery.member import Vitals
 

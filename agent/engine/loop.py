@@ -20,12 +20,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.engine.recorder import Recorder
-from agent.reconciler.actions import Action
-from agent.reconciler.daemon_controls import DaemonControl
-from agent.reconciler.fold import fold
-from agent.reconciler.idleness import is_idle
-from agent.reconciler.inputs import (
+from agent.core.reconciler.actions import Action
+from agent.core.reconciler.daemon_controls import DaemonControl
+from agent.core.reconciler.fold import fold
+from agent.core.reconciler.idleness import is_idle
+from agent.core.reconciler.inputs import (
     ActionOutcome,
     Admin,
     Event,
@@ -40,11 +39,12 @@ from agent.reconciler.inputs import (
     Tick,
     by_id,
 )
-from agent.reconciler.node_lifecycle import NodeLifecycle, Transition
-from agent.reconciler.reconcile import ARMS, run_pass
-from agent.reconciler.snapshot import Snapshot, SnapshotBuilder, document
-from agent.reconciler.state import EngineState
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.node_lifecycle import NodeLifecycle, Transition
+from agent.core.reconciler.reconcile import ARMS, run_pass
+from agent.core.reconciler.snapshot import Snapshot, SnapshotBuilder, document
+from agent.core.reconciler.state import EngineState
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.recorder import Recorder
 from discovery.errors import LocalError
 
 RttProbe = Callable[[], Iterable[tuple[Id, float]]]

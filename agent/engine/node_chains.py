@@ -15,38 +15,38 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agent.admission.bootstrap import restore_genesis
-from agent.chain.admin import audit_rows
-from agent.chain.admin.admin_chain import AdminChain
-from agent.chain.admin.admin_state import AdminState
-from agent.chain.admin.admin_state import Spec as SpecInForce
-from agent.chain.admin.audit_reader import AuditReader
-from agent.chain.hlc import Position
-from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS
-from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.journal_feed import JournalFeed
-from agent.chain.replication.rendezvous import node_chain
-from agent.chain.replication.replicator import Committed, Replicator
-from agent.control.authority import Authority
-from agent.data.user_chains import APPEND, UserChains
+from agent.core.chain.admin import audit_rows
+from agent.core.chain.admin.admin_chain import AdminChain
+from agent.core.chain.admin.admin_state import AdminState
+from agent.core.chain.admin.admin_state import Spec as SpecInForce
+from agent.core.chain.admin.audit_reader import AuditReader
+from agent.core.chain.hlc import Position
+from agent.core.chain.replication.feed_server import ADMIN, ALERTS, JOBS
+from agent.core.chain.replication.feed_store import FeedStore
+from agent.core.chain.replication.journal_feed import JournalFeed
+from agent.core.chain.replication.rendezvous import node_chain
+from agent.core.chain.replication.replicator import Committed, Replicator
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import NAMESPACE, Op, role_suffices
+from agent.core.ops.operators_file import Operators
+from agent.core.reconciler.inputs import LocalFailure
+from agent.core.spec.diff import changes_text
+from agent.core.spec.parser import read_spec
+from agent.core.spec.spec_file import FleetSpec
 from agent.engine.build_support import BuildSupport
 from agent.engine.commit_checks import CommitChecks
+from agent.engine.copies.user_chains import APPEND, UserChains
 from agent.engine.engine import Engine
 from agent.engine.restore import OperatorStateRestore, SpecBackup
 from agent.engine.spec_trial import SpecTrial
-from agent.event_log import wall_ms
-from agent.network.connections import ConnectionPool
-from agent.network.duplicate_identity import PROCESS, DuplicateIdentity, encode_process
-from agent.node_context import NodeContext
-from agent.ops.message import NAMESPACE, Op, role_suffices
-from agent.ops.operators_file import Operators
+from agent.mesh.access.authority import Authority
+from agent.mesh.admission.bootstrap import restore_genesis
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.duplicate_identity import PROCESS, DuplicateIdentity, encode_process
+from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick_or_event
-from agent.reconciler.inputs import LocalFailure
-from agent.spec.diff import changes_text
-from agent.spec.parser import read_spec
-from agent.spec.spec_file import FleetSpec
 from discovery import sshsig
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.journal.journal import TAGS
-from agent.node_context import NodeContext
+from agent.core.chain.journal.journal import TAGS
+from agent.core.node_context import NodeContext
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.member import MAX_TAGS, tags_excess

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.chain.journal.journal import OVERRIDE, STANDING, Journal
-from agent.event_log import wall_ms
-from agent.reconciler.inputs import Admin, AdminOp, Event, Restored
-from agent.reconciler.maintenance_state import MaintenanceState
-from agent.reconciler.node_lifecycle import NodeLifecycle
+from agent.core.chain.journal.journal import OVERRIDE, STANDING, Journal
+from agent.core.reconciler.inputs import Admin, AdminOp, Event, Restored
+from agent.core.reconciler.maintenance_state import MaintenanceState
+from agent.core.reconciler.node_lifecycle import NodeLifecycle
+from agent.process.event_log import wall_ms
 
 
 class OperatorState(msgspec.Struct, frozen=True):

@@ -10,10 +10,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 
-from agent.data.member_fitness import peer_state
-from agent.reconciler.inputs import Health, Id, PeerState
-from agent.reconciler.peer_state import pool_health
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.inputs import Health, Id, PeerState
+from agent.core.reconciler.peer_state import pool_health
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.copies.member_fitness import peer_state
 from discovery.lifecycle import State
 from discovery.member import Member
 

@@ -13,9 +13,9 @@ from typing import BinaryIO
 
 import msgspec
 
-from agent.reconciler.inputs import Event, Id, encode_line
-from agent.reconciler.replay import RunHeader
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.inputs import Event, Id, encode_line
+from agent.core.reconciler.replay import RunHeader
+from agent.core.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError
 
 LINES_MAX = 1000

@@ -10,18 +10,18 @@ import contextlib
 import fcntl
 from pathlib import Path
 
-from agent.chain.admin.admin_chain import AdminChain
-from agent.chain.admin.admin_state import Desired
-from agent.chain.journal.journal import OVERRIDE, STANDING, Journal, read_facts
-from agent.chain.replication.feed_store import FeedStore
+from agent.core.chain.admin.admin_chain import AdminChain
+from agent.core.chain.admin.admin_state import Desired
+from agent.core.chain.journal.journal import OVERRIDE, STANDING, Journal, read_facts
+from agent.core.chain.replication.feed_store import FeedStore
+from agent.core.node_context import NodeContext
+from agent.core.reconciler.inputs import AdminOp
+from agent.core.reconciler.maintenance import EXITED_FROM
+from agent.core.reconciler.node_lifecycle import NodeLifecycle, refusal
+from agent.core.spec.parser import read_spec
+from agent.core.spec.spec_file import FleetSpec
 from agent.engine.engine import Engine
-from agent.event_log import wall_ms
-from agent.node_context import NodeContext
-from agent.reconciler.inputs import AdminOp
-from agent.reconciler.maintenance import EXITED_FROM
-from agent.reconciler.node_lifecycle import NodeLifecycle, refusal
-from agent.spec.parser import read_spec
-from agent.spec.spec_file import FleetSpec
+from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 

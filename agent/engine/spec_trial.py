@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.admin.admin_state import Spec
-from agent.chain.journal.journal import Journal
-from agent.host.deadline import Clocks, Deadline
+from agent.core.chain.admin.admin_state import Spec
+from agent.core.chain.journal.journal import Journal
+from agent.process.system.deadline import Clocks, Deadline
 from discovery.errors import Refused
 
 TRIAL = "spec trial"

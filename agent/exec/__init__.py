@@ -1,1 +1,1 @@
-"""Remote execution: runs programs and copies files while the client stays connected."""
+"""Work that operators start on hosts: commands, copied files, rolling jobs and the console over ssh."""

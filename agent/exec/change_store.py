@@ -18,10 +18,10 @@ from typing import IO, Any
 
 import msgspec
 
-from agent.data.atomic_files import sync_folder
-from agent.data.chunks import sha256
-from agent.host.deadline import Deadline
-from agent.host.file_access import FileAccess, access_of
+from agent.engine.copies.atomic_files import sync_folder
+from agent.engine.copies.chunks import sha256
+from agent.process.system.deadline import Deadline
+from agent.process.system.file_access import FileAccess, access_of
 
 RECORD, BEFORE = "change.json", "before"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from agent.network.call_params import HOME, MEMBER, OPERATE, READERS, calls
-from agent.node_context import NodeContext
-from agent.ops.message import role_suffices
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import role_suffices
+from agent.mesh.network.call_params import HOME, MEMBER, OPERATE, READERS, calls
 from agent.rpc.fanout import Fanout, node_fields, rows_of
 from discovery.identity import id_text
 from discovery.links import Handler, Link

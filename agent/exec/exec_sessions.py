@@ -15,13 +15,13 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.control.processor import AuthorizedOp, OpProcessor
-from agent.data.blob_fetch import LinkSource
+from agent.core.node_context import NodeContext
+from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
+from agent.engine.copies.blob_fetch import LinkSource
 from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
-from agent.network.call_params import ANYBODY, MESH, OPERATE, octets, permit, streams, text_of
-from agent.node_context import NodeContext
-from agent.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
+from agent.mesh.access.processor import AuthorizedOp, OpProcessor
+from agent.mesh.network.call_params import ANYBODY, MESH, OPERATE, octets, permit, streams, text_of
 from agent.process.shutdown import Shutdown
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable

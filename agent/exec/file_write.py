@@ -20,11 +20,11 @@ import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from agent.data.blob_fetch import BlobSource, WantedBlob, fetch
-from agent.data.partial_file import PartialFile
-from agent.host.file_access import access_of, is_immutable, resolve_guarded
-from agent.host.full_disk import DISK_FULL_ERRNOS
-from agent.ops.exec_args import NEW_FILE_MODE, CopyArgs
+from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
+from agent.engine.copies.blob_fetch import BlobSource, WantedBlob, fetch
+from agent.engine.copies.partial_file import PartialFile
+from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
+from agent.process.system.full_disk import DISK_FULL_ERRNOS
 from discovery.errors import Refused
 
 DISK_FULL = "its disk is full"

@@ -27,7 +27,7 @@ import msgspec
 from agent.daemons.exec_errors import exec_error, resource_error
 from agent.daemons.launch import WITHHELD
 from agent.exec import command_monitor as monitor
-from agent.services.host_services import own_unit
+from agent.host.services.host_services import own_unit
 from discovery.errors import Refused
 
 KEEPALIVE_S = 5.0

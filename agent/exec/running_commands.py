@@ -14,12 +14,12 @@ import shutil
 import time
 from typing import Any
 
-from agent.control.processor import AuthorizedOp, OpProcessor
+from agent.core.node_context import NodeContext
+from agent.core.ops.exec_args import RunArgs
 from agent.daemons.failed_commands import BYTES_MAX, keep_lines
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
-from agent.network.call_params import CARRIERS
-from agent.node_context import NodeContext
-from agent.ops.exec_args import RunArgs
+from agent.mesh.access.processor import AuthorizedOp, OpProcessor
+from agent.mesh.network.call_params import CARRIERS
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
 from discovery.errors import Refused

@@ -16,12 +16,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agent.control.processor import AuthorizedOp
+from agent.core.node_context import NodeContext
+from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
-from agent.host.deadline import Clocks, Deadline
-from agent.node_context import NodeContext
-from agent.ops.exec_args import Confirm, CopyArgs, RunArgs
+from agent.mesh.access.processor import AuthorizedOp
+from agent.process.system.deadline import Clocks, Deadline
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
 

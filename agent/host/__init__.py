@@ -1,1 +1,1 @@
-"""Properties of this host: addresses, load, limits, clocks."""
+"""What the agent reads from its host: load, disks, services, containers and changes."""

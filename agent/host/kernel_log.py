@@ -12,7 +12,7 @@ from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.event_log import plain
+from agent.process.event_log import plain
 
 KMSG = Path("/dev/kmsg")
 ERROR = 3

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.build_id import CodeWatch
-from agent.network.relay import RELAYING_KINDS, Relay
+from agent.mesh.network.relay import RELAYING_KINDS, Relay
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.link_auth import LinkAuth
@@ -13,6 +12,7 @@ from agent.node.methods import NodeMethods
 from agent.node.network import Network
 from agent.node.reject_counters import RejectCounters
 from agent.node.workload import Workload
+from agent.process.build_id import CodeWatch
 from agent.rpc.member_rows import MemberRows
 from discovery.links import Listener
 from discovery.member import Member

@@ -9,19 +9,19 @@ from typing import Any
 
 import msgspec
 
-from agent import build_id
-from agent.admission.keyring import KeptKeys, KeyFile
-from agent.chain.journal.journal import LAST_PORT, Journal
-from agent.config import Settings
-from agent.event_log import EventLog, LineWriter, wall_ms
-from agent.home import Home
-from agent.host import addresses
+from agent.core.chain.journal.journal import LAST_PORT, Journal
+from agent.core.node_context import NodeContext
+from agent.core.node_folder import NodeFolder
+from agent.core.node_topics import NodeTopics
+from agent.core.settings.config import Settings
+from agent.mesh.admission.keyring import KeptKeys, KeyFile
 from agent.node.part_stack import PartStack
 from agent.node.run_file import RunFiles
-from agent.node_context import NodeContext
-from agent.node_folder import NodeFolder
-from agent.node_topics import NodeTopics
+from agent.process import build_id
+from agent.process.event_log import EventLog, LineWriter, wall_ms
+from agent.process.home import Home
 from agent.process.shutdown import Shutdown
+from agent.process.system import addresses
 from agent.process.tasks import Tasks
 from discovery.errors import LocalError
 from discovery.udp_mux import bind_pair

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import time
 
-from agent.control.authority import Authority
-from agent.control.processor import OpProcessor
-from agent.data.blobs import ArtifactEntry
-from agent.data.data_context import DataContext
-from agent.data.data_service import DataService
-from agent.data.holder_score import HolderCandidate
-from agent.data.holdings import Holdings, OwnHoldings
-from agent.data.member_fitness import PlacementCandidates, placement_candidate
-from agent.data.put_auth import PutAuthorizer
-from agent.data.put_op import AuthorizedPut, Put
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import NAMESPACE, VERBS, role_suffices
+from agent.core.reconciler.peer_state import uncounted_in_ms
+from agent.engine.copies.blobs import ArtifactEntry
+from agent.engine.copies.data_context import DataContext
+from agent.engine.copies.data_service import DataService
+from agent.engine.copies.holder_score import HolderCandidate
+from agent.engine.copies.holdings import Holdings, OwnHoldings
+from agent.engine.copies.member_fitness import PlacementCandidates, placement_candidate
+from agent.engine.copies.put_auth import PutAuthorizer
+from agent.engine.copies.put_op import AuthorizedPut, Put
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.network.router import Router
-from agent.node_context import NodeContext
-from agent.ops.message import NAMESPACE, VERBS, role_suffices
-from agent.reconciler.peer_state import uncounted_in_ms
+from agent.mesh.access.authority import Authority
+from agent.mesh.access.processor import OpProcessor
+from agent.mesh.network.router import Router
+from agent.process.event_log import wall_ms
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import time
 
+from agent.core.reconciler.inputs import Leaving
+from agent.engine.handlers.node_handlers import UPDATE_DEADLINE_MS
 from agent.engine.loop import LoopClosed, QueueFull
-from agent.event_log import wall_ms
 from agent.node.absence import absence_after_goodbye_s
 from agent.node.parts import Parts
-from agent.op_handlers.node_handlers import UPDATE_DEADLINE_MS
+from agent.process.event_log import wall_ms
 from agent.process.shutdown import ShutdownRequest
-from agent.reconciler.inputs import Leaving
 from discovery.errors import Refused
 from discovery.identity import id_text
 

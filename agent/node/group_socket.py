@@ -15,8 +15,8 @@ import struct
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.home.host_home import GROUP, SOCKETS
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.process.home.host_home import GROUP, SOCKETS
 from agent.process.systemd_unit import HOME
 from discovery.identity import id_text
 from discovery.links import Handler, Link, Login, link_over_socket

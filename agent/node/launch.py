@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from agent.network.clock_skew import ClockSkew
-from agent.network.connections import SyncNotes
-from agent.network.duplicate_identity import refuse_duplicate
+from agent.engine.handlers.order_pickup import OrderPickup
+from agent.mesh.network.clock_skew import ClockSkew
+from agent.mesh.network.connections import SyncNotes
+from agent.mesh.network.duplicate_identity import refuse_duplicate
 from agent.node.group_socket import GroupSocket
 from agent.node.member_events import MemberEvents
 from agent.node.part_stack import PartStack
 from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
 from agent.node.upkeep import keep_up, stop_at_end_of_stdin
-from agent.op_handlers.order_pickup import OrderPickup
 from discovery.member import addr_text
 
 

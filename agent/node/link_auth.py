@@ -7,15 +7,15 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, cast
 
-from agent.admission.invitations import Invitations
-from agent.control.authority import Authority
-from agent.event_log import wall_ms
-from agent.federation.federation import Federation
-from agent.home import read_identity
-from agent.network.connections import ConnectionPool
-from agent.network.ssh_join import SshJoin
-from agent.node_context import NodeContext
-from agent.ops.message import role_suffices
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import role_suffices
+from agent.mesh.access.authority import Authority
+from agent.mesh.admission.invitations import Invitations
+from agent.mesh.federation.federation import Federation
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.ssh_join import SshJoin
+from agent.process.event_log import wall_ms
+from agent.process.home import read_identity
 from agent.process.tasks import Tasks
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
@@ -26,7 +26,7 @@ from discovery.sshkey import fingerprint
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
-    from agent.ssh_console.ssh_console import SshConsole
+    from agent.exec.ssh_console.ssh_console import SshConsole
 
 LOGINS_TOLD_A_MINUTE = 30
 REPEATS_COUNTED_FOR_S = 3_600.0
@@ -140,7 +140,7 @@ class LinkAuth:
         if not role_suffices(visit.login.role, "observe"):
             raise Refused("role", f"this needs role observe, and the key has {visit.login.role}")
         if self._visitors is None:
-            from agent.ssh_console.ssh_console import SshConsole
+            from agent.exec.ssh_console.ssh_console import SshConsole
 
             self._visitors = SshConsole(self._context, self._taken)
         return self._visitors.start_session(visit)

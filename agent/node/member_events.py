@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agent.build_id import CodeWatch
-from agent.network.connections import ConnectionPool
-from agent.network.peer_cache import PeerCache
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.peer_cache import PeerCache
+from agent.process.build_id import CodeWatch
 from agent.process.shutdown import Shutdown
 from agent.rpc.member_rows import MemberRows
 from discovery.gossip_pool import GossipPool

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from agent.alerts.alert_methods import AlertMethods
 from agent.alerts.alert_setup import make_alerts
-from agent.build_id import CodeWatch
+from agent.core.reconciler.inputs import LocalFailure
 from agent.engine import build_support
 from agent.exec.confirm_methods import ConfirmMethods
 from agent.exec.exec_sessions import ExecSessions
-from agent.jobs.job_methods import JobMethods
-from agent.network.call_params import (
+from agent.exec.jobs.job_methods import JobMethods
+from agent.mesh.network.call_params import (
     ANY_ROLE,
     ANYBODY,
     CARRIERS,
@@ -24,14 +24,14 @@ from agent.network.call_params import (
     calls,
     streams,
 )
-from agent.network.relay import Relay
-from agent.network.ssh_join import answer_join
+from agent.mesh.network.relay import Relay
+from agent.mesh.network.ssh_join import answer_join
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.reject_counters import RejectCounters
 from agent.node.workload import Workload
-from agent.reconciler.inputs import LocalFailure
+from agent.process.build_id import CodeWatch
 from agent.rpc.audit_methods import AuditMethods
 from agent.rpc.chain_methods import ChainMethods
 from agent.rpc.change_methods import ChangeMethods
@@ -63,8 +63,8 @@ from agent.rpc.watch_methods import Watchers, WatchMethods
 from discovery.links import Handler
 
 if TYPE_CHECKING:
+    from agent.alerts.metrics.exporter import Exporter
     from agent.alerts.remote_rows import RemoteRows
-    from agent.metrics.exporter import Exporter
 
 
 class NodeMethods:
@@ -229,7 +229,9 @@ class NodeMethods:
 
     def _remote_rows(self) -> RemoteRows:
         """Returns rows of other nodes for alerts, other than those of the nodes themselves."""
-        from agent.alerts.remote_rows import RemoteRows  # late: loads agent.views, which only notifiers need
+        from agent.alerts.remote_rows import (
+            RemoteRows,  # late: loads agent.core.views, which only notifiers need
+        )
 
         return RemoteRows(
             self._context.mesh,
@@ -243,7 +245,7 @@ class NodeMethods:
 
     def exporter(self) -> Exporter:
         """Returns the metrics of this node, for Prometheus."""
-        from agent.metrics.exporter import Exporter  # late: only a node with --metrics needs it
+        from agent.alerts.metrics.exporter import Exporter  # late: only a node with --metrics needs it
 
         return Exporter(
             self._context,

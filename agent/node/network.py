@@ -6,17 +6,17 @@ from functools import partial
 
 import msgspec
 
-from agent.admission.invitations import Invitations
-from agent.admission.join_bundle import JoinBundles
-from agent.admission.key_rotation import KeyRotation
-from agent.federation.federation import Federation
-from agent.federation.known_meshes import KnownMeshes
-from agent.federation.name_conflict import NameConflicts
-from agent.network.advertise import AdvertisedAddrs
-from agent.network.connections import ConnectionPool, usable_addrs
-from agent.network.router import Router
-from agent.network.seeds import Seeds
-from agent.network.ssh_join import SshJoin
+from agent.mesh.admission.invitations import Invitations
+from agent.mesh.admission.join_bundle import JoinBundles
+from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.federation.federation import Federation
+from agent.mesh.federation.known_meshes import KnownMeshes
+from agent.mesh.federation.name_conflict import NameConflicts
+from agent.mesh.network.advertise import AdvertisedAddrs
+from agent.mesh.network.connections import ConnectionPool, usable_addrs
+from agent.mesh.network.router import Router
+from agent.mesh.network.seeds import Seeds
+from agent.mesh.network.ssh_join import SshJoin
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.part_stack import PartStack

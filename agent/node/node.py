@@ -12,16 +12,15 @@ import os
 import sys
 from functools import partial
 
-from agent import build_id
-from agent.config import Settings
-from agent.home import Home
+from agent.core.settings.config import Settings
 from agent.node.base import StartTimes, open_base
 from agent.node.goodbye import say_goodbye
 from agent.node.launch import launch
 from agent.node.part_stack import PartStack
 from agent.node.parts import Parts, make_parts
 from agent.node.upkeep import status_line
-from agent.process import signals
+from agent.process import build_id, signals
+from agent.process.home import Home
 from agent.process.sd_notify import ServiceManager
 from agent.process.shutdown import Shutdown
 

@@ -7,7 +7,7 @@ import sys
 from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
-from agent.event_log import EventLog, LineWriter
+from agent.process.event_log import EventLog, LineWriter
 
 
 class Part(Protocol):

@@ -6,7 +6,7 @@ from collections import Counter
 
 import msgspec
 
-from agent.network.relay import Relay
+from agent.mesh.network.relay import Relay
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.network import Network

@@ -9,10 +9,10 @@ import os
 import msgspec
 import psutil
 
-from agent.config import Settings
-from agent.home import Boot, Home, RunEntry, write_private
-from agent.home.last_options import LastOptions
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.core.settings.config import Settings
+from agent.process.home import Boot, Home, RunEntry, write_private
+from agent.process.home.last_options import LastOptions
 from agent.process.shutdown import Shutdown
 from discovery.errors import LocalError
 from discovery.identity import id_text

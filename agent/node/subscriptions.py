@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from agent.chain.admin.admin_state import AdminState
+from agent.core.chain.admin.admin_state import AdminState
+from agent.core.reconciler.inputs import Alone, LocalFailure, Synced
+from agent.engine.handlers.order_pickup import OrderPickup
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
-from agent.op_handlers.order_pickup import OrderPickup
-from agent.reconciler.inputs import Alone, LocalFailure, Synced
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.member import Addr
 
 
 def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) -> None:
-    """Subscribes each part to the topics that concern it (`agent.node_topics`)."""
+    """Subscribes each part to the topics that concern it (`agent.core.node_topics`)."""
     context, pool = parts.base.context, parts.gossip.pool
     network, federation, seeds = parts.network, parts.network.federation, parts.network.seeds
     engine, assignments, data = parts.workload.engine, parts.workload.assignments, parts.workload.data

@@ -8,34 +8,34 @@ from functools import partial
 
 import msgspec
 
-from agent.control.processor import OpProcessor
-from agent.data.data_service import DataService
-from agent.data.last_copies import LastCopies
-from agent.data.local_snapshots import LocalSnapshots
-from agent.data.log_copies import LogCopies
-from agent.data.snapshot_copies import SnapshotCopies
-from agent.data.snapshot_files import SnapshotFiles
-from agent.data.snapshot_restore import SnapshotRestore
 from agent.engine.assignments import Assignments
 from agent.engine.build_support import BuildSupport
+from agent.engine.copies.data_service import DataService
+from agent.engine.copies.last_copies import LastCopies
+from agent.engine.copies.local_snapshots import LocalSnapshots
+from agent.engine.copies.log_copies import LogCopies
+from agent.engine.copies.snapshot_copies import SnapshotCopies
+from agent.engine.copies.snapshot_files import SnapshotFiles
+from agent.engine.copies.snapshot_restore import SnapshotRestore
 from agent.engine.engine import Engine
+from agent.engine.handlers.daemon_handlers import DaemonHandlers
+from agent.engine.handlers.node_handlers import NodeHandlers
+from agent.engine.handlers.service_handlers import ServiceHandlers
 from agent.engine.host_report import HostReporter
 from agent.engine.node_chains import NodeChains
 from agent.engine.node_tags import NodeTags
+from agent.exec.jobs.job_handlers import JobHandlers
+from agent.exec.jobs.job_manager import JobManager
+from agent.host.services.failed_services import FailedServices
+from agent.host.services.host_services import HostServices
 from agent.host.vitals import VitalsSampler, permille
-from agent.jobs.job_handlers import JobHandlers
-from agent.jobs.job_manager import JobManager
+from agent.mesh.access.processor import OpProcessor
 from agent.node.base import Base
 from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.part_stack import PartStack
-from agent.op_handlers.daemon_handlers import DaemonHandlers
-from agent.op_handlers.node_handlers import NodeHandlers
-from agent.op_handlers.service_handlers import ServiceHandlers
 from agent.rpc.service_methods import make_host_services
-from agent.services.failed_services import FailedServices
-from agent.services.host_services import HostServices
 from discovery.member import Vitals
 from discovery.swim import Swim
 

@@ -1,1 +1,1 @@
-"""Process of an agent: its start, its signals, its background tasks and its end."""
+"""Process of an agent: its start, signals, tasks and end, its home on disk, and its calls to the operating system."""

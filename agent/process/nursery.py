@@ -28,7 +28,7 @@ REQUEST_BYTES = 128 * 1024
 SHOWN_BYTES = 4096
 """Space for the command line that a process shows: the system reads only the memory of the first program's arguments."""
 AGENT = "agent.cli"
-LOADED = ("agent.node.node", "agent.build_id", "agent.views.glyphs", "agent.views.table")
+LOADED = ("agent.node.node", "agent.process.build_id", "agent.core.views.glyphs", "agent.core.views.table")
 
 
 class ForkedProcess:
@@ -201,5 +201,5 @@ if __name__ == "__main__":
     show_command_line(sys.orig_argv[:-2])
     for name in (AGENT, *LOADED):
         importlib.import_module(name)
-    importlib.import_module("agent.build_id").running_build()
+    importlib.import_module("agent.process.build_id").running_build()
     serve(socket.socket(fileno=int(sys.argv[1])), _begin_agent)

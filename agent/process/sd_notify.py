@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping
 
-from agent.event_log import plain
+from agent.process.event_log import plain
 
 STATUS_EVERY_S = 5.0
 WATCHDOG_DIVISOR = 3

@@ -9,11 +9,11 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agent.chain.admin.audit_rows import AuditEntry
-from agent.data.data_service import DataService
+from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.node_context import NodeContext
+from agent.engine.copies.data_service import DataService
 from agent.engine.node_chains import NodeChains
-from agent.network.call_params import limit_of, mapping
-from agent.node_context import NodeContext
+from agent.mesh.network.call_params import limit_of, mapping
 from agent.rpc import chain_rows
 from agent.rpc.fanout import Fanout, unanswered
 from agent.rpc.member_rows import Row

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import role_suffices
 from agent.engine.assignments import Assignments
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.network.call_params import MEMBER, MESH, limit_of, mapping, text_of
-from agent.node_context import NodeContext
-from agent.ops.message import role_suffices
+from agent.mesh.network.call_params import MEMBER, MESH, limit_of, mapping, text_of
+from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text

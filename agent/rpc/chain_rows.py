@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from agent.chain.replication.rendezvous import REPLICAS_PER_CHAIN
-from agent.chain.verify import NODE_CHAIN
-from agent.data.user_chains import is_user_chain
+from agent.core.chain.replication.rendezvous import REPLICAS_PER_CHAIN
+from agent.core.chain.verify import NODE_CHAIN
+from agent.engine.copies.user_chains import is_user_chain
 from agent.rpc.member_rows import Row
 
 Kept = tuple[str, int | None, int, int]
@@ -26,7 +26,7 @@ def kept_chains(rows: Sequence[Row]) -> list[Kept]:
 def mesh_rows(
     kept_by_node: Mapping[int, Sequence[Kept]], mesh: str, name_of: Callable[[int], str]
 ) -> list[Row]:
-    """Returns the rows for the chains of the mesh itself. Those of users' chains come from `agent.data`; see `with_size`."""
+    """Returns the rows for the chains of the mesh itself. For users' chains see `with_size`."""
     live = set(kept_by_node)
     found: dict[str, dict[int, Kept]] = {}
     for holder, chains in kept_by_node.items():
@@ -62,7 +62,7 @@ def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
 
 
 def with_size(row: Row, kept_by_node: Mapping[int, Sequence[Kept]]) -> Row:
-    """Returns a row from `agent.data`, with the sizes that the holders reported if the row is a chain."""
+    """Returns a row from `agent.engine.copies`, with the sizes that the holders reported if the row is a chain."""
     if row["kind"] != "chain":
         return row
     found = [chain for chains in kept_by_node.values() for chain in chains if chain[0] == row["name"]]

@@ -7,19 +7,19 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
-from agent.chain.journal.load_records import Source, records
-from agent.chain.verify import Feed
-from agent.changes.change import Change, row_of
-from agent.changes.journal_reader import READ_KINDS, JournalChanges
-from agent.changes.tracker import ChangeTracker
+from agent.core.chain.journal.load_records import Source, records
+from agent.core.chain.verify import Feed
+from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.network.call_params import MEMBER, READERS, ROWS_A_FRAME, calls, chunked, mapping, streams
-from agent.node_context import NodeContext
+from agent.host.changes.change import Change, row_of
+from agent.host.changes.journal_reader import READ_KINDS, JournalChanges
+from agent.host.changes.tracker import ChangeTracker
+from agent.host.services.host_services import HostServices
+from agent.mesh.network.call_params import MEMBER, READERS, ROWS_A_FRAME, calls, chunked, mapping, streams
+from agent.process.event_log import wall_ms
 from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout, rows_of, unanswered
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.member_rows import Row
-from agent.services.host_services import HostServices
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Handler, Link

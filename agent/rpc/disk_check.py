@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 from typing import Any
 
-from agent.host.disk_reserve import FREE_MIN_BYTES
-from agent.host.full_disk import DISK_FULL_ERRNOS, mount_of, nearest_folder, write_error
-from agent.quantities import size_text
+from agent.core.quantities import size_text
+from agent.process.system.disk_reserve import FREE_MIN_BYTES
+from agent.process.system.full_disk import DISK_FULL_ERRNOS, mount_of, nearest_folder, write_error
 
 
 def disk_check(folder: Path) -> dict[str, Any]:

@@ -7,14 +7,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from agent.build_id import CodeWatch
+from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.federation.federation import Federation
-from agent.federation.name_conflict import NameConflicts
-from agent.network.connections import ConnectionPool
-from agent.network.reachability import check_members, check_reachability
-from agent.node_context import NodeContext
+from agent.host.services.containers import Containers
+from agent.mesh.federation.federation import Federation
+from agent.mesh.federation.name_conflict import NameConflicts
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.reachability import check_members, check_reachability
+from agent.process.build_id import CodeWatch
+from agent.process.event_log import wall_ms
 from agent.process.installation import running_code
 from agent.rpc.disk_check import disk_check
 from agent.rpc.fanout import Fanout
@@ -22,7 +23,6 @@ from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import unmatched_adoptions
 from agent.rpc.service_methods import NODE_TIMEOUT_S
-from agent.services.containers import Containers
 from discovery.links import Link
 from discovery.swim import Swim
 

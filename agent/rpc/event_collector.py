@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from agent.event_log import KEYS, Event, wall_ms
-from agent.network.call_params import mapping
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.network.call_params import mapping
+from agent.process.event_log import KEYS, Event, wall_ms
 from agent.rpc.fanout import Fanout
 from discovery.identity import id_text
 from discovery.member import Member

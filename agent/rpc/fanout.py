@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-from agent.federation.federation import Federation
-from agent.network.call_params import mapping
-from agent.network.router import Router
+from agent.mesh.federation.federation import Federation
+from agent.mesh.network.call_params import mapping
+from agent.mesh.network.router import Router
 from agent.rpc.member_rows import Row
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text

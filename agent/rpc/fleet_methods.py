@@ -6,16 +6,16 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
-from agent.changes.hint import nearest
+from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
-from agent.network.call_params import ROWS_A_FRAME, chunked, mapping
-from agent.node_context import NodeContext
+from agent.host.changes.hint import nearest
+from agent.host.services.failed_services import FailedServices
+from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout, node_fields, rows_of, unanswered
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import MissingDaemons
-from agent.services.failed_services import FailedServices
 from discovery.identity import id_text
 from discovery.links import Link
 

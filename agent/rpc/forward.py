@@ -8,10 +8,10 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-from agent.federation.directory_client import DirectoryClient
-from agent.network.call_params import CARRIERS, text_of
-from agent.network.router import Router
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.federation.directory_client import DirectoryClient
+from agent.mesh.network.call_params import CARRIERS, text_of
+from agent.mesh.network.router import Router
 from agent.rpc.resolve import NodeResolver
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text

@@ -10,21 +10,21 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.admin.audit_rows import AuditEntry
+from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.node_context import NodeContext
 from agent.daemons.log_files import read_log
 from agent.daemons.log_query import YIELD_EVERY, LogQuery
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.node_context import NodeContext
+from agent.host.services.host_services import HostServices
+from agent.host.services.journal_search import search_journal
+from agent.host.services.journalctl import may_read_journal, no_permission
+from agent.host.services.service import FoundService
+from agent.process.event_log import wall_ms
 from agent.rpc.audit_methods import REFUSALS_MAX
 from agent.rpc.event_collector import OWN_KINDS
 from agent.rpc.local_node import LocalNode
 from agent.rpc.search_hits import HITS_MAX, Hits
-from agent.services.host_services import HostServices
-from agent.services.journal_search import search_journal
-from agent.services.journalctl import may_read_journal, no_permission
-from agent.services.service import FoundService
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
 
@@ -78,7 +78,7 @@ class HostSearch:
         return found
 
     async def _search_events(self, found: Hits, every: bool) -> None:
-        from agent.views.events import EventRow  # late: only a search needs words for events here
+        from agent.core.views.events import EventRow  # late: only a search needs words for events here
 
         me = id_text(self._context.id)
         for count, event in enumerate(self._context.events.recent(), 1):

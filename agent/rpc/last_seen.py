@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from agent.data.last_copies import LastCopies
+from agent.core.ops.message import role_suffices
+from agent.engine.copies.last_copies import LastCopies
 from agent.engine.host_report import PART, HostReport
-from agent.event_log import wall_ms
-from agent.network.call_params import HOME, OPERATE
-from agent.ops.message import role_suffices
+from agent.mesh.network.call_params import HOME, OPERATE
+from agent.process.event_log import wall_ms
 from discovery.links import Link
 
 SENSITIVE_KEYS = ("processes", "commands", "lines")

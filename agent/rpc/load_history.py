@@ -10,15 +10,15 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.journal.load_records import Sample, Source, newest_ms, samples
-from agent.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
-from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.rendezvous import holders, node_chain
-from agent.chain.verify import NODE_CHAIN, Feed
+from agent.core.chain.journal.load_records import Sample, Source, newest_ms, samples
+from agent.core.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
+from agent.core.chain.replication.feed_store import FeedStore
+from agent.core.chain.replication.rendezvous import holders, node_chain
+from agent.core.chain.verify import NODE_CHAIN, Feed
+from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.network.call_params import CARRIERS, READERS, calls
-from agent.node_context import NodeContext
+from agent.mesh.network.call_params import CARRIERS, READERS, calls
+from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Fanout
 from agent.rpc.member_rows import Row
 from agent.rpc.resolve import NodeResolver

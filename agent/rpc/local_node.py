@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
+from agent.core.node_context import NodeContext
+from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.error_rate import SAMPLE_LINES, ErrorRate, error_rate
 from agent.daemons.supervisor import DaemonFacts
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
-from agent.event_log import wall_ms
-from agent.node_context import NodeContext
-from agent.reconciler.inputs import DaemonHealth
+from agent.process.event_log import wall_ms
 from discovery.identity import id_text
 
 CLOCK_JUMP_MS = 1_000

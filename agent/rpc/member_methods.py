@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from agent.federation.federation import Federation
-from agent.network.call_params import mapping, octets
-from agent.network.connections import ConnectionPool
-from agent.network.router import Router
+from agent.mesh.federation.federation import Federation
+from agent.mesh.network.call_params import mapping, octets
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.router import Router
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.links import Link

@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.admin.admin_state import AdminState, Planned
-from agent.event_log import wall_ms
-from agent.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text
+from agent.core.chain.admin.admin_state import AdminState, Planned
+from agent.mesh.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text
+from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.host_facts import HostFacts
 from discovery.identity import id_text

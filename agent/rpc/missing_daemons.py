@@ -6,13 +6,13 @@ import time
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
+from agent.core.spec.placement import may_run
+from agent.core.spec.spec_file import DaemonSpec
+from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
 from agent.engine.assignments import Assignments
 from agent.engine.node_chains import DEAD_NODE_TTL_S, NodeChains
-from agent.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory import Inventory
 from agent.rpc.member_rows import Row
-from agent.spec.placement import may_run
-from agent.spec.spec_file import DaemonSpec
-from agent.spec.unschedulable import KnownNode, belonging_to, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record

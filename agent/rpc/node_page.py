@@ -11,13 +11,13 @@ from typing import Any
 
 import msgspec
 
-from agent.data.last_copies import LastCopies
-from agent.data.member_fitness import is_draining
+from agent.core.node_context import NodeContext
+from agent.engine.copies.last_copies import LastCopies
+from agent.engine.copies.member_fitness import is_draining
 from agent.engine.node_chains import NodeChains
-from agent.event_log import KEYS, wall_ms
-from agent.host.interpreter import running_python
-from agent.node_context import NodeContext
+from agent.process.event_log import KEYS, wall_ms
 from agent.process.installation import running_code
+from agent.process.system.interpreter import running_python
 from agent.rpc.last_seen import last_seen
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_table import NodeTable

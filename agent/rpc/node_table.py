@@ -11,10 +11,10 @@ import asyncio
 import time
 from collections.abc import Iterator
 
-from agent.event_log import wall_ms
-from agent.federation.federation import Federation
-from agent.home import Home
-from agent.inventory.inventory import Inventory
+from agent.mesh.federation.federation import Federation
+from agent.mesh.inventory.inventory import Inventory
+from agent.process.event_log import wall_ms
+from agent.process.home import Home
 from agent.rpc.member_rows import MemberRows, Row, spawned_row
 from discovery.directory import MeshEntry, RemoteNode
 from discovery.identity import id_text
@@ -123,7 +123,7 @@ class NodeTable:
 
     def spawned_rows(self) -> list[Row]:
         """Returns the rows of running processes that this home has started and that gossip doesn't know yet."""
-        from agent.home.spawn import SpawnRegistry
+        from agent.process.home.spawn import SpawnRegistry
 
         remotes = [member for _, member in self._federation.remote_nodes()]
         everybody = (self._swim.local, *self._swim.members.values(), *remotes)

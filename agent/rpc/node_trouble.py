@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.changes.trouble import trouble_began_ms
-from agent.event_log import wall_ms
+from agent.host.changes.trouble import trouble_began_ms
+from agent.host.services.failed_services import FailedServices
+from agent.process.event_log import wall_ms
 from agent.rpc.local_node import LocalNode
-from agent.services.failed_services import FailedServices
 
 
 class NodeTrouble:

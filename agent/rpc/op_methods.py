@@ -8,14 +8,14 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from agent.admission.invitations import Invitations
-from agent.control.authority import Authority
-from agent.control.processor import OpProcessor
-from agent.event_log import wall_ms
-from agent.network.call_params import CARRIERS, HOME, mapping, octets, text_of
-from agent.node_context import NodeContext
-from agent.ops.exec_args import CONFIRMING, KEEPING_COPY
-from agent.ops.message import VERBS, peek_op
+from agent.core.node_context import NodeContext
+from agent.core.ops.exec_args import CONFIRMING, KEEPING_COPY
+from agent.core.ops.message import VERBS, peek_op
+from agent.mesh.access.authority import Authority
+from agent.mesh.access.processor import OpProcessor
+from agent.mesh.admission.invitations import Invitations
+from agent.mesh.network.call_params import CARRIERS, HOME, mapping, octets, text_of
+from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from agent.network.call_params import MEMBER, OPERATE, READERS, calls, mapping, streams, text_of
-from agent.node_context import NodeContext
-from agent.ops.endpoint import Endpoint, parse_endpoint
+from agent.core.node_context import NodeContext
+from agent.core.ops.endpoint import Endpoint, parse_endpoint
+from agent.mesh.network.call_params import MEMBER, OPERATE, READERS, calls, mapping, streams, text_of
 from agent.rpc.fanout import Fanout, node_fields
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import id_text
@@ -98,7 +98,7 @@ class ReachMethods:
         if self._running >= CHECKS_MAX:
             busy = f"this node already makes {self._running} checks; try again"
             return dict.fromkeys(ROW_KEYS) | {"code": "busy", "detail": busy}
-        from agent.network.reach_check import check_endpoint  # late: few agents ever need it
+        from agent.mesh.network.reach_check import check_endpoint  # late: few agents ever need it
 
         self._running += 1
         try:

@@ -10,19 +10,19 @@ from typing import Any
 
 import msgspec
 
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import role_suffices
+from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
 from agent.daemons.log_query import LogQuery, messages, select_lines
-from agent.data.last_copies import LastCopies
-from agent.data.log_copies import decode_lines, log_part
-from agent.network.call_params import CARRIERS, HOME, OPERATE, text_of
-from agent.node_context import NodeContext
-from agent.ops.message import role_suffices
+from agent.engine.copies.last_copies import LastCopies
+from agent.engine.copies.log_copies import decode_lines, log_part
+from agent.mesh.network.call_params import CARRIERS, HOME, OPERATE, text_of
 from agent.process.ticker import tick
 from agent.rpc.forward import Forwarder
 from agent.rpc.member_rows import Row
 from agent.rpc.resolve import NodeResolver
 from agent.rpc.search_hits import Hits
-from agent.spec.unit_names import unit_name
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
 from discovery.links import Link

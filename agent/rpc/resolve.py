@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from agent.event_log import wall_ms
-from agent.federation.directory_client import running_member
-from agent.inventory.inventory import Inventory
-from agent.inventory.inventory_entry import evidence_text, last_seen_ms
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.federation.directory_client import running_member
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory_entry import evidence_text, last_seen_ms
+from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.errors import Refused
 from discovery.host_facts import HostFacts, matches_host
@@ -21,7 +21,7 @@ from discovery.member import Member, Record
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
-    from agent.federation.federation import Federation
+    from agent.mesh.federation.federation import Federation
 
 NAMES_SHOWN = 8
 

@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import role_suffices
 from agent.daemons.log_query import LogQuery
-from agent.event_log import wall_ms
-from agent.network.call_params import (
+from agent.mesh.network.call_params import (
     CARRIERS,
     HOME,
     MEMBER,
@@ -22,8 +23,7 @@ from agent.network.call_params import (
     mapping,
     streams,
 )
-from agent.node_context import NodeContext
-from agent.ops.message import role_suffices
+from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.rpc.fanout import Fanout, rows_of
 from agent.rpc.host_search import LOGS_TIMEOUT_S, HostSearch

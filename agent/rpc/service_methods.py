@@ -8,11 +8,14 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any
 
+from agent.core.node_context import NodeContext
+from agent.core.ops.message import Service
 from agent.daemons import failed_commands
 from agent.daemons.log_query import LogQuery, messages, select_lines
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
-from agent.network.call_params import (
+from agent.host.services.host_services import HostRows, HostServices
+from agent.mesh.network.call_params import (
     CARRIERS,
     OPERATE,
     READERS,
@@ -25,14 +28,11 @@ from agent.network.call_params import (
     streams,
     text_of,
 )
-from agent.node_context import NodeContext
-from agent.ops.message import Service
 from agent.rpc.fanout import ROWS_PER_NODE, Fanout, node_fields, rows_of, unanswered
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
 from agent.rpc.remote_logs import RemoteLogs
-from agent.services.host_services import HostRows, HostServices
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link

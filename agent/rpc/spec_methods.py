@@ -8,15 +8,15 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
-from agent.chain.admin.admin_rules import SPECS_KEPT
-from agent.chain.admin.admin_state import Spec
+from agent.core.chain.admin.admin_rules import SPECS_KEPT
+from agent.core.chain.admin.admin_state import Spec
+from agent.core.node_context import NodeContext
+from agent.core.spec.diff import changes_text
+from agent.core.spec.parser import read_spec
+from agent.core.spec.spec_file import FleetSpec
 from agent.engine.node_chains import NodeChains
-from agent.event_log import wall_ms
-from agent.network.call_params import text_of
-from agent.node_context import NodeContext
-from agent.spec.diff import changes_text
-from agent.spec.parser import read_spec
-from agent.spec.spec_file import FleetSpec
+from agent.mesh.network.call_params import text_of
+from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused
 from discovery.links import Link
 

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from agent.control.processor import OpProcessor
-from agent.network.call_params import ANYBODY, HOME, OPERATE, mapping, permit, text_of
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.access.processor import OpProcessor
+from agent.mesh.network.call_params import ANYBODY, HOME, OPERATE, mapping, permit, text_of
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text

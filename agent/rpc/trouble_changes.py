@@ -8,9 +8,9 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from agent.event_log import wall_ms
-from agent.network.call_params import MESH
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.network.call_params import MESH
+from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import BY_OPERATOR, ChangeMethods, identity, is_change
 from agent.rpc.fanout import Fanout, rows_of
 from agent.rpc.member_rows import Row

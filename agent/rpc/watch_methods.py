@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from agent.event_log import wall_ms
-from agent.federation.federation import Federation
-from agent.inventory.inventory import Inventory
-from agent.network.call_params import ROWS_A_FRAME, limit_of, mapping
-from agent.node_context import NodeContext
+from agent.core.node_context import NodeContext
+from agent.mesh.federation.federation import Federation
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.network.call_params import ROWS_A_FRAME, limit_of, mapping
+from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows, Row, stamp
 from agent.rpc.node_table import NodeTable
 from discovery.identity import id_text

@@ -19,8 +19,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from agent.admission.bootstrap import create_mesh
-from agent.home import Home, RunEntry
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home, RunEntry
 from agent.process.nursery import ForkedProcess
 from discovery.errors import Unreachable
 from tests.fleet import preloaded

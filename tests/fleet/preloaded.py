@@ -26,8 +26,8 @@ PROGRAMS = [str(Path(sys.executable).with_name(name)) for name in ("qd", "qd-age
 IN_NAMESPACE = ["ip", "netns", "exec"]
 """The first words of a command line that runs on a simulated host. The host's namespace follows."""
 LAZY_MODULES = {
-    "agent.views.glyphs",
-    "agent.views.table",
+    "agent.core.views.glyphs",
+    "agent.core.views.table",
     "discovery.backbone.jetstream",
     "tui.cli.text_table",
     "tui.cli.deploy_mesh",
@@ -113,8 +113,8 @@ def _load_modules() -> None:
     """Loads all modules. An agent under test is never degraded because its event loop is late: on a busy machine that comes
     and goes."""
     import agent.node.node  # noqa: F401
-    from agent import build_id
     from agent.engine import engine
+    from agent.process import build_id
     from tui.cli import program
 
     commands = {place.partition(":")[0] for place, _ in program.COMMANDS.values()}

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.admission.invitations import decode_token, encode_token
-from agent.admission.keyring import KeyFile
-from agent.home import Home
+from agent.mesh.admission.invitations import decode_token, encode_token
+from agent.mesh.admission.keyring import KeyFile
+from agent.process.home import Home
 from discovery.identity import Identity
 from discovery.seal import Keyring, Sealer
 from tests.fleet.harness import BIN, Agent, Fleet, wait_for

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
-from agent.ops.message import NAMESPACE, build_op, new_ulid
+from agent.core.ops.message import NAMESPACE, build_op, new_ulid
+from agent.process.home import Home
 from discovery.errors import QuarterdeckError
 from tests.fleet.harness import BIN, Agent, Fleet, wait_for
 from tests.fleet.namespaces import Host, lan

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from agent.chain.journal.journal import Journal
-from agent.chain.record import Dispatched
-from agent.home import make_identity, read_identity
+from agent.core.chain.journal.journal import Journal
+from agent.core.chain.record import Dispatched
+from agent.process.home import make_identity, read_identity
 from agent.process.process_id import stat_of
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_chains import RECORDED, send_op

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.admission.bootstrap import create_mesh
-from agent.home import Home
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from tests.fleet.harness import copy_code, wait_for
 from tests.hosts.local_host import LocalHost

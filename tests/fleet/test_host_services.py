@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.agent.services.fake_engine import FakeEngine, container_engine
-from tests.agent.services.fake_systemd import systemd
+from tests.agent.host.services.fake_engine import FakeEngine, container_engine
+from tests.agent.host.services.fake_systemd import systemd
 from tests.fleet.harness import Fleet, wait_for
 from tests.needs import needs
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from agent.chain.journal.journal import Journal
-from agent.federation.federation import EPOCH_KEY
-from agent.home import read_identity
+from agent.core.chain.journal.journal import Journal
+from agent.mesh.federation.federation import EPOCH_KEY
+from agent.process.home import read_identity
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.nats_server import NatsServer
 

@@ -13,9 +13,9 @@ import msgspec
 import psutil
 import pytest
 
-from agent.home import Home
-from agent.home.hanging import Hanging
-from agent.home.spawn import SpawnRegistry, free_slot, numbered_slot, numbered_slots, shared_options
+from agent.process.home import Home
+from agent.process.home.hanging import Hanging
+from agent.process.home.spawn import SpawnRegistry, free_slot, numbered_slot, numbered_slots, shared_options
 from tests.fleet.harness import Fleet, wait_for
 from tui.cli.common import Scope
 from tui.cli.deploy_mesh import MeshMembership

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import Unreachable
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tui.client.client import Client

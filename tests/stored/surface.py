@@ -52,15 +52,18 @@ def offered() -> dict[str, Any]:
     import click
     import msgspec
 
+    import agent
     import demo_fleet
-    from agent import config
     from agent.daemons import sdk
     from tui.cli import program
 
-    opmessage = _first("agent.ops.message", "agent.control.message", "agent.opmessage")
+    config = _first("agent.core.settings.config", "agent.config")
+    opmessage = _first(
+        "agent.core.ops.message", "agent.ops.message", "agent.control.message", "agent.opmessage"
+    )
     failures = _first("tui.exit_codes", "tui.cli.failures")
-    model = _first("agent.spec.spec_file", "agent.spec.model")
-    reading = _first("agent.spec.parser", "agent.spec.reading")
+    model = _first("agent.core.spec.spec_file", "agent.spec.spec_file", "agent.spec.model")
+    reading = _first("agent.core.spec.parser", "agent.spec.parser", "agent.spec.reading")
 
     def flags(command: click.Command) -> dict[str, Any]:
         options = {name for p in command.params for name in (*p.opts, *p.secondary_opts)}
@@ -95,7 +98,7 @@ def offered() -> dict[str, Any]:
             "names": list(sdk.__all__),
             "daemon": [name for name in dir(sdk.MeshDaemon) if not name.startswith("_")],
         },
-        "methods": _methods(Path(config.__file__).parent),
+        "methods": _methods(Path(agent.__file__).parent),
         "ops": {name: verb.wire for name, verb in opmessage.VERBS.items()},
         "exit_status": {code: failures.refusal_status(code) for code in sorted(codes)}
         | {name: getattr(failures, name) for name in STATUSES},

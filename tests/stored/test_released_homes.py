@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from agent.home import read_identity
+from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.stored.record_release import ALERTS, SPEC

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 import psutil
 
-from agent.admission.bootstrap import create_mesh
-from agent.home import Home, RunEntry, read_identity
-from agent.ops.message import decode_op
+from agent.core.ops.message import decode_op
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home, RunEntry, read_identity
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text

@@ -17,9 +17,9 @@ from tui.cli.common import STDIN, Scope, document, must_confirm, out, read_text,
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, error_line, refusal_status
 
 if TYPE_CHECKING:
-    from agent.admission.bootstrap import JoinPlan
-    from agent.admission.invitations import MeshPreview, Token
-    from agent.home import Home
+    from agent.mesh.admission.bootstrap import JoinPlan
+    from agent.mesh.admission.invitations import MeshPreview, Token
+    from agent.process.home import Home
     from discovery.links import Link
     from discovery.member import Addr
     from tui.client.client import Client
@@ -53,7 +53,7 @@ def invite(scope: Scope) -> None:
 
 
 async def _invite(scope: Scope) -> None:
-    from agent.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
+    from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
 
     ttl_ms = int(scope.more["ttl"])
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
@@ -86,7 +86,7 @@ async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]
 
 async def _signed_invite(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]:
     """Sends the signed op to the agent that answers. An agent of 0.1.0 ignores the signature and goes by the login."""
-    from agent.ops.message import LIFETIME_MAX_MS, NAMESPACE, build_op, new_ulid
+    from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, build_op, new_ulid
     from tui.keys.signers import choose_signer, find_signer
 
     signer = await find_signer(scope.home, scope.operator_key)
@@ -116,8 +116,8 @@ def _of_mesh(client: Client, mesh: str | None, what: str) -> None:
 
 
 def _loopback(addr: str) -> bool:
-    from agent.host.addresses import is_loopback
-    from agent.option_parsers import host_port
+    from agent.core.settings.option_parsers import host_port
+    from agent.process.system.addresses import is_loopback
 
     return is_loopback(host_port(addr))
 
@@ -137,7 +137,7 @@ def join(scope: Scope, token: str) -> None:
     Example:
       qd join TOKEN
     """
-    from agent.admission.invitations import decode_token
+    from agent.mesh.admission.invitations import decode_token
 
     if token == "-":
         token = read_text(STDIN, TOKEN_MAX_CHARS, "token", "; this is not a token")
@@ -146,7 +146,7 @@ def join(scope: Scope, token: str) -> None:
 
 def join_with(scope: Scope, text: str) -> str:
     """Joins the mesh of a token that a person has pasted, and returns the mesh's name."""
-    from agent.admission.invitations import decode_token
+    from agent.mesh.admission.invitations import decode_token
 
     token = decode_token(text)
     run(_join(scope, token))
@@ -154,8 +154,8 @@ def join_with(scope: Scope, text: str) -> str:
 
 
 async def _join(scope: Scope, token: Token) -> None:
-    from agent.admission.bootstrap import has_same_mesh, join_mesh, make_folders
-    from agent.home.permissions import fix_permissions
+    from agent.mesh.admission.bootstrap import has_same_mesh, join_mesh, make_folders
+    from agent.process.home.permissions import fix_permissions
 
     home, mesh = scope.home, token.mesh
     late_s = time.time() - token.expires_s
@@ -203,7 +203,7 @@ async def _knock(token: Token) -> tuple[Link, list[Addr]]:
     """Connects to the agent that issued the token. Returns the connection and the agent's addresses, first the one
     that answered. A loopback address is dropped if there are others: `qd deploy` makes this one call through its own
     ssh."""
-    from agent.host.addresses import is_loopback
+    from agent.process.system.addresses import is_loopback
     from discovery.links import dial
     from discovery.member import addr_text
 
@@ -246,7 +246,7 @@ async def _ask(link: Link, method: str) -> Any:
 
 
 def _read(answer: Any, kind: str) -> Any:
-    from agent.admission import invitations as admission
+    from agent.mesh.admission import invitations as admission
 
     try:
         return msgspec.convert(answer, getattr(admission, kind))
@@ -429,8 +429,8 @@ def _away(told: Any, dead: Sequence[str]) -> str:
 
 
 def _check_retire(retire_ms: int) -> None:
-    from agent.ops.message import RETIRE_MIN_MS
-    from agent.quantities import DEADLINE_MAX_MS
+    from agent.core.ops.message import RETIRE_MIN_MS
+    from agent.core.quantities import DEADLINE_MAX_MS
 
     if not RETIRE_MIN_MS <= retire_ms <= DEADLINE_MAX_MS:
         raise Fail(USAGE, "rotate-key: the old key can work for 1 s to 7 days more; change --retire")

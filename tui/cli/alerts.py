@@ -15,7 +15,7 @@ from tui.cli.node_ops import exit_status, print_result, printed_row, reason_fiel
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.views.locator import Locator
+    from agent.core.views.locator import Locator
     from tui.client.client import Client
     from tui.ops.sender import TargetResolver
 
@@ -39,8 +39,8 @@ def alerts(scope: Scope, name: str | None) -> int:
 
 
 async def _alerts(scope: Scope) -> int:
-    from agent.views.locator import Locator
-    from agent.views.registry import VIEWS
+    from agent.core.views.locator import Locator
+    from agent.core.views.registry import VIEWS
     from tui.cli.text_table import view_table
 
     async with await scope.attach() as client:
@@ -178,9 +178,9 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
 
 async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, str]) -> int:
     from agent.alerts.alert_silence import alert_locator
-    from agent.quantities import duration_ms
-    from agent.spec.alert_rules import VIEWS
-    from agent.views.registry import LocatorError, parse_locator
+    from agent.core.quantities import duration_ms
+    from agent.core.spec.alert_rules import VIEWS
+    from agent.core.views.registry import LocatorError, parse_locator
     from tui.ops.sender import TargetResolver
 
     try:
@@ -232,7 +232,7 @@ async def _alert_of(scope: Scope, client: Client, text: str) -> dict[str, Any] |
 
 async def _covered(client: Client, mesh: str, locator: Locator) -> str:
     """Names the nodes that a locator matches now, as a short filter can match more than expected."""
-    from agent.views.registry import VIEWS
+    from agent.core.views.registry import VIEWS
     from tui.client.all_nodes import all_nodes
 
     rows = (await all_nodes(client, mesh))["rows"]

@@ -29,8 +29,8 @@ from tui.ops.apply_spec import (
 from tui.ops.condition import Condition, new_condition
 
 if TYPE_CHECKING:
-    from agent.spec.diff import SpecDiff
-    from agent.spec.spec_file import FleetSpec
+    from agent.core.spec.diff import SpecDiff
+    from agent.core.spec.spec_file import FleetSpec
     from tui.ops.sender import TargetResolver
 
 LINES_SHOWN = 200
@@ -127,7 +127,7 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
 
 def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change: Mapping[str, Any]) -> int:
     """Reports that another spec waits to be confirmed."""
-    from agent.views.formatting import countdown
+    from agent.core.views.formatting import countdown
 
     reason = (
         f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
@@ -179,13 +179,13 @@ async def _show(scope: Scope) -> int:
 
 
 def _read(path: str) -> str:
-    from agent.spec.parser import SPEC_MAX_BYTES
+    from agent.core.spec.parser import SPEC_MAX_BYTES
 
     return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
 
 
 def _checked(path: str, text: str, mend: str = "") -> FleetSpec:
-    from agent.spec.parser import read_spec
+    from agent.core.spec.parser import read_spec
 
     try:
         return read_spec(text)
@@ -220,7 +220,7 @@ def _tell(scope: Scope, result: Mapping[str, Any]) -> int:
         for name in missed:
             say(f"{name} did not answer; it gets the spec when it is back")
     if not scope.json:
-        from agent.views.formatting import elapsed
+        from agent.core.views.formatting import elapsed
 
         reached = len(result["nodes"].get("reached") or [])
         nodes = f"{reached} node{'s' * (reached != 1)}"
@@ -229,6 +229,6 @@ def _tell(scope: Scope, result: Mapping[str, Any]) -> int:
 
 
 def _printable(line: str) -> str:
-    from agent.views.safe_text import clean
+    from agent.core.views.safe_text import clean
 
     return clean(line.replace("\t", "    "))

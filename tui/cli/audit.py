@@ -45,13 +45,13 @@ def audit(scope: Scope, place: Path | None) -> None:
 
 
 async def _audit(scope: Scope, place: Path | None) -> None:
-    from agent.views.command_outcome import exit_status
+    from agent.core.views.command_outcome import exit_status
 
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "audit")
         rows = await _audit_rows(client, with_bytes=place is not None)
     if place is not None:
-        from agent.chain.admin.audit_rows import export
+        from agent.core.chain.admin.audit_rows import export
 
         count = export(rows, place)
         say(
@@ -86,7 +86,7 @@ def _when(at_ms: Any) -> str:
     """Formats a Unix time as local date and time: an audit covers more than a day."""
     from datetime import datetime
 
-    from agent.views.formatting import UNKNOWN
+    from agent.core.views.formatting import UNKNOWN
 
     try:
         return datetime.fromtimestamp(at_ms / 1000).strftime("%Y-%m-%d %H:%M:%S")
@@ -95,15 +95,15 @@ def _when(at_ms: Any) -> str:
 
 
 def _keys() -> tuple[str, ...]:
-    from agent.chain.admin.audit_rows import COLUMNS
+    from agent.core.chain.admin.audit_rows import COLUMNS
 
     return COLUMNS
 
 
 def audit_table(rows: list[dict[str, Any]]) -> str:
     """Formats audit rows for people."""
-    from agent.views.command_outcome import failure_text
-    from agent.views.formatting import UNKNOWN
+    from agent.core.views.command_outcome import failure_text
+    from agent.core.views.formatting import UNKNOWN
     from tui.cli.text_table import table
 
     if not rows:
@@ -153,7 +153,7 @@ async def _operators(scope: Scope) -> None:
 
 def _limits(line: Any) -> dict[str, Any]:
     """Returns since when, until when and from where an operator's key counts; None for no limit."""
-    from agent.ops.operators_file import parse_operators
+    from agent.core.ops.operators_file import parse_operators
 
     for found in parse_operators(line)[0] if isinstance(line, str) else ():
         until = None if found.expires_s is None else round(found.expires_s * 1000)
@@ -173,7 +173,7 @@ def _limits_text(row: dict[str, Any]) -> str:
 
 def operators_table(rows: list[dict[str, Any]]) -> str:
     """Formats the list of operators for people: first current ones, then revoked ones."""
-    from agent.views.formatting import UNKNOWN
+    from agent.core.views.formatting import UNKNOWN
     from tui.cli.text_table import table
 
     if not rows:
@@ -298,9 +298,9 @@ async def _change(scope: Scope, verb: str, args: dict[str, Any], change: str, ye
 def _grant_line(key: str, role: str) -> str:
     """Returns the `authorized_keys` line for a public key, given as a file or as text. Keeps options in front of the
     key."""
-    from agent.chain.admin.admin_state import parse_grant
-    from agent.host.textfiles import decode_text
-    from agent.ops.operators_file import VoidLine, portable_line
+    from agent.core.chain.admin.admin_state import parse_grant
+    from agent.core.ops.operators_file import VoidLine, portable_line
+    from agent.process.system.textfiles import decode_text
 
     text, what = key, "the key given"
     if not KEY_ITSELF.search(key):

@@ -90,7 +90,7 @@ async def _select(
 
 def changes_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Formats changes for people."""
-    from agent.views.formatting import date
+    from agent.core.views.formatting import date
     from tui.cli.text_table import table
 
     if not rows:

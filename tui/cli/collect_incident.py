@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from agent.core.spec.parser import read_spec
 from agent.daemons.log_query import LogQuery
-from agent.host.log_levels import level_of
-from agent.spec.parser import read_spec
+from agent.process.system.log_levels import level_of
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
 from tui.client.all_nodes import watch

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 import click
 import msgspec
 
-from agent.config import resolve
-from agent.home import Home
-from agent.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
+from agent.core.settings.config import resolve
+from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
+from agent.process.home import Home
 from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
 
 def _or_home_of_host(home: Home) -> Home:
     """Returns the home of the host's own agent if root has none, but never to users of the console over ssh."""
-    from agent.home.host_home import host_home
+    from agent.process.home.host_home import host_home
 
     if (found := host_home(home)) is None:
         return home
@@ -163,7 +163,7 @@ def read_input(path: str, most_bytes: int, what: str, too_large: str) -> bytes:
 
 def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
     """Reads a file like `read_input` and decodes the text, whatever editor saved it."""
-    from agent.host.textfiles import decode_text
+    from agent.process.system.textfiles import decode_text
 
     data = read_input(path, most_bytes, what, too_large)
     try:
@@ -174,7 +174,7 @@ def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
 
 def say(line: str) -> None:
     """Prints one line for people, always on stderr."""
-    from agent.views.safe_text import clean
+    from agent.core.views.safe_text import clean
 
     click.echo(clean(line), err=True)
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import click
 
-from agent.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
+from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from discovery.errors import Refused
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
@@ -18,7 +18,7 @@ KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason",
 
 
 def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    from agent.ops.exec_args import CONFIRM_MIN_MS
+    from agent.core.ops.exec_args import CONFIRM_MIN_MS
 
     if value is None:
         return None
@@ -118,7 +118,7 @@ def _list(scope: Scope, waiting: Sequence[Row], silent: Sequence[str]) -> int:
 
 def _lines(rows: Sequence[Row]) -> list[str]:
     """Describes each change on one line, with the nodes on which it waits."""
-    from agent.views.formatting import countdown
+    from agent.core.views.formatting import countdown
 
     changes: dict[tuple[str, str, str, str], list[Row]] = {}
     for row in rows:

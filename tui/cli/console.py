@@ -19,7 +19,7 @@ from tui.cli.first_start import first_start, meshes_to_join
 from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.home import Home
+    from agent.process.home import Home
     from tui.client.console_node import ConsoleNode
 
 
@@ -112,7 +112,7 @@ async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -
 async def run_app(scope: Scope, connect: Any, locator: str, tries: Sequence[tuple[str, str]] = ()) -> int:
     """Runs the screen until the user leaves. Never waits for an agent. `tries` are suggestions for a first start, see
     ConsoleOptions."""
-    from agent.config import custom_commands, read_section
+    from agent.core.settings.config import custom_commands, read_section
 
     written = read_section("console", scope.home.config)
     signer = LateSigner(scope.home, scope.operator_key)

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.ops.exec_args import KEEPING_COPY, NEW_FILE_MODE
+from agent.core.ops.exec_args import KEEPING_COPY, NEW_FILE_MODE
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.exit_codes import OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
 
 if TYPE_CHECKING:
-    from agent.data.upload import UploadSource
+    from agent.engine.copies.upload import UploadSource
     from tui.keys.signers import Signer
     from tui.ops.condition import Condition
     from tui.ops.sender import Target
@@ -140,7 +140,7 @@ def _usage_hint(sources: Sequence[str], to: str) -> str:
 async def _copy(
     scope: Scope, files: Sequence[Path], words: Sequence[str], to: Destination, condition: Condition | None
 ) -> int:
-    from agent.data.upload import UploadSource
+    from agent.engine.copies.upload import UploadSource
     from tui.keys.signers import find_signer
     from tui.ops.sender import TargetResolver
 

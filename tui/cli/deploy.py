@@ -82,8 +82,8 @@ def deploy(
 def _typed_options(**given: Any) -> dict[str, Any]:
     """Returns the typed options, checked as the agent checks them. QD_KIND and config.toml don't count, as they belong
     to this host."""
-    from agent.config import resolve
-    from agent.options import AGENT_OPTIONS
+    from agent.core.settings.config import resolve
+    from agent.core.settings.options import AGENT_OPTIONS
 
     options = [option for option in AGENT_OPTIONS if option.name in given]
     values = resolve(options, given, None, {})

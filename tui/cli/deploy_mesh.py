@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import psutil
 
-from agent.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
-from agent.admission.invitations import ADDRS_MAX, decode_token, encode_token, pack_host
-from agent.home import write_private
+from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
+from agent.mesh.admission.invitations import ADDRS_MAX, decode_token, encode_token, pack_host
+from agent.process.home import write_private
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
 from tui.cli.common import Scope, say
@@ -67,7 +67,7 @@ class MeshMembership:
         member. Raises Hanging if it is one whose agent hangs."""
         if (client := await self.find()) is not None:
             return client
-        from agent.home.hanging import Hanging, hangs
+        from agent.process.home.hanging import Hanging, hangs
         from tui.client.spawner import start, wait_until_ready
 
         home, mesh = self._scope.home, self.mesh
@@ -90,7 +90,7 @@ class MeshMembership:
 
     async def mark_own_node(self) -> None:
         """Starts the node again that an earlier version's `qd deploy` started on this machine: as a workstation."""
-        from agent.home.spawn import SpawnRegistry
+        from agent.process.home.spawn import SpawnRegistry
         from tui.client.spawner import slot_in_home, start, wait_until_ready
 
         home = self._scope.home
@@ -139,7 +139,7 @@ class MeshMembership:
     async def grant(self, key: str, role: str) -> str:
         """Gives a public key a role in the mesh, as `qd operators grant` does. Returns why that failed, or an empty
         string."""
-        from agent.ops.operators_file import portable_line
+        from agent.core.ops.operators_file import portable_line
 
         fields = {"line": portable_line(key, role)}
         try:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.home import Home, RunEntry, read_identity, read_secret
+from agent.process.home import Home, RunEntry, read_identity, read_secret
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import addr_text
 from tui.cli.common import Scope, colours, document, out, run, scoped
@@ -60,7 +60,7 @@ def doctor(scope: Scope) -> int:
 
 
 async def _doctor(scope: Scope) -> int:
-    from agent.build_id import fingerprint
+    from agent.process.build_id import fingerprint
 
     build = fingerprint()
     if scope.via is not None:
@@ -144,7 +144,7 @@ def _key_checks(home: Home) -> list[Check]:
 
 
 def _folders(home: Home) -> list[Check]:
-    from agent.home.permissions import writable_by_others
+    from agent.process.home.permissions import writable_by_others
 
     return [
         _check(
@@ -163,21 +163,21 @@ def _disk(home: Home) -> Check:
 
 
 def _key_ring(path: Path, what: str) -> object:
-    from agent.admission.keyring import KeyFile
-    from agent.event_log import wall_ms
+    from agent.mesh.admission.keyring import KeyFile
+    from agent.process.event_log import wall_ms
 
     return KeyFile(path, path.parent.name).read(wall_ms())
 
 
 def _readable(path: Path, what: str) -> object:
     """Checks an operator's key file by its place and mode only: it may be of any type and have a passphrase."""
-    from agent.home import read_private
+    from agent.process.home import read_private
 
     return read_private(path, what)
 
 
 def _operators(home: Home) -> Check:
-    from agent.ops.operators_file import Operators
+    from agent.core.ops.operators_file import Operators
 
     path = home.operators_file
     if not path.exists():
@@ -201,7 +201,7 @@ def _operators(home: Home) -> Check:
 
 
 def _config(home: Home) -> Check:
-    from agent.config import CONFIG_FILE, check_file
+    from agent.core.settings.config import CONFIG_FILE, check_file
 
     path = home.config / CONFIG_FILE
     try:
@@ -220,7 +220,7 @@ def _config(home: Home) -> Check:
 
 
 def _environment() -> list[Check]:
-    from agent.config import unknown_variables
+    from agent.core.settings.config import unknown_variables
 
     return [
         _check(
@@ -276,7 +276,7 @@ def _multicast(home: Home) -> Check:
 
 async def _ask(home: Home, entry: RunEntry) -> list[Check]:
     """Returns the checks that a running node reports, and those of its connection and clock."""
-    from agent.home.hanging import hanging_text, hangs
+    from agent.process.home.hanging import hanging_text, hangs
     from tui.client.connect import BUSY_LIMIT_S, attach_entry
 
     hanging = await asyncio.to_thread(hangs, entry)
@@ -351,7 +351,7 @@ def _check(what: str, ok: bool | None, text: str, node: str | None = None) -> Ch
 
 
 def _line(check: Check) -> str:
-    from agent.views.safe_text import clean, pad
+    from agent.core.views.safe_text import clean, pad
 
     word, colour = MARKS[check["ok"]]
     mark = pad(word, 5)

@@ -11,7 +11,7 @@ from tui.cli.common import Scope, say
 from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.home import Home
+    from agent.process.home import Home
 
 
 def meshes_to_join(home: Home, wanted: str | None) -> list[str]:
@@ -35,7 +35,7 @@ def meshes_to_join(home: Home, wanted: str | None) -> list[str]:
 
 def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     """Offers to make a mesh, join one, or open the demo, in a home without a mesh. Then opens the console."""
-    from agent.home.other_agents import other_agents
+    from agent.process.home.other_agents import other_agents
 
     say(f"There is no mesh in {home.config} yet.")
     if reached := [other for other in other_agents(home) if other.options]:
@@ -57,7 +57,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
 
         join_with(scope, click.prompt("token", err=True))
     else:
-        from agent.admission.bootstrap import create_mesh
+        from agent.mesh.admission.bootstrap import create_mesh
 
         create_mesh(home, click.prompt("name of the new mesh", default="home", err=True))
     return open_console(scope)

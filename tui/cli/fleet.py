@@ -101,7 +101,7 @@ async def _show(scope: Scope, what: str, keys: Sequence[str], **more: Any) -> No
 async def daemons_and_trouble(client: Client, mesh: str | None) -> dict[str, Any]:
     """Returns all daemons, and the units and containers that are in trouble, as the console's view shows them.
     `silent` names nodes that didn't report their daemons; a node of another mesh may keep its units to itself."""
-    from agent.views.services import with_services
+    from agent.core.views.services import with_services
 
     daemons, services = await client.daemons(mesh, absent=True), list[Any]()
     with contextlib.suppress(QuarterdeckError):  # an agent of an earlier build tells of daemons alone

@@ -39,7 +39,7 @@ def history(scope: Scope, node: str, span: str) -> None:
     Example:
       qd history web-1 --for 7d
     """
-    from agent.quantities import duration_ms
+    from agent.core.quantities import duration_ms
 
     try:
         span_ms = duration_ms(span)
@@ -73,7 +73,7 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
 
 def document_of(meant: dict[str, Any], told: dict[str, Any]) -> dict[str, Any]:
     """Returns the answer for scripts: a sample for each step, dated by the step's end."""
-    from agent.views.graph import read_shares
+    from agent.core.views.graph import read_shares
 
     course = told["course"]
     columns = {key: read_shares(course.get(key)) for key in KEYS}
@@ -97,10 +97,10 @@ def document_of(meant: dict[str, Any], told: dict[str, Any]) -> dict[str, Any]:
 
 def page(meant: dict[str, Any], told: dict[str, Any], cells: int) -> list[str]:
     """Returns the graphs for people."""
-    from agent.views import formatting
-    from agent.views.glyphs import GLYPH_SETS
-    from agent.views.graph import load_graphs
-    from agent.views.spans import line_text
+    from agent.core.views import formatting
+    from agent.core.views.glyphs import GLYPH_SETS
+    from agent.core.views.graph import load_graphs
+    from agent.core.views.spans import line_text
 
     holder = told.get("from_replica")
     whose = f"from the copy of its log on {holder}" if holder else "reported by itself"

@@ -12,7 +12,7 @@ from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.admission.bootstrap import BootstrapPlan
+    from agent.mesh.admission.bootstrap import BootstrapPlan
 
 
 @click.command()
@@ -26,8 +26,8 @@ def init(scope: Scope) -> None:
     Example:
       qd init --mesh lab
     """
-    from agent.admission.bootstrap import create_mesh
-    from agent.home.permissions import fix_permissions
+    from agent.mesh.admission.bootstrap import create_mesh
+    from agent.process.home.permissions import fix_permissions
 
     if scope.mesh is None:
         raise Fail(USAGE, "init: the new mesh needs a name; add --mesh NAME")
@@ -98,8 +98,8 @@ def spawn(scope: Scope) -> None:
 
 
 async def _spawn(scope: Scope) -> None:
-    from agent.home.hanging import Hanging
-    from agent.home.spawn import named_slot
+    from agent.process.home.hanging import Hanging
+    from agent.process.home.spawn import named_slot
     from tui.client.spawner import SpawnFailed, mesh_choices, restart_hanging, start, wait_until_ready
 
     mesh = scope.mesh

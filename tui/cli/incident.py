@@ -74,7 +74,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
     if scope.json:
         document({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
     else:
-        from agent.quantities import size_text
+        from agent.core.quantities import size_text
 
         out(f"{path}: {size_text(len(data))}; `qd incident open {path}` shows it")
 
@@ -134,7 +134,7 @@ def _signature_line(file: Path, signed: SignedIncident, verified: bool) -> str:
 
 async def _show(scope: Scope, found: Incident, name: str) -> int:
     """Runs the console on a file until the user leaves."""
-    from agent.config import read_section
+    from agent.core.settings.config import read_section
     from tui.client.recorded_agent import READ_ONLY, connect
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions

@@ -31,8 +31,8 @@ def jobs(ctx: click.Context, scope: Scope) -> None:
 
 
 async def _list(scope: Scope) -> None:
-    from agent.views.locator import Locator
-    from agent.views.registry import VIEWS
+    from agent.core.views.locator import Locator
+    from agent.core.views.registry import VIEWS
     from tui.cli.text_table import view_table
     from tui.ops.job_client import list_jobs
 
@@ -62,7 +62,7 @@ def show(scope: Scope, job: str) -> None:
 
 
 async def _show(scope: Scope, text: str) -> None:
-    from agent.views.jobs import hosts_lines
+    from agent.core.views.jobs import hosts_lines
     from tui.cli.text_table import table
     from tui.ops.job_client import find_job, list_jobs
 

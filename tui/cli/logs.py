@@ -157,7 +157,7 @@ class _ProgramLog:
     """The output of one program. Prints each line once, over any number of connections."""
 
     def __init__(self, scope: Scope, name: str, query: LogQuery, *, labelled: bool = False) -> None:
-        from agent.views.event_dedup import SeenLines
+        from agent.core.views.event_dedup import SeenLines
 
         self._scope, self._name, self._told = scope, name, SeenLines()
         self._query = query
@@ -197,8 +197,8 @@ class _ProgramLog:
 
 
 def _line(item: Mapping[str, Any], label: str = "") -> str:
-    from agent.views.formatting import number
-    from agent.views.logs import LogSource, item_text
+    from agent.core.views.formatting import number
+    from agent.core.views.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 
     text = item_text(LogSource("", "", daemon="-"), item, sys.maxsize)
@@ -209,7 +209,7 @@ class _NodeEvents:
     """The events of one node. Prints each event once, over any number of connections."""
 
     def __init__(self, scope: Scope, query: LogQuery) -> None:
-        from agent.views.event_dedup import SeenEvents
+        from agent.core.views.event_dedup import SeenEvents
 
         self._scope, self._told, self._query = scope, SeenEvents(), query
         self._limit = EVENTS_KEPT if scope.more["limit"] is None else scope.more["limit"]

@@ -108,7 +108,7 @@ def drain(
 
 def reason_field(verb: str, reason: str | None) -> dict[str, str]:
     """Returns the argument for `--reason`, if one was given."""
-    from agent.ops.message import REASON_MAX
+    from agent.core.ops.message import REASON_MAX
 
     if reason is None:
         return {}
@@ -119,7 +119,7 @@ def reason_field(verb: str, reason: str | None) -> dict[str, str]:
 
 def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | None) -> dict[str, Any]:
     """Returns the arguments of an op that takes a node out of service."""
-    from agent.quantities import duration_ms
+    from agent.core.quantities import duration_ms
 
     args: dict[str, Any] = {}
     fields: dict[str, Any] = {}

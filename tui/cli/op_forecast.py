@@ -46,7 +46,7 @@ async def forecast_of(
 
 def _shown_text(fields: Mapping[str, Any]) -> str:
     """Returns the line about the reason and the planned end that were given; empty without them."""
-    from agent.views.formatting import age
+    from agent.core.views.formatting import age
 
     lasts = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
     said = ": ".join(filter(None, (lasts, fields.get("reason", ""))))
@@ -55,7 +55,7 @@ def _shown_text(fields: Mapping[str, Any]) -> str:
 
 async def _running(targets: Sequence[Target]) -> dict[str, tuple[str, ...]]:
     """Returns the daemons that run on the targets, as those report them. Other daemons can only be counted."""
-    from agent.views.daemons import Daemons
+    from agent.core.views.daemons import Daemons
 
     book = Daemons()
 
@@ -117,7 +117,7 @@ def confirm(verb: str, targets: Sequence[Target], forecast: Forecast, fingerprin
 
 def forecast_lines(forecast: Forecast) -> list[str]:
     """Formats a forecast as lines."""
-    from agent.views.safe_text import pad, width
+    from agent.core.views.safe_text import pad, width
     from tui.model.blast import age_text
 
     widest = max((width(name) for name, _ in forecast.lines), default=0)

@@ -61,7 +61,7 @@ async def read_orders(client: Client) -> list[dict[str, Any]]:
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> str:
-    from agent.views.formatting import date
+    from agent.core.views.formatting import date
     from tui.cli.text_table import table
 
     now_ms = time.time() * 1000

@@ -23,8 +23,8 @@ from tui.cli.show import show_view
 from tui.exit_codes import OK, USAGE, error_line, status_of
 
 if TYPE_CHECKING:
-    from agent.views.locator import Locator
-    from agent.views.registry import ViewSpec
+    from agent.core.views.locator import Locator
+    from agent.core.views.registry import ViewSpec
     from tui.client.console_node import ConsoleNode
 
 PROMPT = "qd> "
@@ -90,7 +90,7 @@ class SpokenOutput:
         """The line that isn't complete yet."""
 
     def write(self, text: str) -> int:
-        from agent.views.plain_text import spoken_lines
+        from agent.core.views.plain_text import spoken_lines
 
         *lines, self._begun = (self._begun + text).split("\n")
         self._stream.write("".join(f"{line}\n" for line in spoken_lines(lines)))
@@ -113,7 +113,7 @@ class Rows:
 
     def begin(self, spec: ViewSpec, found: list[dict[str, Any]], locator: Locator, me: str) -> str:
         """Returns the first rows of a view as sentences; of events the newest."""
-        from agent.views.plain_text import row_sentence
+        from agent.core.views.plain_text import row_sentence
 
         items = spec.select_rows(found, locator)
         if spec.name in ("events", "logs") and not locator.sort:
@@ -194,12 +194,12 @@ def _has_arguments(words: list[str]) -> bool:
 
 async def _print_state(scope: Scope) -> None:
     """Prints how many nodes there are and everything that is wrong, worst first."""
-    from agent.views.alerts import Alerts
-    from agent.views.chains import Chains
-    from agent.views.daemons import Daemons
-    from agent.views.fleet import Fleet
-    from agent.views.plain_text import describe_meshes, without_signs
-    from agent.views.spans import line_text
+    from agent.core.views.alerts import Alerts
+    from agent.core.views.chains import Chains
+    from agent.core.views.daemons import Daemons
+    from agent.core.views.fleet import Fleet
+    from agent.core.views.plain_text import describe_meshes, without_signs
+    from agent.core.views.spans import line_text
     from tui.cli.fleet import daemons_and_trouble
     from tui.client.all_nodes import all_nodes, watch
     from tui.model.overview import overview

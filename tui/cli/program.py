@@ -197,14 +197,14 @@ def is_locator(word: str) -> bool:
 def is_view_alias(word: str) -> bool:
     """Returns True if the word is a common other name of a view, as the console's `:` accepts them. The beginning of a
     command, such as `log`, counts as that command misspelt."""
-    from agent.views.registry import VIEW_ALIASES
+    from agent.core.views.registry import VIEW_ALIASES
 
     return word in VIEW_ALIASES and not any(name.startswith(word) for name in COMMANDS)
 
 
 def view_names() -> list[str]:
     """Returns the words that open the console on a view. A command of the same name wins."""
-    from agent.views.registry import VIEWS
+    from agent.core.views.registry import VIEWS
 
     return list(VIEWS)
 
@@ -234,7 +234,7 @@ def version_line() -> str:
     """Returns `quarterdeck X.Y.Z (build 12HEX)`."""
     from importlib.metadata import PackageNotFoundError, version
 
-    from agent.build_id import fingerprint
+    from agent.process.build_id import fingerprint
 
     try:
         number = version("quarterdeck")
@@ -311,7 +311,7 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
 def _restart_hanging(why: QuarterdeckError) -> bool:
     """Offers to restart a node that hangs, where this is why a command found no agent. Returns True if the node runs
     again."""
-    from agent.home.hanging import Hanging
+    from agent.process.home.hanging import Hanging
     from tui.cli.common import on_terminal, run
     from tui.client.spawner import restart_hanging
 

@@ -44,7 +44,7 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
       qd reach db.example.org:5432
       qd reach https://example.org/ web-1 web-2
     """
-    from agent.ops.endpoint import parse_endpoint
+    from agent.core.ops.endpoint import parse_endpoint
     from discovery.errors import LocalError
 
     try:
@@ -117,7 +117,7 @@ def _status(row: Mapping[str, Any]) -> int:
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> str:
-    from agent.views.formatting import UNKNOWN, number, rtt
+    from agent.core.views.formatting import UNKNOWN, number, rtt
     from tui.cli.text_table import table
 
     colours = ["green" if row["result"] == "open" else "red" if row["result"] else "yellow" for row in rows]

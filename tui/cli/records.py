@@ -42,7 +42,7 @@ def append(scope: Scope, chain: str, file: str) -> int:
 
 
 def _named(chain: str) -> str:
-    from agent.data.user_chains import is_user_chain
+    from agent.engine.copies.user_chains import is_user_chain
 
     if not is_user_chain(chain):
         raise Fail(USAGE, f"{chain}: not the name of a chain; `qd chains` lists them")
@@ -50,7 +50,7 @@ def _named(chain: str) -> str:
 
 
 def _read(file: str) -> bytes:
-    from agent.ops.message import APPEND_MAX_BYTES
+    from agent.core.ops.message import APPEND_MAX_BYTES
 
     too_large = ", the limit for a record; store larger files with `qd put`"
     return read_input(file, APPEND_MAX_BYTES, "file", too_large)
@@ -58,7 +58,7 @@ def _read(file: str) -> bytes:
 
 async def _append(scope: Scope, chain: str, content: bytes) -> int:
     """Hands the record to the first holder that takes it. One that is being updated is waited for."""
-    from agent.ops.message import RETRY_CODES
+    from agent.core.ops.message import RETRY_CODES
     from tui.keys.signers import choose_signer, find_signer
 
     async with await attach_in_mesh(scope) as client:
@@ -140,7 +140,7 @@ def _tell(scope: Scope, chain: str, result: Mapping[str, Any]) -> int:
     if result["recorded"] == "local":
         say(f"append {chain}: so far only {result['target']} has the record")
     if not scope.json:
-        from agent.views.formatting import elapsed
+        from agent.core.views.formatting import elapsed
 
         out(f"append {chain}: done at {result['target']}, {result['recorded']}, {elapsed(result['took_ms'])}")
     return OK
@@ -167,7 +167,7 @@ def tail(scope: Scope, chain: str) -> None:
 
 
 async def _tail(scope: Scope, chain: str) -> None:
-    from agent.views.event_dedup import SeenLines
+    from agent.core.views.event_dedup import SeenLines
 
     limit = RECORDS_SHOWN if scope.more["limit"] is None else scope.more["limit"]
     follow, told = scope.more["follow"], SeenLines()
@@ -205,8 +205,8 @@ async def _tail(scope: Scope, chain: str) -> None:
 
 def record_lines(row: Mapping[str, Any]) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
-    from agent.views.formatting import number
-    from agent.views.safe_text import clean
+    from agent.core.views.formatting import number
+    from agent.core.views.safe_text import clean
     from tui.cli.text_table import printed_time
 
     head = (

@@ -26,7 +26,7 @@ def rekey(scope: Scope, node: str) -> None:
     Example:
       qd rekey gateway
     """
-    from agent.admission.rekey import rekey as give_new_key
+    from agent.mesh.admission.rekey import rekey as give_new_key
     from tui.model.did_you_mean import suggest
 
     found = {(path.parts[-3], path.parts[-2]) for path in scope.home.state.glob("*/*/identity_ed25519")}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.quantities import duration_ms
+from agent.core.quantities import duration_ms
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling

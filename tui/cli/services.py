@@ -51,7 +51,7 @@ def services(scope: Scope, words: tuple[str, ...]) -> int:
 
 
 async def _services(scope: Scope, words: Sequence[str]) -> int:
-    from agent.views.services import service_key
+    from agent.core.views.services import service_key
     from tui.model.service_ref import has_kind, is_named
 
     names = [word for word in words if has_kind(word)]
@@ -233,7 +233,7 @@ async def _ask_each(
 
 
 def _services_table(rows: Sequence[Mapping[str, Any]]) -> str:
-    from agent.views.services import services_lines
+    from agent.core.views.services import services_lines
     from tui.cli.text_table import table
 
     head, *body = services_lines(rows)
@@ -242,7 +242,7 @@ def _services_table(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def _all_well(rows: Sequence[Mapping[str, Any]]) -> str:
     """Returns how many services run on hosts where none is in trouble."""
-    from agent.views.services import once_per_host
+    from agent.core.views.services import once_per_host
 
     count = sum(row.get("state") == "running" for row in once_per_host(rows))
     if not count:
@@ -251,7 +251,7 @@ def _all_well(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _processes_table(rows: Sequence[Mapping[str, Any]]) -> str:
-    from agent.views.services import processes_lines
+    from agent.core.views.services import processes_lines
     from tui.cli.text_table import table
 
     head, *body = processes_lines(rows)

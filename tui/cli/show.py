@@ -15,8 +15,8 @@ from tui.client.all_nodes import all_nodes, is_left
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.views.locator import Locator
-    from agent.views.registry import ViewSpec
+    from agent.core.views.locator import Locator
+    from agent.core.views.registry import ViewSpec
     from tui.client.client import Client
     from tui.ops.sender import TargetResolver
 
@@ -72,7 +72,7 @@ async def _nodes(scope: Scope) -> None:
 
 def tell_away(away: Any) -> None:
     """Names the missing nodes on stderr, with the time since they went."""
-    from agent.views.formatting import age, number
+    from agent.core.views.formatting import age, number
 
     if not isinstance(away, dict) or not away.get("count"):
         return
@@ -240,8 +240,8 @@ async def show_view(
     scope: Scope, text: str, shown_as: Callable[[ViewSpec, list[dict[str, Any]], Locator, str], str]
 ) -> None:
     """Prints the view that a locator names, for people in the form of `shown_as`."""
-    from agent.views.audit import with_names
-    from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
+    from agent.core.views.audit import with_names
+    from agent.core.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
     from tui.cli.fleet import daemons_and_trouble, tell_silent
     from tui.model.did_you_mean import suggest_correction
 
@@ -291,7 +291,7 @@ async def show_view(
 
 async def _lines(client: Client, locator: Locator) -> list[dict[str, Any]]:
     """Returns the last lines of every log that the locator's `from:` names, each with its source."""
-    from agent.views.logs import BACKLOG, selected_sources
+    from agent.core.views.logs import BACKLOG, selected_sources
 
     names = selected_sources(locator)
     if not names:

@@ -45,7 +45,7 @@ async def _list(scope: Scope) -> None:
 
 def specs_table(history: SpecHistory) -> str:
     """Formats the list for people."""
-    from agent.views.formatting import UNKNOWN, date
+    from agent.core.views.formatting import UNKNOWN, date
     from tui.cli.text_table import table
 
     return table(
@@ -116,7 +116,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
     from difflib import unified_diff
 
-    from agent.views.safe_text import clean
+    from agent.core.views.safe_text import clean
 
     async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
@@ -155,7 +155,7 @@ _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 def describe(history: SpecHistory, spec: AppliedSpec) -> str:
     """Describes a spec in a few words."""
-    from agent.views.formatting import age
+    from agent.core.views.formatting import age
 
     now = ", in force" if spec.in_force else ""
     return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"
@@ -175,7 +175,7 @@ def _content(text: str) -> Any:
     """Returns the spec as JSON; None if this version can't read it."""
     import msgspec
 
-    from agent.spec.parser import read_spec
+    from agent.core.spec.parser import read_spec
 
     try:
         return msgspec.to_builtins(read_spec(text, in_force=True))
@@ -185,8 +185,8 @@ def _content(text: str) -> Any:
 
 def _entries(before: str, after: str) -> dict[str, Any]:
     """Returns the entries that differ, as `qd apply --json` lists them; None if this version can't read both specs."""
-    from agent.spec.diff import diff_specs
-    from agent.spec.parser import read_spec
+    from agent.core.spec.diff import diff_specs
+    from agent.core.spec.parser import read_spec
 
     keys = ("added", "removed", "changed", "unchanged")
     try:

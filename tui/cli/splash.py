@@ -6,8 +6,8 @@ import shutil
 import sys
 from types import TracebackType
 
-from agent.views.registry import VIEWS
-from agent.views.spans import line_text
+from agent.core.views.registry import VIEWS
+from agent.core.views.spans import line_text
 from tui.client.session import JOINING
 from tui.model.view_tabs import view_tabs
 

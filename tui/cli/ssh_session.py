@@ -1,4 +1,4 @@
-"""The process behind a login with a stock ssh client (`agent.ssh_console`): the console, or one command of `qd`.
+"""The process behind a login with a stock ssh client (`agent.exec.ssh_console`): the console, or one command of `qd`.
 
 It has no home and no key. The agent that started it answers everything, with the rights of the key that logged in. Ops
 are signed by the user's own ssh-agent, forwarded by `ssh -A`; without one there are none.

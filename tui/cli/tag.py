@@ -60,8 +60,8 @@ async def tag_node(
 
 def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
     """Returns the tags that were typed as KEY=VALUE, checked as the agent checks them. `untag`: the keys to remove."""
-    from agent.config import resolve
-    from agent.options import AGENT_OPTIONS
+    from agent.core.settings.config import resolve
+    from agent.core.settings.options import AGENT_OPTIONS
 
     options = [option for option in AGENT_OPTIONS if option.name == "tag"]
     tags = dict(resolve(options, {"tag": tuple(words)}, None, {})["tag"]) if words else {}

@@ -15,7 +15,7 @@ from tui.cli.common import must_confirm, say
 from tui.exit_codes import FAILED, UNREACHABLE, USAGE, Fail, error_line, status_of
 
 if TYPE_CHECKING:
-    from agent.views.locator import Locator
+    from agent.core.views.locator import Locator
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
@@ -74,7 +74,7 @@ async def select_targets(
     `acts` is False for a command that only reads: its filters select every node that they match. `away_hint` says what
     can be done about a node that is away.
     """
-    from agent.views.registry import VIEWS, LocatorError, parse_locator
+    from agent.core.views.registry import VIEWS, LocatorError, parse_locator
     from tui.model.did_you_mean import suggest_correction
     from tui.ops.sender import target_of
 
@@ -143,7 +143,7 @@ def _filtered(
 
 def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
     """Says which of these nodes, which filters leave out, match the filter; empty if none does."""
-    from agent.views.registry import VIEWS
+    from agent.core.views.registry import VIEWS
 
     names = sorted(node.name for node in VIEWS["fleet"].select_rows(rows, locator))
     if not names:
@@ -154,7 +154,7 @@ def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
 
 async def _matches_elsewhere(aim: TargetResolver, client: Client, locator: Locator, acts: bool) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
-    from agent.views.registry import VIEWS
+    from agent.core.views.registry import VIEWS
 
     rows = [row for row in await client.nodes() if row.get("mesh") != client.mesh and row.get("state")]
     found: dict[str, list[str]] = {}

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.views.formatting import UNKNOWN, age, countdown, date, moment, number, rtt, share
-from agent.views.glyphs import UNICODE
-from agent.views.plain_text import table_sentence
-from agent.views.safe_text import clean, pad, width
+from agent.core.views.formatting import UNKNOWN, age, countdown, date, moment, number, rtt, share
+from agent.core.views.glyphs import UNICODE
+from agent.core.views.plain_text import table_sentence
+from agent.core.views.safe_text import clean, pad, width
 from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
-    from agent.views.fleet import NodeRow
+    from agent.core.views.fleet import NodeRow
 
 Row = Mapping[str, Any]
 
@@ -63,7 +63,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
 
 def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
-    from agent.views.fleet import NodeRow as Whole
+    from agent.core.views.fleet import NodeRow as Whole
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (w.mesh, w.rank, w.name))
     if not wholes:
@@ -132,7 +132,7 @@ def row_note(row: Row) -> str:
 
 
 def _whole(row: Row) -> NodeRow:
-    from agent.views.fleet import NodeRow
+    from agent.core.views.fleet import NodeRow
 
     return NodeRow(row, 0.0)
 
@@ -186,8 +186,8 @@ def events_lines(events: Iterable[Row]) -> str:
 
 def event_line(event: Row) -> str:
     """Formats one event: its sign, time, node, what happened, and the kind that scripts use."""
-    from agent.views.event_columns import event_sign
-    from agent.views.events import EventRow
+    from agent.core.views.event_columns import event_sign
+    from agent.core.views.events import EventRow
 
     kept = EventRow(event, 0)
     when = f"{event_sign(kept, UNICODE)} {printed_time(kept.at_ms)}"
@@ -210,8 +210,8 @@ def meshes_table(rows: Sequence[Row]) -> str:
 
 def daemons_table(rows: Sequence[Row]) -> str:
     """Formats `qd daemons`: the columns of the console's view, trouble first, with the reason on the line below."""
-    from agent.views.daemon_columns import daemon_lead
-    from agent.views.spans import line_text
+    from agent.core.views.daemon_columns import daemon_lead
+    from agent.core.views.spans import line_text
 
     return _explained("daemons", rows, lambda daemon: line_text(daemon_lead(daemon, UNICODE))) or "no daemons"
 
@@ -219,9 +219,9 @@ def daemons_table(rows: Sequence[Row]) -> str:
 def chains_table(rows: Sequence[Row]) -> str:
     """Formats `qd chains`: the columns of the console's view, those with too few copies first, with running transfers
     on the line below."""
-    from agent.views.chains import chain_lead
-    from agent.views.spans import line_text
-    from agent.views.table import CellContext
+    from agent.core.views.chains import chain_lead
+    from agent.core.views.spans import line_text
+    from agent.core.views.table import CellContext
 
     return (
         _explained("chains", rows, lambda chain: line_text(chain_lead(chain, CellContext())))
@@ -254,8 +254,8 @@ def failures_table(rows: Sequence[Row]) -> str:
 
 def _view(name: str, rows: Sequence[Row]) -> tuple[list[Any], list[str]]:
     """Returns the items of a view in its own order, and its table: a line of titles, then a line for each item."""
-    from agent.views.locator import Locator
-    from agent.views.registry import VIEWS
+    from agent.core.views.locator import Locator
+    from agent.core.views.registry import VIEWS
 
     spec = VIEWS[name]
     found = spec.select_rows(rows, Locator(name))
@@ -267,8 +267,8 @@ def _view(name: str, rows: Sequence[Row]) -> tuple[list[Any], list[str]]:
 
 def node_page(page: Row) -> str:
     """Formats `qd node` as the page that the console shows."""
-    from agent.views.fleet import Fleet
-    from agent.views.spans import line_text
+    from agent.core.views.fleet import Fleet
+    from agent.core.views.spans import line_text
     from tui.model import node_page as model
 
     fleet = Fleet()
@@ -282,7 +282,7 @@ def node_page(page: Row) -> str:
 
 def result_line(row: Row) -> str:
     """Describes the result of one op in a sentence: verb, target, outcome, reason, and duration."""
-    from agent.views.formatting import elapsed
+    from agent.core.views.formatting import elapsed
 
     said = [_text(row, "result") or UNKNOWN]
     if state := _text(row, "state"):

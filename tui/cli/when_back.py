@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.quantities import duration_ms
+from agent.core.quantities import duration_ms
 from discovery.errors import Refused
 from tui.cli.common import say
 from tui.cli.targets import is_term

@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from agent.home import Home, RunEntry
-from agent.home.hanging import Hanging, hanging_text, hangs, is_stopped
-from agent.home.host_home import GROUP, SOCKETS
-from agent.home.other_agents import other_agents, starting_agent
-from agent.option_parsers import host_port
+from agent.core.settings.option_parsers import host_port
+from agent.process.home import Home, RunEntry
+from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
+from agent.process.home.host_home import GROUP, SOCKETS
+from agent.process.home.other_agents import other_agents, starting_agent
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.member import Addr

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.home import RunEntry
+from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Link
 
@@ -164,7 +164,7 @@ class Client:
 
     async def history(self, node: str, from_ms: int, to_ms: int, now_ms: int, steps: int) -> dict[str, Any]:
         """Returns `{"node_id","from_replica","last_ms","course"}`: the loads of one node, alive or dead, between two
-        times of the caller's clock, in `steps` steps. `agent.views.graph.load_graphs` draws `course`. Refused `not_held`
+        times of the caller's clock, in `steps` steps. `graph.load_graphs` draws `course`. Refused `not_held`
         where nobody has them."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms, "steps": steps}
         try:

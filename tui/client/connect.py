@@ -11,7 +11,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from agent.home import Home, RunEntry, read_identity
+from agent.process.home import Home, RunEntry, read_identity
 from discovery.errors import Refused
 from discovery.links import Link, dial
 from discovery.member import Addr, addr_text

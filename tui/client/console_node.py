@@ -15,8 +15,8 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.home import Home
-from agent.home.spawn import last_log_line, run_entry_of, shared_options, start_node
+from agent.process.home import Home
+from agent.process.home.spawn import last_log_line, run_entry_of, shared_options, start_node
 from discovery.errors import Unreachable
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import os
 import socket
 from pathlib import Path
 
-from agent.home.host_home import SOCKETS
+from agent.process.home.host_home import SOCKETS
 from discovery.errors import QuarterdeckError
 from discovery.links import Login, link_over_socket
 from tui.client.client import Client

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.home import Home, write_private
-from agent.option_parsers import host_port
+from agent.core.settings.option_parsers import host_port
+from agent.process.home import Home, write_private
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.member import Addr, addr_text
 from tui.client import attach

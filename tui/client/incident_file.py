@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.home import Home
-from agent.ops.operators_file import parse_operators
+from agent.core.ops.operators_file import parse_operators
+from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import LocalError, Refused
 from tui.keys.signers import Signer

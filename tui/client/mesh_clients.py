@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Unreachable
 from discovery.identity import id_text, node_id
 

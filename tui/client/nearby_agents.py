@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from agent.config import resolve
-from agent.home import Home
-from agent.options import AGENT_OPTIONS
+from agent.core.settings.config import resolve
+from agent.core.settings.options import AGENT_OPTIONS
+from agent.process.home import Home
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
 from discovery.member import Addr

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.ops.message import NOT_AUTHORISED_CODES
+from agent.core.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.journal.load_rollup import LoadSpread, Part
-from agent.network.call_params import chunked
+from agent.core.chain.journal.load_rollup import LoadSpread, Part
+from agent.mesh.network.call_params import chunked
 from discovery.errors import Refused
 from tui.client.client import Client
 from tui.model.incident import Incident, Row, console_events, records, samples_of

@@ -22,9 +22,9 @@ import msgspec
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 
 if TYPE_CHECKING:
-    from agent.home import Home, RunEntry
-    from agent.home.spawn import NodeSlot
-    from agent.views.fleet import NodeRow
+    from agent.core.views.fleet import NodeRow
+    from agent.process.home import Home, RunEntry
+    from agent.process.home.spawn import NodeSlot
     from discovery.identity import Identity
 
 ANSWER_LIMIT_S = 60.0
@@ -64,7 +64,7 @@ class StartedNode:
 
 def slot_in_home(home: Home, mesh: str, kind: str, node_id: str) -> NodeSlot | None:
     """Returns the slot of the node with this id in this home; None if the node belongs to another home."""
-    from agent.home.spawn import NodeSlot, node_folders
+    from agent.process.home.spawn import NodeSlot, node_folders
     from discovery.identity import id_text
 
     for folder, node in node_folders(home, mesh):
@@ -87,9 +87,9 @@ def start(
     those given here or by a variable. A new one listens as the others of its mesh in this home do; but a workstation
     listens on all addresses, because other hosts join it. LocalError for a mesh without keys in this home, a bad kind or
     name, or a node that runs already."""
-    from agent.home.hanging import Hanging, hangs
-    from agent.home.last_options import LastOptions
-    from agent.home.spawn import free_slot, identity_of, register, shared_options, start_node
+    from agent.process.home.hanging import Hanging, hangs
+    from agent.process.home.last_options import LastOptions
+    from agent.process.home.spawn import free_slot, identity_of, register, shared_options, start_node
     from discovery.identity import id_text
 
     seat = seat or free_slot(home, mesh, kind, name)
@@ -123,7 +123,7 @@ async def wait_until_ready(started: StartedNode, limit_s: float = ANSWER_LIMIT_S
 
     Raises Ended, with the last log lines, when it ends before; Unreachable when it doesn't answer in time.
     """
-    from agent.home.spawn import last_log_line, register, run_entry_of
+    from agent.process.home.spawn import last_log_line, register, run_entry_of
     from tui.client.connect import BUSY_LIMIT_S, attach_entry
 
     home, process, log = started.home, started.process, started.log
@@ -168,8 +168,8 @@ async def wait_until_ready(started: StartedNode, limit_s: float = ANSWER_LIMIT_S
 async def restart_hanging(home: Home, entry: RunEntry, limit_s: float = RESTART_LIMIT_S) -> dict[str, Any]:
     """Ends the process of a node that hangs, and waits until the node answers again. Returns what `wait_until_ready`
     does. Raises as `end_and_start` does; SpawnFailed or Unreachable if the node doesn't come back."""
-    from agent.home.hanging import end_and_start
-    from agent.home.spawn import SpawnRegistry, last_log_line
+    from agent.process.home.hanging import end_and_start
+    from agent.process.home.spawn import SpawnRegistry, last_log_line
     from tui.client.connect import attach_entry
 
     seat = slot_in_home(home, entry.mesh, entry.kind, entry.id)
@@ -229,7 +229,7 @@ class Spawner:
 
     async def restart(self, entry: RunEntry) -> dict[str, Any]:
         """Ends a node that hangs and starts it again. LocalError if it answers."""
-        from agent.home.hanging import hangs
+        from agent.process.home.hanging import hangs
 
         if not await asyncio.to_thread(hangs, entry):
             raise LocalError(f"{entry.name}: process {entry.pid} answers; try again when it has ended")

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from agent.home import Home
+    from agent.process.home import Home
 
 
 class Workstations:
@@ -14,7 +14,7 @@ class Workstations:
     background, which `qd deploy` started."""
 
     def __init__(self, home: Home | None) -> None:
-        from agent.home.spawn import SpawnRegistry
+        from agent.process.home.spawn import SpawnRegistry
 
         self._in_background = set() if home is None else {one.id for one in SpawnRegistry(home).entries()}
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.alerts.alert_silence import alert_locator
-from agent.ops.message import VERBS
-from agent.views.alerts import AlertRow
+from agent.core.ops.message import VERBS
+from agent.core.views.alerts import AlertRow
 from tui.model.blast import Forecast
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.views.chains import mesh_source
+from agent.core.views.chains import mesh_source
 from tui.client.mesh_clients import ask_meshes
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from agent.ops.message import VERBS
-from agent.quantities import DEADLINE_MAX_MS
-from agent.views.chains import ChainRow, Chains
-from agent.views.fleet import NodeRow
-from agent.views.safe_text import clean
+from agent.core.ops.message import VERBS
+from agent.core.quantities import DEADLINE_MAX_MS
+from agent.core.views.chains import ChainRow, Chains
+from agent.core.views.fleet import NodeRow
+from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.mesh_clients import client_for
 from tui.console.alert_ops import (

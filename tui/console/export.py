@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
-from agent.views import formatting
-from agent.views.safe_text import pad, width
+from agent.core.views import formatting
+from agent.core.views.safe_text import pad, width
 from tui.console.widgets.dialogs import Choice
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Exporter:
 
     def head(self, about: str) -> str:
         """Returns the first line of a file: `about` its content, the time, the user, and the node that was asked."""
-        from agent.admission.bootstrap import key_comment
+        from agent.mesh.admission.bootstrap import key_comment
 
         deck = self._deck
         when = formatting.zoned_date(deck.wall_ms())
@@ -68,7 +68,7 @@ class Exporter:
     def _write(self, kind: str, told: Export | None) -> None:
         if told is None:
             return
-        from agent.admission.bootstrap import key_comment
+        from agent.mesh.admission.bootstrap import key_comment
 
         deck, by, head = self._deck, key_comment(), self.head(told.about)
         now, wall_ms = deck.now(), deck.wall_ms()

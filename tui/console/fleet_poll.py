@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from agent.views.safe_text import clean
+from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 
 if TYPE_CHECKING:

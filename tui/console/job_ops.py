@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from agent.ops.message import VERBS
-from agent.views.jobs import JobRow
-from agent.views.safe_text import clean
+from agent.core.ops.message import VERBS
+from agent.core.views.jobs import JobRow
+from agent.core.views.safe_text import clean
 from tui.model.blast import Forecast
 
 if TYPE_CHECKING:

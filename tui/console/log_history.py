@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import msgspec
 
+from agent.core.views.formatting import number as number_of
+from agent.core.views.logs import END_EVENTS, LogLine, LogSource, item_text, run_event
 from agent.daemons.log_query import LogQuery, Position, next_position, select_lines
-from agent.network.call_params import LIMIT_MAX
-from agent.views.formatting import number as number_of
-from agent.views.logs import END_EVENTS, LogLine, LogSource, item_text, run_event
+from agent.mesh.network.call_params import LIMIT_MAX
 from discovery.errors import RemoteError
 
 WINDOW = 2_000

@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.home.home import write_private
-from agent.views.safe_text import clean
+from agent.core.views.safe_text import clean
+from agent.process.home.home import write_private
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 from tui.client.mesh_clients import client_for
 from tui.console.applied_specs import AppliedSpecs
@@ -230,7 +230,7 @@ class SpecEditor:
     async def _edited(self, mesh: str, text: str) -> str | None:
         """Returns the text that the user saved in the editor. Works on the draft, or on `text` where there is none.
         None if the terminal can't be used, after a message."""
-        from agent.host.textfiles import decode_text
+        from agent.process.system.textfiles import decode_text
 
         words, path = editor(), self._draft(mesh)
         if not path.exists():
@@ -251,7 +251,7 @@ class SpecEditor:
     ) -> None:
         """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
         error in the spec."""
-        from agent.spec.parser import read_spec
+        from agent.core.spec.parser import read_spec
         from tui.ops.apply_spec import dead_alerts, diff_with_current, preview_lines, receiver_warnings
 
         deck = self._deck

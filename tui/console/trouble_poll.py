@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.views.alerts import Alerts
-from agent.views.chains import Chains
-from agent.views.daemons import DaemonRow, Daemons, daemon_key
-from agent.views.fleet import NodeRow
-from agent.views.fleet_answers import SILENT_KEPT_S
-from agent.views.logs import LogSource, item_text
-from agent.views.services import with_services
+from agent.core.views.alerts import Alerts
+from agent.core.views.chains import Chains
+from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
+from agent.core.views.fleet import NodeRow
+from agent.core.views.fleet_answers import SILENT_KEPT_S
+from agent.core.views.logs import LogSource, item_text
+from agent.core.views.services import with_services
 from tui.client.mesh_clients import ask_meshes
 from tui.console.chain_poll import ask_chains
 from tui.console.fleet_poll import FleetPoll

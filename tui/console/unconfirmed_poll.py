@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from agent.views.safe_text import clean
+from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 
 if TYPE_CHECKING:

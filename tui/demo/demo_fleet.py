@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from agent.admission.bootstrap import create_mesh
 from agent.daemons.orphans import end_daemons, end_orphans
-from agent.home import Home, RunEntry
-from agent.home.spawn import (
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home, RunEntry
+from agent.process.home.spawn import (
     NodeSlot,
     last_log_line,
     numbered_slot,
@@ -248,7 +248,7 @@ class Fleet:
 
     def gate(self) -> None:
         """Checks that every running node has the build on disk; else StaleFleet."""
-        from agent.build_id import fingerprint
+        from agent.process.build_id import fingerprint
 
         self.build = fingerprint()
         for node in self.nodes:

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from agent.home import make_identity
-from agent.home.spawn import agent_environment
+from agent.process.home import make_identity
+from agent.process.home.spawn import agent_environment
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.lease_claim import TIERS
 from tui.client.client import Client

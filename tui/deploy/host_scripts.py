@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from shlex import quote
 from typing import Any
 
-from agent.host.interpreter import BROUGHT_MARK
+from agent.process.system.interpreter import BROUGHT_MARK
 from tui.deploy.host_facts import LEAST, NEWEST_MINOR, RECORD, SYSTEM_CODE, USER_CODE
 from tui.deploy.on_host import MARK, NOEXEC
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.admission.bootstrap import key_comment
-from agent.host.textfiles import decode_text
+from agent.mesh.admission.bootstrap import key_comment
+from agent.process.system.textfiles import decode_text
 from discovery.errors import RemoteError
 from discovery.sshkey import KEY_TYPES, blob_of, fingerprint
 

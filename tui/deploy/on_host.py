@@ -207,7 +207,7 @@ class Here:
         return done
 
     def leave(self, _: Any) -> Order:
-        """Tells the following drain to leave the host's own services running (`agent.services.adoption.LEAVING_FILE`), or
+        """Tells the following drain to leave the host's own services running (`adoption.LEAVING_FILE`), or
         no longer."""
         record = read(self.record_file) or {}
         folder = self.home / "state" / str(record.get("mesh")) / str(record.get("name"))

@@ -28,8 +28,8 @@ from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 from packaging.version import InvalidVersion, Version
 
-from agent.build_id import DISTRIBUTION, PACKAGES
-from agent.home import Home
+from agent.process.build_id import DISTRIBUTION, PACKAGES
+from agent.process.home import Home
 from discovery.errors import LocalError
 from tui.deploy.platform import Platform
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from agent.home import Home
-from agent.host.interpreter import BROUGHT_MARK
+from agent.process.home import Home
+from agent.process.system.interpreter import BROUGHT_MARK
 from discovery.errors import LocalError
 from tui.deploy.host_facts import LEAST
 from tui.deploy.python_builds import choose_build, download, list_builds, uv_setting

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.data.member_fitness import CONSOLE
+from agent.engine.copies.member_fitness import CONSOLE
 from tui.deploy.python_builds import Build
 
 NAMED = 10

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import LocalError
 from tui.deploy.python_archive import PythonArchive, bundled_python, python_from
 from tui.deploy.ssh_login import HostError

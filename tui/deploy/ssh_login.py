@@ -20,7 +20,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from agent.event_log import plain
+from agent.process.event_log import plain
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import Addr, addr_text
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words

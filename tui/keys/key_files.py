@@ -13,7 +13,7 @@ from typing import Any
 
 import asyncssh
 
-from agent.host.textfiles import decode_text
+from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError, RemoteError
 from discovery.sshkey import blob_of
 

@@ -6,9 +6,9 @@ import base64
 import contextlib
 from pathlib import Path
 
-from agent.home import Home, write_private
-from agent.host.textfiles import decode_text
-from agent.option_parsers import host_port
+from agent.core.settings.option_parsers import host_port
+from agent.process.home import Home, write_private
+from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError
 from discovery.identity import openssh_line
 from discovery.member import Addr, addr_text

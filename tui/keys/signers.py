@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import asyncssh
 import asyncssh.sk
 
-from agent.home import Home
-from agent.host.textfiles import decode_text
-from agent.ops.message import LIFETIME_MAX_MS, NAMESPACE, ROLES, VERBS, build_op, new_ulid, role_suffices
+from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, ROLES, VERBS, build_op, new_ulid, role_suffices
+from agent.process.home import Home
+from agent.process.system.textfiles import decode_text
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.links import agent_keys, key_line, paused_timeout, wait_for_touch
@@ -178,7 +178,7 @@ async def _by_roster(client: Any, choices: Sequence[KeySigner]) -> list[dict[str
 
 def grant_command(line: str) -> str:
     """Returns the command with which an admin gives this public key access to the mesh."""
-    from agent.admission.bootstrap import key_comment
+    from agent.mesh.admission.bootstrap import key_comment
 
     words = line if len(line.split()) > 2 else f"{line} {key_comment()}"
     return f"qd operators grant {shlex.quote(words)} --role operate"

@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from agent.ops.message import VERBS
-from agent.views import formatting
-from agent.views.chains import ChainRow
-from agent.views.fleet import NodeRow
-from agent.views.glyphs import UNSEEN
-from agent.views.meshes import MeshRow
-from agent.views.safe_text import clean
+from agent.core.ops.message import VERBS
+from agent.core.views import formatting
+from agent.core.views.chains import ChainRow
+from agent.core.views.fleet import NodeRow
+from agent.core.views.glyphs import UNSEEN
+from agent.core.views.meshes import MeshRow
+from agent.core.views.safe_text import clean
 
 LEASE_KINDS = ("gateway", "console")
 """Kinds of nodes that may hold a mesh's lease, in the order in which they take it."""

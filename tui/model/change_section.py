@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.changes.hint import hint_text
-from agent.views.formatting import number
-from agent.views.safe_text import clean, wrap
-from agent.views.spans import Line
+from agent.core.views.formatting import number
+from agent.core.views.safe_text import clean, wrap
+from agent.core.views.spans import Line
+from agent.host.changes.hint import hint_text
 
 SHOWN_MAX = 8
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.views.chains import ChainRow
-from agent.views.daemons import DaemonRow
-from agent.views.fleet import NodeRow
-from agent.views.glyphs import Glyphs
-from agent.views.meshes import MeshRow
-from agent.views.safe_text import clean, wrap
-from agent.views.spans import Line
+from agent.core.views.chains import ChainRow
+from agent.core.views.daemons import DaemonRow
+from agent.core.views.fleet import NodeRow
+from agent.core.views.glyphs import Glyphs
+from agent.core.views.meshes import MeshRow
+from agent.core.views.safe_text import clean, wrap
+from agent.core.views.spans import Line
 from tui.model.blast import forecast
 from tui.model.node_page import section
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from agent.host.log_levels import level_of
-from agent.views import formatting
-from agent.views.events import EventRow
-from agent.views.formatting import number
-from agent.views.safe_text import clean
+from agent.core.views import formatting
+from agent.core.views.events import EventRow
+from agent.core.views.formatting import number
+from agent.core.views.safe_text import clean
+from agent.process.system.log_levels import level_of
 
 Row = dict[str, Any]
 KINDS = ("event", "change", "command", "log", "load")

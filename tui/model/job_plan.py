@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.views.formatting import number
-from agent.views.jobs import hosts_of, is_busy, stage_text
-from agent.views.safe_text import clean
+from agent.core.views.formatting import number
+from agent.core.views.jobs import hosts_of, is_busy, stage_text
+from agent.core.views.safe_text import clean
 
 ENDED = ("done", "failed", "cancelled")
 """States of a job that begins no further host by itself."""

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from agent.views import formatting
-from agent.views.fleet_answers import ROWS_MAX, SILENT_MAX
-from agent.views.safe_text import clean
+from agent.core.views import formatting
+from agent.core.views.fleet_answers import ROWS_MAX, SILENT_MAX
+from agent.core.views.safe_text import clean
 
 WINDOW_MS = 3_600_000
 NEAR_MS = 180_000

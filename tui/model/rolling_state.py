@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from agent.views.formatting import number
-from agent.views.safe_text import clean
+from agent.core.views.formatting import number
+from agent.core.views.safe_text import clean
 
 ROLLING_OPS = frozenset({"update", "restart_daemons"})
 """Ops that several nodes run one after the other."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from agent.ops.message import VERBS, Service
-from agent.views.safe_text import clean
+from agent.core.ops.message import VERBS, Service
+from agent.core.views.safe_text import clean
 from discovery.errors import Refused
 from tui.model.blast import Forecast, effect_counts
 

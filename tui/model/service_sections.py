@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.quantities import size_text
-from agent.views import daemon_columns, formatting
-from agent.views.daemons import DaemonRow, Daemons, daemon_key
-from agent.views.fleet_columns import load_role
-from agent.views.formatting import number
-from agent.views.glyphs import Glyphs
-from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.views.services import with_services
-from agent.views.spans import Line
+from agent.core.quantities import size_text
+from agent.core.views import daemon_columns, formatting
+from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
+from agent.core.views.fleet_columns import load_role
+from agent.core.views.formatting import number
+from agent.core.views.glyphs import Glyphs
+from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.core.views.services import with_services
+from agent.core.views.spans import Line
 from tui.model import page_rows
 
 Doc = Mapping[str, Any]

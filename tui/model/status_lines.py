@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from agent.views import formatting
-from agent.views.fleet import Fleet
-from agent.views.glyphs import STATES, UNICODE, Glyphs
-from agent.views.meshes import MeshRow, impostor_text
-from agent.views.safe_text import clean, elide, width
-from agent.views.spans import Line
+from agent.core.views import formatting
+from agent.core.views.fleet import Fleet
+from agent.core.views.glyphs import STATES, UNICODE, Glyphs
+from agent.core.views.meshes import MeshRow, impostor_text
+from agent.core.views.safe_text import clean, elide, width
+from agent.core.views.spans import Line
 from tui.model.overview import EXPIRED, IMPOSTOR, NOTED
 
 NOTICE_MS = 600_000

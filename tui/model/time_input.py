@@ -6,7 +6,7 @@ import contextlib
 import re
 from datetime import datetime, timedelta
 
-from agent.quantities import duration_ms
+from agent.core.quantities import duration_ms
 
 TIME_FORMS = "12:03, 12:03:11, 5m (ago) or 12-31 08:30"
 _TIME = re.compile(r"(?:(?:(\d{4})-)?(\d{1,2})-(\d{1,2})[ T]+)?(\d{1,2}):(\d{2})(?::(\d{2}))?", re.ASCII)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import product
 from typing import NamedTuple
 
-from agent.views.spans import Line, Span, line_width
+from agent.core.views.spans import Line, Span, line_width
 
 SHORT = {
     "meshes": "Mesh", "daemons": "Serv", "chains": "Chain", "failures": "Fail", "events": "Event", "alerts": "Alert",

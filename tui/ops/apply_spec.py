@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 
 if TYPE_CHECKING:
-    from agent.spec.diff import SpecDiff
-    from agent.spec.spec_file import FleetSpec
+    from agent.core.spec.diff import SpecDiff
+    from agent.core.spec.spec_file import FleetSpec
     from tui.client.client import Client, Row
     from tui.keys.signers import Signer
 
@@ -74,7 +74,7 @@ class CurrentSpec:
 
 def describe_spec(now: CurrentSpec) -> str:
     """Describes the spec in force in a few words."""
-    from agent.views.formatting import age
+    from agent.core.views.formatting import age
 
     if not now.op_id:
         return "none"
@@ -122,8 +122,8 @@ async def find_target(client: Client, rows: Sequence[Row], mesh: str) -> SpecTar
 
 async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
     """Returns the spec in force, as that node has it."""
-    from agent.spec.parser import read_spec
-    from agent.spec.spec_file import FleetSpec
+    from agent.core.spec.parser import read_spec
+    from agent.core.spec.spec_file import FleetSpec
 
     asked, asked_wall = time.monotonic(), time.time()
     answer = await goal.ask("spec", {}, timeout_s)
@@ -171,7 +171,7 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
 
 def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[Row]) -> SpecDiff | None:
     """Returns what the file changes for the nodes in view; None if the spec in force isn't known."""
-    from agent.spec.diff import diff_specs
+    from agent.core.spec.diff import diff_specs
 
     if now.spec is None:
         return None
@@ -180,8 +180,8 @@ def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[Row]) ->
 
 
 def _candidate(row: Row, now: CurrentSpec) -> Any:
-    from agent.spec.placement import Candidate, may_run
-    from agent.spec.resources import Capacity
+    from agent.core.spec.placement import Candidate, may_run
+    from agent.core.spec.resources import Capacity
 
     try:
         number = int(str(row.get("id")), 16)

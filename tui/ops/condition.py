@@ -7,7 +7,7 @@ import os
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from agent.ops.exec_args import CONFIRMING
+from agent.core.ops.exec_args import CONFIRMING
 from discovery.errors import Refused
 
 if TYPE_CHECKING:

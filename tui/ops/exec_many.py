@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from agent.ops.message import RETRY_CODES
+from agent.core.ops.message import RETRY_CODES
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from tui.keys.signers import OpFields, SignedOp, Signer, authorize_key, choose_signer, sign_op
 

@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from agent.ops.message import ROLES, VERBS, role_suffices
+from agent.core.ops.message import ROLES, VERBS, role_suffices
 
 if TYPE_CHECKING:
-    from agent.views.fleet import NodeRow
+    from agent.core.views.fleet import NodeRow
 
 Ask = Callable[[Any, str], Awaitable[tuple[str, str] | None]]
 """Takes (client, node id) and returns the key's roles (on that host, in its whole mesh), empty for none; None if

@@ -9,7 +9,7 @@ from discovery.errors import RemoteError
 from tui.keys.signers import Signer, sign_op
 
 if TYPE_CHECKING:
-    from agent.data.upload import UploadSource
+    from agent.engine.copies.upload import UploadSource
     from tui.client.client import Client
 
 ANSWER_KEYS = ("result", "name", "hash", "size", "replicas", "op_id", "node")

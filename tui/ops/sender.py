@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.home import Home
-from agent.ops.message import LIFETIME_MAX_MS, NAMESPACE, RETRY_CODES, build_op, new_ulid
+from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, RETRY_CODES, build_op, new_ulid
+from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import TOUCH_NOTICE_AFTER_S, paused_timeout
 from tui.client.all_nodes import resolve_missing
@@ -491,7 +491,7 @@ async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float
 def _reached(row: Row | None, wanted: str, before: int | None) -> bool:
     if row is None:
         return wanted == "gone"
-    from agent.views.fleet import NodeRow as Shown
+    from agent.core.views.fleet import NodeRow as Shown
 
     state, stand = row.get("state"), row.get("maintenance")
     stands = wanted in (state, stand, Shown(row, 0.0).word) or (wanted == "alive" and state == "degraded")

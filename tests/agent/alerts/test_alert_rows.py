@@ -8,7 +8,7 @@ import pytest
 
 from agent.alerts.alert_methods import with_operator
 from agent.alerts.alert_silence import alert_locator, silences_by_alert
-from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
 
 OWN = alert_locator("k3f9a2", "host down", "web-1")
 RACK = "fleet tag.rack=3"

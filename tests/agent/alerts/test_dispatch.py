@@ -13,8 +13,8 @@ import pytest
 from agent.alerts.alert_record import Alert
 from agent.alerts.dispatch import dispatch, make_notification
 from agent.alerts.receivers import Receivers, has_apprise
-from agent.spec.alert_rules import needs_of
-from agent.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import needs_of
+from agent.core.spec.spec_file import AlertSpec
 from tests.fleet.alert_receiver import AlertReceiver
 
 DOWN = Alert(

@@ -9,7 +9,7 @@ import msgspec
 
 from agent.alerts.alert_record import CLOSED_KEPT_MS, Alert, AlertBook, Match, new_alert_id
 from agent.alerts.evaluation import FIRING, FLAPPING_CALM_S, OVER, Evaluation, Now, Rule, mark_notified
-from agent.chain.hlc import Position
+from agent.core.chain.hlc import Position
 
 DOWN = ("host down", "n1")
 ROW = Match("web-1", "web-1", "n1", "web-1 is dead")

@@ -18,11 +18,11 @@ from agent.alerts.alert_silence import alert_locator
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.partition import MeshSight
 from agent.alerts.receivers import Receivers
-from agent.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.spec.alert_rules import VIEWS
-from agent.spec.parser import read_spec
-from agent.views.daemons import Daemons
-from agent.views.failures import Failures
+from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.spec.alert_rules import VIEWS
+from agent.core.spec.parser import read_spec
+from agent.core.views.daemons import Daemons
+from agent.core.views.failures import Failures
 from discovery.identity import id_text
 from discovery.lifecycle import State
 

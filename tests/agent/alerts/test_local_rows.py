@@ -10,7 +10,7 @@ from typing import Any
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
-from agent.spec.parser import read_spec
+from agent.core.spec.parser import read_spec
 from discovery.identity import id_text
 
 GONE = 7

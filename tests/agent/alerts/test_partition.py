@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.alerts.partition import SAME_CAUSE_S, MeshSight, judge_losses
-from agent.views.fleet import NodeRow
+from agent.core.views.fleet import NodeRow
 
 AGO = SAME_CAUSE_S + 1
 

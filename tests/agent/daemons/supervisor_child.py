@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.supervisor import Supervisor
-from agent.spec.spec_file import DaemonSpec
 from tests.agent.daemons.supervisor_fixture import NODE
 
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from agent.core.reconciler.inputs import DaemonLifecycle
+from agent.core.spec.spec_file import DaemonSpec, Resources
 from agent.daemons.supervisor import Supervisor
-from agent.reconciler.inputs import DaemonLifecycle
-from agent.spec.spec_file import DaemonSpec, Resources
 from tests.fleet.harness import wait_for
 
 NODE = "00000000000000aa"

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agent.reconciler.actions import DispatchError
+from agent.core.reconciler.actions import DispatchError
 from tests.agent.daemons.supervisor_fixture import pids_with_argument, sh, spec, supervised, wait_until
 
 

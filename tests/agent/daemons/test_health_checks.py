@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.spec.spec_file import HealthCheck
 from agent.daemons import health_checks
 from agent.daemons.health_checks import check_once
 from agent.daemons.reported_health import HEALTHY_CONDITION, worse
-from agent.reconciler.inputs import DaemonHealth
-from agent.spec.spec_file import HealthCheck
 from tests.agent.daemons.supervisor_fixture import notify, spec, supervised, wait_until
 from tests.free_port import free_port
 from tests.needs import find, needs

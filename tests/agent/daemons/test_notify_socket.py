@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons import notify_socket
 from agent.daemons.notify_socket import Notification, parse, socket_name
-from agent.reconciler.inputs import DaemonHealth
 from tests.agent.daemons.supervisor_fixture import (
     environment_of,
     is_alive,

@@ -16,11 +16,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.orphans import end_daemons, end_orphans
 from agent.daemons.run_files import RunFile, read_run
 from agent.process.process_id import ProcessId, boot_id, identify
-from agent.reconciler.inputs import DaemonHealth
-from agent.spec.spec_file import DaemonSpec
 from discovery.errors import LocalError
 from tests.agent.daemons.supervisor_fixture import (
     NODE,

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from agent.reconciler.daemon_controls import BackpressureOn, DrainStart
-from agent.spec.spec_file import DaemonSpec
+from agent.core.reconciler.daemon_controls import BackpressureOn, DrainStart
+from agent.core.spec.spec_file import DaemonSpec
 from tests.agent.daemons.supervisor_fixture import environment_of, spec, supervised, wait_until
 
 ROOT = Path(__file__).parents[3]

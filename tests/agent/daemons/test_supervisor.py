@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from agent.core.reconciler.actions import DispatchError
+from agent.core.reconciler.daemon_controls import BackpressureOff, BackpressureOn, DrainFinish, DrainStart
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.spec.spec_file import ControlHooks, HealthCheck, Resources
 from agent.daemons.run_files import fingerprint_of
 from agent.daemons.supervisor import Supervisor
 from agent.process.process_id import RUN_MARK, run_id_of
-from agent.reconciler.actions import DispatchError
-from agent.reconciler.daemon_controls import BackpressureOff, BackpressureOn, DrainFinish, DrainStart
-from agent.reconciler.inputs import DaemonHealth
-from agent.spec.spec_file import ControlHooks, HealthCheck, Resources
 from tests.agent.daemons.supervisor_fixture import (
     NODE,
     environment_of,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from agent.reconciler.actions import Action
+from agent.core.reconciler.actions import Action
 
 
 class LoggingDispatcher:

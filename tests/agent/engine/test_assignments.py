@@ -10,13 +10,13 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Desired
+from agent.core.chain.admin.admin_state import AdminState, Desired
+from agent.core.node_topics import NodeTopics
+from agent.core.reconciler.inputs import DaemonIntent, Surveyed
+from agent.core.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from agent.engine import assignments as room
 from agent.engine.assignments import Assignments
-from agent.node_topics import NodeTopics
 from agent.process.shutdown import Shutdown
-from agent.reconciler.inputs import DaemonIntent, Surveyed
-from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from discovery.identity import Identity, id_text
 from discovery.lifecycle import State
 from discovery.member import Member, Record, SignedRecord

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.chain.journal.journal import CRASHES, Journal
+from agent.core.chain.journal.journal import CRASHES, Journal
+from agent.core.reconciler.daemon_state import export_backoffs
 from agent.engine import backoff_store
 from agent.engine.backoff_store import BackoffStore
-from agent.reconciler.daemon_state import export_backoffs
 from discovery.identity import Identity
-from tests.agent.reconciler.simulated_node import SimulatedNode
+from tests.agent.core.reconciler.simulated_node import SimulatedNode
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
+from agent.core.spec.compat import unsupported_keys
 from agent.engine.build_support import BuildSupport, reads_spec
-from agent.spec.compat import unsupported_keys
 from discovery.errors import Refused, Unreachable
 from discovery.sshkey import blob_of
 from discovery.sshsig import SignerKey

@@ -11,12 +11,10 @@ from typing import Any
 
 import pytest
 
-from agent.chain.journal.journal import Journal
-from agent.chain.journal.postmortem import failures_of
-from agent.chain.record import Dispatched, Failed, Gated, Record
-from agent.engine.engine_runtime import EngineRuntime
-from agent.engine.executor import Executor, journal_outcomes
-from agent.reconciler.actions import (
+from agent.core.chain.journal.journal import Journal
+from agent.core.chain.journal.postmortem import failures_of
+from agent.core.chain.record import Dispatched, Failed, Gated, Record
+from agent.core.reconciler.actions import (
     Action,
     DispatchError,
     MarkAvoid,
@@ -26,7 +24,7 @@ from agent.reconciler.actions import (
     StartDaemon,
     StopDaemon,
 )
-from agent.reconciler.inputs import (
+from agent.core.reconciler.inputs import (
     ActionOutcome,
     Backpressure,
     DaemonIntent,
@@ -36,7 +34,9 @@ from agent.reconciler.inputs import (
     ReplicaUpdate,
     RttSample,
 )
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.engine_runtime import EngineRuntime
+from agent.engine.executor import Executor, journal_outcomes
 from discovery.identity import Identity
 from tests.agent.engine.recording_dispatcher import LoggingDispatcher
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from agent.core.spec.spec_file import DaemonSpec
 from agent.engine.full_disks import used_folders
-from agent.spec.spec_file import DaemonSpec
 
 
 def test_used_folders_are_those_of_cwd_command_and_env(tmp_path: Path) -> None:

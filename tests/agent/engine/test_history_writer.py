@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from agent.chain.journal.postmortem import DAEMON_KIND
-from agent.chain.record import DISPATCHED, Record
+from agent.core.chain.journal.postmortem import DAEMON_KIND
+from agent.core.chain.record import DISPATCHED, Record
+from agent.core.reconciler.failure_record import FailureRecord
+from agent.core.reconciler.snapshot import SnapshotBuilder
 from agent.engine.history_writer import HistoryWriter
-from agent.reconciler.failure_record import FailureRecord
-from agent.reconciler.snapshot import SnapshotBuilder
 from discovery.member import Vitals
-from tests.agent.reconciler.simulated_node import SimulatedNode
+from tests.agent.core.reconciler.simulated_node import SimulatedNode
 
 
 class RecordedHistory:

@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from agent.engine.loop import LoopClock, LoopClosed, MeshLoop, QueueFull
-from agent.reconciler.actions import Action, MarkAvoid
-from agent.reconciler.inputs import (
+from agent.core.reconciler.actions import Action, MarkAvoid
+from agent.core.reconciler.inputs import (
     Admin,
     AdminOp,
     Event,
@@ -25,10 +24,11 @@ from agent.reconciler.inputs import (
     Synced,
     Tick,
 )
-from agent.reconciler.node_lifecycle import Transition
-from agent.reconciler.reconcile import locality
-from agent.reconciler.snapshot import SnapshotBuilder
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.node_lifecycle import Transition
+from agent.core.reconciler.reconcile import locality
+from agent.core.reconciler.snapshot import SnapshotBuilder
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.loop import LoopClock, LoopClosed, MeshLoop, QueueFull
 from discovery.lifecycle import State
 
 ME = 100

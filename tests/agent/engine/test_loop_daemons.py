@@ -10,11 +10,9 @@ from typing import Any
 
 import pytest
 
-from agent.engine.loop import LoopClock, MeshLoop
-from agent.engine.recorder import Recorder
-from agent.reconciler.actions import Action
-from agent.reconciler.daemon_controls import DaemonControl, DrainStart
-from agent.reconciler.inputs import (
+from agent.core.reconciler.actions import Action
+from agent.core.reconciler.daemon_controls import DaemonControl, DrainStart
+from agent.core.reconciler.inputs import (
     Admin,
     AdminOp,
     DaemonIntent,
@@ -24,8 +22,10 @@ from agent.reconciler.inputs import (
     ReplicaUpdate,
     RttSample,
 )
-from agent.reconciler.replay import play, read
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.replay import play, read
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.loop import LoopClock, MeshLoop
+from agent.engine.recorder import Recorder
 from agent.rpc.local_node import LocalNode
 
 ME = 100

@@ -10,11 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.engine.loop import LoopClock, MeshLoop
-from agent.engine.recorder import Recorder
-from agent.reconciler.actions import Action
-from agent.reconciler.actions import document as shown
-from agent.reconciler.inputs import (
+from agent.core.reconciler.actions import Action
+from agent.core.reconciler.actions import document as shown
+from agent.core.reconciler.inputs import (
     Admin,
     AdminOp,
     Event,
@@ -27,10 +25,12 @@ from agent.reconciler.inputs import (
     UpdateFailed,
     UpdateStarted,
 )
-from agent.reconciler.node_lifecycle import Transition
-from agent.reconciler.replay import play, read
-from agent.reconciler.snapshot import document
-from agent.reconciler.tuning import EngineConfig
+from agent.core.reconciler.node_lifecycle import Transition
+from agent.core.reconciler.replay import play, read
+from agent.core.reconciler.snapshot import document
+from agent.core.reconciler.tuning import EngineConfig
+from agent.engine.loop import LoopClock, MeshLoop
+from agent.engine.recorder import Recorder
 from discovery.errors import LocalError
 
 ME = 2**63 + 5

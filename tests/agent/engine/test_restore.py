@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from agent.chain.admin.admin_state import Desired, Drain
-from agent.chain.hlc import Position
-from agent.chain.journal.journal import STANDING, Journal
-from agent.config import load
+from agent.core.chain.admin.admin_state import Desired, Drain
+from agent.core.chain.hlc import Position
+from agent.core.chain.journal.journal import STANDING, Journal
+from agent.core.node_folder import NodeFolder
+from agent.core.reconciler.inputs import AdminOp
+from agent.core.reconciler.maintenance import Maintenance
+from agent.core.reconciler.maintenance_state import MaintenanceState
+from agent.core.reconciler.node_lifecycle import Drain as OwnDrain
+from agent.core.reconciler.node_lifecycle import NodeLifecycle
+from agent.core.settings.config import load
 from agent.engine.restore import SpecBackup, former_nodes, missing_ops
-from agent.home import Home
-from agent.node_folder import NodeFolder
-from agent.reconciler.inputs import AdminOp
-from agent.reconciler.maintenance import Maintenance
-from agent.reconciler.maintenance_state import MaintenanceState
-from agent.reconciler.node_lifecycle import Drain as OwnDrain
-from agent.reconciler.node_lifecycle import NodeLifecycle
+from agent.process.home import Home
 from discovery.identity import Identity
 
 ME = 7

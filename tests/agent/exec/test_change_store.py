@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.data.chunks import sha256
+from agent.engine.copies.chunks import sha256
 from agent.exec.change_store import Change, ChangeStore
-from agent.host.deadline import Clocks, Deadline
-from agent.host.file_access import access_of
+from agent.process.system.deadline import Clocks, Deadline
+from agent.process.system.file_access import access_of
 
 NEW = b"new"
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from agent.data.chunks import sha256
+from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
+from agent.engine.copies.chunks import sha256
 from agent.exec.unconfirmed import UnconfirmedChanges
-from agent.ops.exec_args import Confirm, CopyArgs, RunArgs
 from discovery.errors import Refused
 
 WAIT_S = 60.0

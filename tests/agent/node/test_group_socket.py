@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.network.call_params import ANYBODY, calls
+from agent.mesh.network.call_params import ANYBODY, calls
 from agent.node.group_socket import GroupSocket
 from discovery.errors import Refused
 from discovery.links import Link

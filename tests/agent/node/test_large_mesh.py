@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.agent.network.fake_members import FakeMesh, fake_mesh
+from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
 SMALL, LARGE = 20, 1_000
 MORE = (LARGE - SMALL) // 2

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
-from agent.chain.hlc import BEGINNING
-from agent.control.authority import Authority
-from agent.home import Home
-from agent.network.call_params import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
-from agent.network.ssh_join import SshJoin, derive_login_key
+from agent.core.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.core.chain.hlc import BEGINNING
+from agent.core.ops.operators_file import Operators
+from agent.mesh.access.authority import Authority
+from agent.mesh.network.call_params import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
+from agent.mesh.network.ssh_join import SshJoin, derive_login_key
 from agent.node.link_auth import LinkAuth
-from agent.ops.operators_file import Operators
+from agent.process.home import Home
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
 from discovery.identity import Identity

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from agent.core.node_topics import NodeTopics
 from agent.node.member_events import MemberEvents
-from agent.node_topics import NodeTopics
 from agent.process.shutdown import Shutdown
 from agent.rpc.member_rows import MemberRows
 from discovery.lifecycle import Evidence, State

@@ -7,8 +7,8 @@ import io
 
 import pytest
 
-from agent.event_log import EventLog, LineWriter
 from agent.node.part_stack import PartStack
+from agent.process.event_log import EventLog, LineWriter
 
 
 class Recorder:

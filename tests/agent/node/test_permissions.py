@@ -16,17 +16,17 @@ from typing import Any
 
 import pytest
 
-from agent.admission.bootstrap import create_mesh
-from agent.chain.admin import admin_record
-from agent.chain.admin.admin_fold import AdminFold
-from agent.chain.hlc import Stamp
-from agent.config import Settings
-from agent.control.authority import Authority
-from agent.control.processor import AuthorizationContext, authorize
-from agent.home import Home
+from agent.core.chain.admin import admin_record
+from agent.core.chain.admin.admin_fold import AdminFold
+from agent.core.chain.hlc import Stamp
+from agent.core.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
+from agent.core.ops.operators_file import Operators
+from agent.core.settings.config import Settings
+from agent.mesh.access.authority import Authority
+from agent.mesh.access.processor import AuthorizationContext, authorize
+from agent.mesh.admission.bootstrap import create_mesh
 from agent.node.node import Node
-from agent.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
-from agent.ops.operators_file import Operators
+from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import Identity, id_text
@@ -35,7 +35,7 @@ from discovery.links import Login, TunnelMethod
 from discovery.links.limits import LoginKind, Role
 from discovery.sshkey import blob_of, strings
 from tests import needs
-from tests.agent.chain.chain_records import (
+from tests.agent.core.chain.chain_records import (
     MESH,
     NODES,
     NONCE,

@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.home import Home
-from agent.home.other_agents import is_agent, option
-from agent.home.spawn import agent_command, agent_environment, nursery
+from agent.process.home import Home
+from agent.process.home.other_agents import is_agent, option
+from agent.process.home.spawn import agent_command, agent_environment, nursery
 from agent.process.nursery import ForkedProcess, Nursery
 from tests.fleet.harness import wait_for
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from agent.chain.replication.rendezvous import node_chain
-from agent.changes.change import CHANGES_KIND, Change, record_bodies
-from agent.event_log import wall_ms
+from agent.core.chain.replication.rendezvous import node_chain
+from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
+from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import ChangeMethods
 from discovery.identity import id_text
-from tests.agent.chain.feed_stores import ME, OTHER, copied, opened
+from tests.agent.core.chain.feed_stores import ME, OTHER, copied, opened
 
 GONE = id_text(OTHER.id)
 

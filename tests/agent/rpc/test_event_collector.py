@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from agent.event_log import EventLog, wall_ms
+from agent.process.event_log import EventLog, wall_ms
 from agent.rpc.event_collector import EventCollector
 from discovery.identity import id_text
 

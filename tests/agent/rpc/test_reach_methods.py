@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.network import reach_check
+from agent.mesh.network import reach_check
 from agent.rpc import reach_methods
 from agent.rpc.reach_methods import CHECKS_MAX, ReachMethods
 from discovery.errors import Refused, RemoteError

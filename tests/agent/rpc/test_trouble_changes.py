@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from agent.event_log import wall_ms
+from agent.process.event_log import wall_ms
 from agent.rpc.trouble_changes import TroubleChanges
 from discovery.identity import id_text
 

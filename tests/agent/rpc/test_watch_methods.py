@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from agent.network.call_params import ROWS_A_FRAME
+from agent.mesh.network.call_params import ROWS_A_FRAME
 from discovery.identity import id_text
-from tests.agent.network.fake_members import FakeMesh, fake_mesh
+from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
 SIZE = ROWS_A_FRAME + 50
 

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from agent.chain.journal.journal import Journal
-from agent.control.processor import ApplyResult, OpProcessor
-from agent.home import Home, make_identity
-from agent.ops.message import NAMESPACE, Op, decode_op
-from agent.ops.operators_file import Operators
-from agent.spec.parser import read_spec
+from agent.core.chain.journal.journal import Journal
+from agent.core.ops.message import NAMESPACE, Op, decode_op
+from agent.core.ops.operators_file import Operators
+from agent.core.spec.parser import read_spec
+from agent.mesh.access.processor import ApplyResult, OpProcessor
+from agent.process.home import Home, make_identity
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.ops.exec_args import KEEPING_COPY
+from agent.core.ops.exec_args import KEEPING_COPY
 from tests.tui.cli.run_qd import Qd, one_line
 from tui.cli.copy_files import Destination, warn
 

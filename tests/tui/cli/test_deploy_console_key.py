@@ -10,7 +10,7 @@ from typing import Any
 import click
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from tui.cli.deploy_console_key import ConsoleKeys
 from tui.deploy.login_key import LoginKey
 

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from tui.cli.doctor import local_checks
 
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.console.fake_client import daemon, failure
 from tests.tui.fake_agent import CannedAgent

@@ -15,8 +15,8 @@ from typing import Any
 import click
 import pytest
 
-from agent.home import Home, read_identity
-from agent.views.registry import VIEWS, parse_typed
+from agent.core.views.registry import VIEWS, parse_typed
+from agent.process.home import Home, read_identity
 from discovery.sshkey import pub_fingerprint
 from tests.needs import need
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
@@ -125,7 +125,7 @@ def test_bad_usage_is_one_line_and_status_two(words: list[str], capfd: pytest.Ca
 
 
 def test_version_names_number_and_build(capfd: pytest.CaptureFixture[str]) -> None:
-    from agent.build_id import fingerprint as build
+    from agent.process.build_id import fingerprint as build
 
     assert main(["--version"]) == 0
     words = capfd.readouterr().out.split()

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
-from agent.ops.message import APPEND_MAX_BYTES, Append, decode_op
+from agent.core.ops.message import APPEND_MAX_BYTES, Append, decode_op
+from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import Refused
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.console.fake_client import daemon

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import LocalError, Refused, Unreachable
 from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint

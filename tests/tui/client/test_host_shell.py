@@ -12,7 +12,7 @@ from typing import Any
 import click
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.fleet.harness import wait_for
 from tests.fleet.sshd import SETTINGS_OF_AN_OPERATOR, Sshd, ssh_with_settings

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from agent.home import Home, make_identity
+from agent.process.home import Home, make_identity
 from discovery.errors import LocalError, Refused
 from tui.client import incident_file
 from tui.client.recorded_agent import connect

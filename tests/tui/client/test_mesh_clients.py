@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import Unreachable
 from tests.tui.fake_agent import CannedAgent, home_with_meshes, row
 from tui.client.mesh_clients import MeshClients

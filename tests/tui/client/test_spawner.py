@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agent.home.spawn import SpawnRegistry
+from agent.process.home.spawn import SpawnRegistry
 from discovery.errors import LocalError, Unreachable
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import delta, row, wide_frame

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from agent.config import load
-from agent.home import Home
-from agent.home.last_options import LastOptions
-from agent.home.spawn import NodeSlot, identity_of, named_slot
+from agent.core.settings.config import load
+from agent.process.home import Home
+from agent.process.home.last_options import LastOptions
+from agent.process.home.spawn import NodeSlot, identity_of, named_slot
 from discovery.errors import LocalError
 from discovery.identity import default_name
 from tests.tui.fake_agent import home_with_meshes
@@ -51,7 +51,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         found.append(list(args))
         return SimpleNamespace(pid=1, wait=lambda: 0, poll=lambda: 0)
 
-    monkeypatch.setattr("agent.home.spawn.start_node", start_node)
+    monkeypatch.setattr("agent.process.home.spawn.start_node", start_node)
     return found
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agent.views.registry import VIEWS
+from agent.core.views.registry import VIEWS
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console, screen_text
 from tests.tui.console.fake_client import FakeClient, delta, event, first_frame, fleet, row, send_done

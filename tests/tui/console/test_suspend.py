@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.home.spawn import NodeSlot, identity_of
+from agent.process.home.spawn import NodeSlot, identity_of
 from discovery.errors import Unreachable
 from discovery.identity import id_text
 from tests.tui.client.test_spawner import FakeSpawner

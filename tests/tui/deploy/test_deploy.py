@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost

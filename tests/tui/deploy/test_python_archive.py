@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery.errors import LocalError
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import (

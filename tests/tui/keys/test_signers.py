@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
+from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.views.jobs import JobRow
+from agent.core.views.jobs import JobRow
 from tui.model.job_plan import batch_size, has_ended, plan_batches, summary
 
 

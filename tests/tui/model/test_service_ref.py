@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.views.services import services_lines, with_services
+from agent.core.views.services import services_lines, with_services
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tui.model.service_ref import find_service, forecast_services, parse_service_ref, service_effect

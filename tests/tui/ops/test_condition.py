@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.ops.exec_args import CONFIRMING, Confirm
+from agent.core.ops.exec_args import CONFIRMING, Confirm
 from discovery.errors import Refused
 from tui.ops.condition import new_condition, with_condition
 

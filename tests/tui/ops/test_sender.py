@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from agent.home import Home
-from agent.ops.message import decode_op
+from agent.core.ops.message import decode_op
+from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from tests.needs import need

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.views import alerts
-from agent.views.alerts import AlertRow
-from agent.views.spans import Line
-from agent.views.table import CellContext
+from agent.core.views import alerts
+from agent.core.views.alerts import AlertRow
+from agent.core.views.spans import Line
+from agent.core.views.table import CellContext
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.fleet_answers import FleetAnswersView
 

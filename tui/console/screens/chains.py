@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.views import chains
-from agent.views.locator import Locator
-from agent.views.spans import Line
-from agent.views.table import CellContext
+from agent.core.views import chains
+from agent.core.views.locator import Locator
+from agent.core.views.spans import Line
+from agent.core.views.table import CellContext
 from tui.console.chain_poll import ask_chains
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.fleet_answers import FleetAnswersView

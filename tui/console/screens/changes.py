@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.views import changes
-from agent.views.chains import mesh_source
-from agent.views.spans import Line
+from agent.core.views import changes
+from agent.core.views.chains import mesh_source
+from agent.core.views.spans import Line
 from tui.client.mesh_clients import ask_meshes
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.fleet_answers import FleetAnswersView

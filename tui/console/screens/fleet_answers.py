@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
-from agent.views.fleet import FleetChange, NodeRow
-from agent.views.fleet_answers import FleetAnswers
-from agent.views.registry import VIEWS
-from agent.views.safe_text import wrap
-from agent.views.spans import Line, fit, justify, line_width
-from agent.views.table import CellContext
+from agent.core.views.fleet import FleetChange, NodeRow
+from agent.core.views.fleet_answers import FleetAnswers
+from agent.core.views.registry import VIEWS
+from agent.core.views.safe_text import wrap
+from agent.core.views.spans import Line, fit, justify, line_width
+from agent.core.views.table import CellContext
 from tui.console.fleet_poll import FleetPoll
 from tui.console.screens.tables import TableBased
 from tui.console.widgets.lines import Lines

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.views import jobs
-from agent.views.jobs import JobRow
-from agent.views.locator import Locator
-from agent.views.spans import Line
-from agent.views.table import CellContext
+from agent.core.views import jobs
+from agent.core.views.jobs import JobRow
+from agent.core.views.locator import Locator
+from agent.core.views.spans import Line
+from agent.core.views.table import CellContext
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.fleet_answers import FleetAnswersView
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
-from agent.views.daemons import DaemonRow
-from agent.views.fleet import FleetChange, NodeRow
-from agent.views.locator import Locator
-from agent.views.logs import sources_locator
-from agent.views.safe_text import clean
-from agent.views.spans import Line, justify, line_text
+from agent.core.views.daemons import DaemonRow
+from agent.core.views.fleet import FleetChange, NodeRow
+from agent.core.views.locator import Locator
+from agent.core.views.logs import sources_locator
+from agent.core.views.safe_text import clean
+from agent.core.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.mesh_clients import client_for
 from tui.console import action_labels

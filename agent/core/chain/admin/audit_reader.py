@@ -1,0 +1,223 @@
+"""Reads the audit of one node: first a list without the signed bytes, then single rows on request.
+
+A new request continues the previous list and reads only new records. The list is built again if a record
+arrived late, or if a cut or a fork voided earlier ones. The index is dropped when nobody has asked for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from agent.core.chain.admin.admin_chain import AdminChain
+from agent.core.chain.admin.admin_reader import RECORDS_PER_STEP, ReadMark, SortKey, position_of, sort_key
+from agent.core.chain.admin.admin_record import ADMIN, RESULT
+from agent.core.chain.admin.audit_rows import (
+    ACCEPTED_KIND,
+    AuditEntry,
+    AuditIndex,
+    OutcomeLookup,
+    Row,
+    row_of_event,
+    row_of_record,
+    without_bytes,
+)
+from agent.core.chain.journal.journal_log import JournalLog
+from agent.core.chain.record import Record, decode
+from agent.core.chain.replication.feed_reader import StoredRecord
+from agent.core.chain.replication.feed_store import FeedStore
+from agent.core.chain.verify import NODE_CHAIN, NUMBER_MAX
+from agent.core.ops.message import VERBS
+from discovery.errors import RemoteError
+from discovery.identity import node_id
+
+PAGE_BYTES = 200_000
+FORGET_AFTER_S = 60.0
+JOURNAL_ROWS = 512
+OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_admin_chain)
+"""Verbs whose ops a node accepts without a record on the admin chain."""
+
+
+class AuditReader:
+    """Lists and reads the audit of a node: the admin chain, this node's `journal` (the chain `own`), and the
+    copies of other nodes' journals."""
+
+    def __init__(
+        self,
+        admin: AdminChain,
+        store: FeedStore,
+        journal: JournalLog,
+        *,
+        own: str,
+        me: int,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._admin = admin
+        self._store = store
+        self._journal = journal
+        self._own = own
+        self._me = me
+        self._clock = clock
+        self._listing = asyncio.Lock()
+        self._used_at: float | None = None
+        """Time of the last use; None if the index is empty."""
+        self._reset()
+
+    def _reset(self) -> None:
+        self._index = AuditIndex()
+        self._authority_check = self._admin.fold.authority_check()
+        self._mark = ReadMark()
+        self._read: dict[tuple[str, int], int] = {}
+        """Last record number that was read of each journal."""
+        self._local_index = AuditIndex()
+        self._local_read = 0
+
+    def drop_idle_index(self) -> None:
+        """Drops the index if nobody has asked for it for FORGET_AFTER_S."""
+        if self._used_at is None or self._listing.locked():
+            return
+        if self._clock() - self._used_at > FORGET_AFTER_S:
+            self._used_at = None
+            self._reset()
+
+    async def entries(self) -> list[AuditEntry]:
+        """Returns all known entries, oldest first. Works in short steps; the first call takes about 0.2 ms a
+        record."""
+        async with self._listing:
+            self._used_at = self._clock()
+            await self._admin.catch_up()
+            places = await self._admin.reader.sort_keys(
+                self._mark, self._admin.reader.heads(), self._sort_key
+            )
+            if self._is_outdated(places):
+                self._reset()
+                places = await self._admin.reader.sort_keys(
+                    self._mark, self._admin.reader.heads(), self._sort_key
+                )
+            async for _, event in self._admin.reader.in_order(places, self._mark):
+                self._index.add_event(event, self._authority_check.void_reason(event))
+            for count, (chain, node, record) in enumerate(self._new_journal_records(), 1):
+                self._index.add_record(chain, node, record)
+                if count % RECORDS_PER_STEP == 0:
+                    await asyncio.sleep(0)
+            return self._index.entries()
+
+    async def local_rows(
+        self, most: int, shown: Callable[[Row], Row], *, with_bytes: bool = False
+    ) -> list[Row]:
+        """Returns the newest ops that are on no admin chain: those that this node refused, and those that it
+        accepted alone. Oldest first, at most `most`, and no more than fit into a frame."""
+        async with self._listing:
+            self._used_at = self._clock()
+            self._journal.flush()
+            last = self._journal.committed.id
+            after = max(self._journal.base.id, self._local_read)
+            for count, record in enumerate(self._journal_records(self._own, self._me, after + 1, last), 1):
+                if record.kind != ACCEPTED_KIND or (record.body or {}).get("op") in OFF_ADMIN_CHAIN:
+                    self._local_index.add_record(self._own, self._me, record)
+                if count % RECORDS_PER_STEP == 0:
+                    await asyncio.sleep(0)
+            self._local_read = max(after, last)
+            listed = self._local_index.entries()[-most:]
+        answer = await self.page(listed, 0, shown, told=self._local_index.outcome, with_bytes=with_bytes)
+        return list(answer["rows"])
+
+    def _row(self, entry: AuditEntry, told: OutcomeLookup) -> Row | None:
+        """Returns a row from its record, or None if that was deleted."""
+        if entry.chain == ADMIN:
+            writer = self._admin.reader.writer_of(entry.node)
+            stored = self._admin.reader.record_at(writer, entry.number) if writer is not None else None
+            event = self._admin.reader.event(stored) if stored is not None else None
+            if event is None:
+                return None
+            row = row_of_event(event, entry.verdict, told)
+            if (
+                entry.verdict is None
+                and (other := self._admin.fold.state.unseen.get(entry.op_id)) is not None
+            ):
+                row["result"], row["reason"] = (
+                    "superseded",
+                    f"by command {other}, whose author had not seen it",
+                )
+            return row
+        record = next(self._journal_records(entry.chain, entry.node, entry.number, entry.number), None)
+        return row_of_record(entry.node, record, told) if record is not None else None
+
+    async def page(
+        self,
+        listed: Sequence[AuditEntry | Row],
+        offset: int,
+        shown: Callable[[Row], Row],
+        *,
+        told: OutcomeLookup | None = None,
+        with_bytes: bool = False,
+        most_bytes: int = PAGE_BYTES,
+    ) -> dict[str, Any]:
+        """Returns as many rows from `offset` on as fit into one frame: `{rows, next}`. `next` is None at the
+        end."""
+        self._used_at = self._clock()
+        found: list[Row] = []
+        size, at = 0, max(0, offset)
+        while at < len(listed):
+            each = listed[at]
+            row = self._row(each, told or self._index.outcome) if isinstance(each, AuditEntry) else each
+            row = shown(row if with_bytes else without_bytes(row)) if row is not None else None
+            size += len(msgspec.msgpack.encode(row))
+            if size > most_bytes and found:
+                return {"rows": found, "next": at}
+            if row is not None:
+                found.append(row)
+            at += 1
+            if at % RECORDS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return {"rows": found, "next": None}
+
+    def _sort_key(self, stored: StoredRecord) -> SortKey | None:
+        """Returns the place of a record in the list. A result has none and needs no order, because only that of
+        the op's target counts."""
+        if stored.record.kind != RESULT:
+            return sort_key(stored)
+        node = node_id(stored.writer)
+        if sort_key(stored) and stored.record.id < self._authority_check.forks.get(node, NUMBER_MAX):
+            self._index.add_result(node, stored.record.body or {})
+        return None
+
+    def _is_outdated(self, places: Sequence[SortKey]) -> bool:
+        fold, judge = self._admin.fold, self._authority_check
+        if judge.cuts != fold.state.cuts or judge.forks != fold.forks:
+            return True
+        return bool(places) and position_of(places[0]) <= judge.end
+
+    def _new_journal_records(self) -> Iterator[tuple[str, int, Record]]:
+        """Yields the new records of each journal that is kept here."""
+        self._journal.flush()
+        feeds = [(self._own, self._me, self._journal.base.id, self._journal.committed.id)]
+        for chain in self._store.chains():
+            if chain.startswith(NODE_CHAIN) and chain != self._own:
+                feeds += [(chain, f.node, f.base.id, f.head.id) for f in self._store.feeds(chain)]
+        for chain, node, base, head in feeds:
+            after = max(base, self._read.get((chain, node), 0))
+            for record in self._journal_records(chain, node, after + 1, head):
+                yield chain, node, record
+            self._read[chain, node] = max(after, head)
+
+    def _journal_records(self, chain: str, node: int, first: int, last: int) -> Iterator[Record]:
+        if chain != self._own:
+            for feed in self._store.feeds(chain):
+                if feed.node == node:
+                    for stored in self._store.records(chain, feed.writer, first - 1, last):
+                        yield stored.record
+            return
+        while first <= last:
+            rows = self._journal.rows(first, last, JOURNAL_ROWS)
+            for _, blob, _ in rows:
+                with contextlib.suppress(RemoteError):
+                    yield decode(blob)
+            if len(rows) < JOURNAL_ROWS:
+                return
+            first = rows[-1][0] + 1

@@ -1,0 +1,153 @@
+"""Summary of a node's last records, from a copy of its action chain, for the time when the node itself is gone.
+Pure."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from agent.core.chain.record import FAILURE_KIND_PREFIX, Failed, Gated, Record
+from agent.core.ops.message import decode_op
+from agent.core.reconciler.failure_record import FailureRecord
+from discovery.errors import Refused
+
+TRAIL_MAX = 64
+FAILURES_MAX = 256
+DAEMONS_MAX = 1024
+COMMANDS_MAX = 10
+TEXT_MAX = 256
+STATE_CHANGED_KIND = "node.state_changed"
+STOPPING_KIND = "node.stopping"
+COMMAND_KIND = "control.op"
+"""Kind of a record about a signed command that the node accepted."""
+VITALS_KIND = "node.vitals"
+"""Kind of a load record. Body: `{cpu, mem, disk, running, total}`, with shares of the host from 0 to 1, the
+running daemons, and the daemons that run or should run."""
+DAEMON_KIND = "daemon.changed"
+"""Kind of a record about a daemon. Body: `{name, state, health, reason, restarts, pid, since_ms}`; the state
+`gone` removes the daemon. `since_ms` is the Unix time of its last start or end; versions up to 0.2.0 leave it out."""
+
+
+class Postmortem(msgspec.Struct, kw_only=True):
+    """Summary of one node's action chain. Times are Unix milliseconds by that node's clock."""
+
+    trail: list[dict[str, Any]] = []
+    """Last state changes, `{at_ms, from, to, reason, by, op_id}`, oldest first. A stop is a change to
+    `leaving`."""
+    vitals: dict[str, Any] | None = None
+    """Last recorded load, `{at_ms, cpu, mem, disk}`."""
+    daemons: list[dict[str, Any]] = []
+    failures: list[dict[str, Any]] = []
+    """Last failures as `qd failures` shows them, oldest first."""
+    commands: list[dict[str, Any]] = []
+    """Last signed commands that the node accepted, `{at_ms, by, text}`, oldest first. Versions up to 0.2.0 send none."""
+    last_at_ms: int | None = None
+    """Time of the newest record."""
+    records: int = 0
+    newest: int | None = None
+    """Number of the newest record."""
+
+
+def failures_of(records: Iterable[Record], capacity: int = 256) -> deque[FailureRecord]:
+    """Returns the last failures in a chain of actions, oldest first: its Failed and Gated records. Times are
+    those of the chain, in Unix milliseconds. Successful actions are left out."""
+    found: deque[FailureRecord] = deque(maxlen=capacity)
+    for record in records:
+        disposition = record.disposition
+        if not isinstance(disposition, Failed | Gated):
+            continue
+        body = record.body or {}
+        own = record.kind.startswith(FAILURE_KIND_PREFIX)
+        source = record.kind.removeprefix(FAILURE_KIND_PREFIX) if own else "action"
+        kind = None if own else record.kind.removeprefix("action.")
+        target = next(
+            (body[name] for name in ("daemon", "chain", "blob", "peer", "target") if name in body), None
+        )
+        retry_ms = disposition.retry_after_ms if isinstance(disposition, Failed) else None
+        until_ms = disposition.until_ms if isinstance(disposition, Gated) else None
+        found.append(
+            FailureRecord(record.emitted_at_ms, source, kind, target, disposition.reason, retry_ms, until_ms)
+        )
+    return found
+
+
+def fold_postmortem(records: Iterable[Record]) -> Postmortem:
+    """Folds a node's records, oldest first, into a summary of limited size."""
+    box = Postmortem()
+    trail: deque[dict[str, Any]] = deque(maxlen=TRAIL_MAX)
+    daemons: dict[str, dict[str, Any]] = {}
+    failed: deque[Record] = deque(maxlen=FAILURES_MAX)
+    commands: deque[Record] = deque(maxlen=COMMANDS_MAX)
+    for record in records:
+        box.records += 1
+        box.newest = record.id
+        box.last_at_ms = max(box.last_at_ms or 0, record.emitted_at_ms)
+        body = record.body or {}
+        at = {"at_ms": record.emitted_at_ms}
+        if isinstance(record.disposition, Failed | Gated) and record.kind.startswith(
+            ("action.", FAILURE_KIND_PREFIX)
+        ):
+            failed.append(record)
+        elif record.kind in (STATE_CHANGED_KIND, STOPPING_KIND):
+            trail.append(
+                at | {key: _shorten(body.get(key)) for key in ("from", "to", "reason", "by", "op_id")}
+            )
+            if record.kind == STOPPING_KIND:
+                trail[-1]["to"] = "leaving"
+        elif record.kind == COMMAND_KIND:
+            commands.append(record)
+        elif record.kind == VITALS_KIND:
+            box.vitals = at | {key: _share(body.get(key)) for key in ("cpu", "mem", "disk")}
+        elif record.kind == DAEMON_KIND and isinstance(name := body.get("name"), str):
+            keys = ("state", "health", "reason", "restarts", "pid")
+            daemons.pop(name, None)
+            if body.get("state") != "gone" and len(daemons) < DAEMONS_MAX:
+                since_ms = body.get("since_ms")
+                daemons[name] = (
+                    {"at_ms": since_ms if isinstance(since_ms, int) else record.emitted_at_ms}
+                    | {"name": name[:TEXT_MAX]}
+                    | {key: _shorten(body.get(key)) for key in keys}
+                )
+    box.trail = list(trail)
+    box.daemons = list(daemons.values())
+    box.commands = [_command(record) for record in commands]
+    box.failures = [
+        {
+            "at_ms": failure.at_ms,
+            "source": failure.source,
+            "action": failure.action,
+            "target": _shorten(failure.target),
+            "reason": failure.reason,
+            "retry_after_ms": failure.retry_after_ms,
+            "until_ms": failure.until_ms,
+        }
+        for failure in failures_of(failed, FAILURES_MAX)
+    ]
+    return box
+
+
+def _command(record: Record) -> dict[str, Any]:
+    """Returns a command in words: `run systemctl restart nginx`, `restart nginx.service`, `drain`."""
+    body = record.body or {}
+    what = body.get("command")
+    if not isinstance(what, str) and isinstance(message := body.get("message"), bytes):
+        with contextlib.suppress(Refused):  # by a newer version
+            what = getattr(decode_op(message).args, "name", None)
+    words = [str(body.get("op") or "").replace("_", " "), what if isinstance(what, str) else ""]
+    text = " ".join(filter(None, words))
+    return {"at_ms": record.emitted_at_ms, "by": _shorten(body.get("operator")), "text": text[:TEXT_MAX]}
+
+
+def _shorten(value: Any) -> Any:
+    """Returns a value of another node, cut to a length that can be shown."""
+    if isinstance(value, str):
+        return value[:TEXT_MAX]
+    return value if isinstance(value, int | float | bool) else None
+
+
+def _share(value: Any) -> float | None:
+    return float(value) if isinstance(value, int | float) and 0 <= value <= 1 else None

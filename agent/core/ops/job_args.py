@@ -1,0 +1,60 @@
+"""Arguments of the ops on jobs: work that hosts do one batch after the other. Pure.
+
+An operator signs a job once. It names its hosts, its command and its end, so that no node can use it for anything else.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.ops.exec_args import LONGEST_MS, SHOWN_CHARS, Word
+
+HOSTS_MAX = 500
+"""Most hosts in one job. Its signed message has room for them and for the other nodes of the mesh."""
+HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
+Reboot = Literal["never", "needed", "always"]
+
+
+class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One round of work on each of these hosts."""
+
+    batches: Annotated[
+        list[Annotated[list[HostId], Meta(min_length=1, max_length=HOSTS_MAX)]],
+        Meta(min_length=1, max_length=HOSTS_MAX),
+    ]
+    """Ids of the hosts, in their order. Hosts of one batch work at the same time."""
+    others: Annotated[list[HostId], Meta(max_length=1000)] = []
+    """Ids of the other nodes that the mesh had at the start. The job goes on while more than half of all are there."""
+    argv: Annotated[list[Word], Meta(max_length=4096)] = []
+    """The program and its arguments; empty for none. No shell reads them."""
+    timeout_ms: Annotated[int, Meta(ge=1, le=LONGEST_MS)] | None = None
+    drain: bool = False
+    """True if each host is drained first, and resumed at the end."""
+    reboot: Reboot = "never"
+    until_ms: Annotated[int, Meta(ge=0, le=2**53)]
+    """Time from which no host begins any more, in Unix milliseconds."""
+
+    @property
+    def hosts(self) -> list[str]:
+        return [host for batch in self.batches for host in batch]
+
+    @property
+    def verb(self) -> str:
+        """Name of the command that started the job."""
+        return "run" if self.argv else "reboot"
+
+    def __str__(self) -> str:
+        return shlex.join(self.argv)[:SHOWN_CHARS]
+
+
+class JobRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Names the job to pause, resume or cancel."""
+
+    job: JobId
+    skip: Annotated[list[HostId], Meta(max_length=HOSTS_MAX)] = []
+    """For a resume: hosts that failed. The job goes on without them."""

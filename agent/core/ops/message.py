@@ -1,0 +1,585 @@
+"""The signed message of an op: one UTF-8 JSON object, its limits, and the verbs.
+
+The caller builds the message, and the target decodes it after it verified the signature. People and JSON output
+use verbs (`kill`, `drain`, …). The signed bytes contain a wire op (`shutdown`, `set_state`, …) with arguments.
+Pure: time and random bytes are arguments.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.ops.exec_args import SIZE_MAX_BYTES, Confirm, ConfirmArgs, CopyArgs, RunArgs
+from agent.core.ops.job_args import JobArgs, JobRef
+from agent.core.ops.order_args import OrderArgs, OrderRef
+from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
+from discovery.errors import LocalError, Refused
+
+NAMESPACE = "quarterdeck-op"
+VERSION = 1
+MESSAGE_MAX_BYTES = 16 * 1024
+LIFETIME_MAX_MS = 120_000
+RETIRE_MIN_MS = 1000
+CHAINS_MAX = 256
+ALERTS_MAX = 256
+"""Maximum number of alerts in one `ack`."""
+TAGS_MAX = 16
+SILENCE_MAX_MS = YEAR_MS
+APPEND_MAX_BYTES = 192 * 1024
+"""Maximum size of one record of a user's chain, limited by the frames between members."""
+
+ROLE_RIGHTS: dict[str, frozenset[str]] = {
+    "append": frozenset({"append"}),
+    "observe": frozenset({"observe"}),
+    "operate": frozenset({"append", "observe", "operate"}),
+    "admin": frozenset({"append", "observe", "operate", "admin"}),
+}
+"""Roles in ascending order, each with the roles whose rights it includes."""
+ROLES: tuple[str, ...] = tuple(ROLE_RIGHTS)
+
+NOT_AUTHORISED_CODES = frozenset(
+    {
+        "unknown_key",
+        "role",
+        "revoked",
+        "key_expired",
+        "from_address",
+        "principal",
+        "certificate",
+        "not_verified",
+        "not_touched",
+        "here_alone",
+    }
+)
+"""Refusal codes for a missing authorisation (exit status 4)."""
+
+RETRY_CODES = frozenset({"in_update"})
+"""Refusal codes that end by themselves: the caller gets a new nonce and tries again."""
+
+_ULID = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+_ULID_SHAPE = re.compile(r"[0-7][0-9A-HJKMNP-TV-Z]{25}")
+
+Time = Annotated[int, Meta(ge=0, le=2**53)]
+ChainName = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
+Duration = Annotated[int, Meta(ge=0, le=DEADLINE_MAX_MS)]
+REASON_MAX = 200
+Reason = Annotated[
+    str, Meta(min_length=1, max_length=REASON_MAX, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")
+]
+"""Text in which an operator says why. 0.1.0 and 0.2.0 refuse ops that have one."""
+PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
+"""Duration for which a node shall be out of service. Nothing ends by itself, but the node then counts as trouble. 0.1.0 and
+0.2.0 refuse ops that have one."""
+
+
+class OpMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The fields of the signed object. Times are Unix milliseconds by the target's clock."""
+
+    v: int
+    mesh: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]
+    target: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    op: Annotated[str, Meta(pattern=r"^[a-z_]{1,32}\Z")]
+    args: dict[str, Any] = {}
+    op_id: Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
+    issued_at_ms: Time
+    expires_at_ms: Time
+    nonce: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+
+
+class NoArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """For ops without arguments."""
+
+
+class SetState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    state: Literal["alive", "updating", "draining"]
+    deadline_ms: Duration | None = None
+    """A duration, for `draining`."""
+    reason: Reason | None = None
+    """For `draining`."""
+    for_ms: PlannedTime | None = None
+    """For `draining`."""
+
+
+class Deadline(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    deadline_ms: Duration | None = None
+    """A duration."""
+    reason: Reason | None = None
+    for_ms: PlannedTime | None = None
+
+
+class Cordon(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    reason: Reason | None = None
+    for_ms: PlannedTime | None = None
+
+
+class Chains(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    chains: Annotated[list[ChainName], Meta(max_length=CHAINS_MAX)]
+
+
+class Retire(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    retire_ms: Annotated[int, Meta(ge=RETIRE_MIN_MS, le=DEADLINE_MAX_MS)] | None = None
+    """A duration for which the old key still opens packets."""
+
+
+class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    ttl_ms: Duration
+    """Time in which one further host may join. The token itself is never signed, because every reader of a
+    chain sees the op."""
+
+
+class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    line: Annotated[str, Meta(min_length=1, max_length=8192, pattern=r"^[^\x00-\x1f\x7f]+\Z")]
+    """A line of `authorized_keys` that includes the role."""
+
+
+class Revoke(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    fingerprint: Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
+    last: tuple[Time, Time, Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], Time] | None = None
+    """Position of the key's last valid record: wall_ms, counter, node, number. None: the position of the
+    revocation itself."""
+
+
+class ApplySpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    """Hash of the spec, which is sent beside the message."""
+    base: Annotated[str, Meta(pattern=r"^([0-7][0-9A-HJKMNP-TV-Z]{25})?\Z")] | None = None
+    """Op id of the spec with which the new one was compared; empty if there was none. The op is refused if
+    another one is in force."""
+    confirm: Confirm | None = None
+    """The mesh goes back to the spec before unless this one is applied again, without `confirm`, in time. 0.2.0 calls such
+    an op malformed."""
+
+
+class Append(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    chain: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
+    sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    """Hash of the record, which is sent beside the message."""
+
+
+class Forget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    node: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    """The absent node to forget. The op's target is the node that commits it to the admin chain."""
+    name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
+    """Name of the forgotten node, for readers of the audit."""
+    incarnation: Annotated[int, Meta(ge=0, le=2**62)]
+    """Last known incarnation of the forgotten node. If the node returns, it counts as any other."""
+
+
+class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[
+        str, Meta(pattern=r"^((daemon|unit|container):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
+    ]
+    """The service on the target: `web`, or `KIND:NAME` for anything but a daemon."""
+
+    @property
+    def kind(self) -> str:
+        return self.name.rpartition(":")[0] or "daemon"
+
+    @property
+    def plain(self) -> str:
+        """Unique form of the name: a daemon without its kind."""
+        return self.name.removeprefix("daemon:")
+
+
+class Ack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    ids: Annotated[
+        list[Annotated[str, Meta(pattern=r"^[0-9a-z]{1,32}\Z")]], Meta(min_length=1, max_length=ALERTS_MAX)
+    ]
+    """Alerts that an operator takes care of. They send no further notifications."""
+    reason: Reason | None = None
+
+
+class Silence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    locator: Annotated[str, Meta(min_length=1, max_length=1024, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
+    """A view locator; no notifications are sent for its rows."""
+    for_ms: Annotated[int, Meta(ge=0, le=SILENCE_MAX_MS)]
+    """Duration of the silence from now on; 0 ends the silence of the same locator."""
+    reason: Reason | None = None
+
+
+TagKey = Annotated[str, Meta(pattern=r"^[^=\x00-\x1f\x7f\ud800-\udfff]{1,64}\Z")]
+
+
+class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    add: Annotated[
+        dict[TagKey, Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]{0,64}\Z")]],
+        Meta(max_length=TAGS_MAX),
+    ] = {}
+    """Tags that the node gets, or whose value changes."""
+    remove: Annotated[list[TagKey], Meta(max_length=TAGS_MAX)] = []
+    """Keys of tags that the node loses."""
+
+
+class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Gives a name to an artifact. `hash` is that of the whole artifact, `list` that of the list of its chunk
+    hashes (`agent.engine.copies.chunks.list_digest`)."""
+
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
+    hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    list: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    size: Annotated[int, Meta(ge=0, le=SIZE_MAX_BYTES)]
+    replicas: Annotated[int, Meta(ge=0, le=64)]
+    """Number of replicas. 0: no node ensures a number; the first node keeps the artifact and passes it on when
+    it drains."""
+
+
+Args = (
+    NoArgs
+    | SetState
+    | Deadline
+    | Cordon
+    | Chains
+    | Retire
+    | Invite
+    | Grant
+    | Revoke
+    | ApplySpec
+    | Append
+    | Put
+    | Service
+    | Forget
+    | Ack
+    | Silence
+    | Tags
+    | RunArgs
+    | CopyArgs
+    | ConfirmArgs
+    | OrderArgs
+    | OrderRef
+    | JobArgs
+    | JobRef
+)
+
+
+class Verb(msgspec.Struct, frozen=True):
+    """Definition of an op, which the command line, the console, the target and the fold all use."""
+
+    wire: str
+    """Name of the op in the signed bytes."""
+    role: str
+    args: type[Args] = NoArgs
+    state: str | None = None
+    """The state that a `set_state` op requests."""
+    mesh_wide: bool = False
+    """True if the op concerns the whole mesh. Its target is then the node that commits the op to the admin chain."""
+    own_method: bool = False
+    """True if callers send the op by a method of its own (`artifact_put`, `run`, `copy`) and not by `op`. Only the target
+    keeps a record of the op, in its journal."""
+    title: str = ""
+    """Title of the panel in which the console has the op confirmed; `{n}` becomes `1 node` or `3 daemons`."""
+    by_engine: bool = False
+    """True if the engine executes the op, under its wire name, or under the verb for a `set_state`."""
+    once: bool = False
+    """True if the target executes the op once. The fold of the admin chain only lists such an op. Every other op changes
+    the desired state, and the fold needs to know how (`agent/core/chain/admin/admin_rules.py`)."""
+    stops_daemons: bool = False
+    """True if daemons of the target stop because of the op."""
+
+    @property
+    def on_admin_chain(self) -> bool:
+        """True if nodes commit the op to the admin chain. `append` writes to a user's chain instead."""
+        return not self.own_method and self.args is not Append
+
+
+VERBS: dict[str, Verb] = {
+    "kill": Verb("shutdown", "operate", title="Kill {n}", once=True, stops_daemons=True),
+    "drain": Verb(
+        "set_state", "operate", SetState, "draining", title="Drain {n}", by_engine=True, stops_daemons=True
+    ),
+    "update": Verb(
+        "set_state",
+        "operate",
+        SetState,
+        "updating",
+        title="Update {n} to the installed version",
+        once=True,
+        stops_daemons=True,
+    ),
+    "resume": Verb("set_state", "operate", SetState, "alive", title="Resume {n}", by_engine=True),
+    "cordon": Verb("cordon", "operate", Cordon, title="Cordon {n}", by_engine=True),
+    "uncordon": Verb("uncordon", "operate", title="Uncordon {n}", by_engine=True),
+    "maintenance_enter": Verb(
+        "enter_maintenance",
+        "operate",
+        Deadline,
+        title="Put {n} into maintenance",
+        by_engine=True,
+        stops_daemons=True,
+    ),
+    "maintenance_exit": Verb(
+        "exit_maintenance", "operate", title="Take {n} out of maintenance", by_engine=True
+    ),
+    "order": Verb("order_node", "operate", OrderArgs, mesh_wide=True, title="Leave a command for {n}"),
+    "withdraw_order": Verb("withdraw_order", "operate", OrderRef, mesh_wide=True, title="Withdraw {n}"),
+    "tag": Verb("set_tags", "operate", Tags, title="Change the tags of {n}", once=True),
+    "restart_daemons": Verb(
+        "restart_all_daemons",
+        "operate",
+        title="Restart all daemons of {n}",
+        by_engine=True,
+        once=True,
+        stops_daemons=True,
+    ),
+    "clear_avoid": Verb(
+        "clear_avoid_list",
+        "operate",
+        title="Clear the list of slow nodes that {n} avoids",
+        by_engine=True,
+        once=True,
+    ),
+    "drop_replicas": Verb(
+        "drop_replicas", "admin", Chains, title="Drop copies of {n}", by_engine=True, once=True
+    ),
+    "invalidate_placement": Verb(
+        "invalidate_placement",
+        "operate",
+        title="Choose new nodes for the copies that {n} manages",
+        by_engine=True,
+        once=True,
+    ),
+    "start": Verb("start_service", "operate", Service, title="Start {n}"),
+    "stop": Verb("stop_service", "operate", Service, title="Stop {n}"),
+    "restart": Verb("restart_service", "operate", Service, title="Restart {n}"),
+    "forget": Verb("forget_node", "operate", Forget, mesh_wide=True, title="Forget {n}"),
+    "ack": Verb("ack_alerts", "operate", Ack, mesh_wide=True, title="Ack {n}"),
+    "silence": Verb("silence_alerts", "operate", Silence, mesh_wide=True, title="Silence {n}"),
+    "append": Verb("append", "append", Append),
+    "put": Verb("put", "operate", Put, own_method=True),
+    "run": Verb("run", "admin", RunArgs, own_method=True, once=True),
+    "copy": Verb("copy", "admin", CopyArgs, own_method=True, once=True),
+    "job": Verb("start_job", "admin", JobArgs, mesh_wide=True, title="Start a job on {n}"),
+    "job_pause": Verb("pause_job", "admin", JobRef, mesh_wide=True, title="Pause {n}"),
+    "job_resume": Verb("resume_job", "admin", JobRef, mesh_wide=True, title="Resume {n}"),
+    "job_cancel": Verb("cancel_job", "admin", JobRef, mesh_wide=True, title="Cancel {n}"),
+    "confirm": Verb("confirm", "admin", ConfirmArgs, own_method=True, once=True),
+    "invite": Verb("invite", "admin", Invite, once=True),
+    "rotate_key": Verb("rotate_key", "admin", Retire, mesh_wide=True, once=True),
+    "apply": Verb("apply_spec", "admin", ApplySpec, mesh_wide=True),
+    "grant_operator": Verb("grant_operator", "admin", Grant, mesh_wide=True),
+    "revoke_operator": Verb("revoke_operator", "admin", Revoke, mesh_wide=True),
+}
+"""All verbs. A build may still refuse to apply one (`unsupported`)."""
+
+_BY_WIRE = {v.wire: name for name, v in VERBS.items() if v.state is None}
+_BY_STATE = {v.state: name for name, v in VERBS.items() if v.state is not None}
+
+
+class Op(msgspec.Struct, frozen=True):
+    """A decoded op: the message, its verb and its typed arguments."""
+
+    message: OpMessage
+    verb: str
+    args: Args
+
+    @property
+    def op_id(self) -> str:
+        return self.message.op_id
+
+    @property
+    def deadline_ms(self) -> int | None:
+        """Maximum duration of the op, if it has one."""
+        return self.args.deadline_ms if isinstance(self.args, SetState | Deadline) else None
+
+    @property
+    def reason(self) -> str | None:
+        """Why the operator wants it, if that was said."""
+        explained = SetState | Deadline | Cordon | Ack | Silence
+        return self.args.reason if isinstance(self.args, explained) else None
+
+    @property
+    def for_ms(self) -> int | None:
+        """Duration for which the node shall be out of service, if that was said."""
+        return self.args.for_ms if isinstance(self.args, SetState | Deadline | Cordon) else None
+
+    @property
+    def retire_ms(self) -> int | None:
+        """Duration for which a rotated key still opens packets, if it was given."""
+        return self.args.retire_ms if isinstance(self.args, Retire) else None
+
+    @property
+    def role(self) -> str:
+        return VERBS[self.verb].role
+
+    @property
+    def mesh_wide(self) -> bool:
+        return VERBS[self.verb].mesh_wide
+
+    @property
+    def chains(self) -> list[str]:
+        return self.args.chains if isinstance(self.args, Chains) else []
+
+
+def role_suffices(role: str | None, needed: str) -> bool:
+    """Returns True if `role` includes the rights of `needed`."""
+    return needed in ROLE_RIGHTS.get(role or "", ())
+
+
+def higher_role(role: str, other: str) -> str:
+    """Returns the higher of two roles."""
+    return max(role, other, key=ROLES.index)
+
+
+def new_ulid(now_ms: int, random: bytes) -> str:
+    """Returns a ULID: 48 bits of time and 80 random bits (10 bytes), in 26 characters that sort by time."""
+    if len(random) != 10:
+        raise LocalError(f"a ULID needs 10 random bytes, not {len(random)}")
+    number = (now_ms & (2**48 - 1)) << 80 | int.from_bytes(random, "big")
+    return "".join(_ULID[number >> shift & 31] for shift in range(125, -1, -5))
+
+
+def ulid_bytes(text: str) -> bytes:
+    """Returns the 16 bytes of a ULID. Raises ValueError for other text."""
+    number = 0
+    for char in text:
+        number = number << 5 | _ULID.index(char)
+    if len(text) != 26 or number >> 128:
+        raise ValueError(f"{text[:32]!r} is not a ULID")
+    return number.to_bytes(16, "big")
+
+
+def is_op_id(text: object) -> bool:
+    return isinstance(text, str) and _ULID_SHAPE.fullmatch(text) is not None
+
+
+def build_op(
+    verb: str,
+    *,
+    mesh: str,
+    target: str,
+    op_id: str,
+    nonce: str,
+    now_ms: int,
+    lifetime_ms: int = 60_000,
+    deadline_ms: int | None = None,
+    chains: list[str] | None = None,
+    retire_ms: int | None = None,
+    fields: dict[str, Any] | None = None,
+) -> bytes:
+    """Returns the exact bytes to sign. `now_ms` is the target's clock, from its challenge. `fields` are further
+    arguments by name. Raises LocalError on misuse."""
+    spec = VERBS.get(verb)
+    if spec is None:
+        raise LocalError(f"{verb!r} is not a command; use one of {', '.join(VERBS)}")
+    if not 0 < lifetime_ms <= LIFETIME_MAX_MS:
+        raise LocalError(f"a command is valid for at most {LIFETIME_MAX_MS // 1000} s")
+    args: dict[str, Any] = {}
+    if spec.state is not None:
+        args["state"] = spec.state
+    if deadline_ms is not None:
+        if verb not in ("drain", "maintenance_enter"):
+            raise LocalError(f"{verb} takes no deadline")
+        args["deadline_ms"] = deadline_ms
+    if retire_ms is not None:
+        if spec.args is not Retire:
+            raise LocalError(f"{verb} takes no --retire")
+        args["retire_ms"] = retire_ms
+    if spec.args is Chains:
+        args["chains"] = list(chains or [])
+    args |= fields or {}
+    asked = {
+        "v": VERSION,
+        "mesh": mesh,
+        "target": target,
+        "op": spec.wire,
+        "args": args,
+        "op_id": op_id,
+        "issued_at_ms": now_ms,
+        "expires_at_ms": now_ms + lifetime_ms,
+        "nonce": nonce,
+    }
+    message = msgspec.json.encode(asked)
+    try:
+        decode_op(message)
+    except Refused as why:
+        raise LocalError(f"{verb}: {why}") from why
+    return message
+
+
+def decode_op(message: bytes) -> Op:
+    """Returns the op in these bytes. Refused `too_large`, `malformed`, `version`, `unknown_op` or `bad_state`.
+
+    It is strict on purpose: an unknown field or a repeated key could be a condition that this build would
+    ignore.
+    """
+    if len(message) > MESSAGE_MAX_BYTES:
+        raise Refused(
+            "too_large", f"the command has {len(message)} bytes; at most {MESSAGE_MAX_BYTES} are allowed"
+        )
+    fields = strict_object(message)
+    version = fields.get("v")
+    if type(version) is int and version != VERSION:
+        raise Refused("version", f"the command has format version {version}; this version reads {VERSION}")
+    try:
+        decoded = msgspec.convert(fields, OpMessage)
+    except msgspec.ValidationError as why:
+        raise Refused("malformed", f"not a command: {one_line_text(why)}") from why
+    verb = _verb(decoded)
+    try:
+        args = msgspec.convert(decoded.args, VERBS[verb].args)
+    except msgspec.ValidationError as why:
+        raise Refused("malformed", f"{verb}: {one_line_text(why)}") from why
+    if verb in ("update", "resume") and getattr(args, "deadline_ms", None) is not None:
+        raise Refused("malformed", f"{verb} takes no deadline")
+    if verb in ("update", "resume") and (getattr(args, "reason", None) or getattr(args, "for_ms", None)):
+        raise Refused("malformed", f"{verb} takes no reason and no planned time")
+    return Op(decoded, verb, args)
+
+
+def peek_op(message: bytes) -> tuple[str | None, str | None]:
+    """Returns op id and verb of a message that is refused anyway, as far as they can be read, for the record."""
+    try:
+        fields = strict_object(message[: MESSAGE_MAX_BYTES + 1])
+    except Refused:
+        return None, None
+    op_id = fields.get("op_id")
+    wire, args = fields.get("op"), fields.get("args")
+    verb = _BY_WIRE.get(wire) if isinstance(wire, str) else None
+    if wire == "set_state" and isinstance(args, dict) and isinstance(args.get("state"), str):
+        verb = _BY_STATE.get(args["state"])
+    return (op_id if isinstance(op_id, str) and is_op_id(op_id) else None), verb
+
+
+def _verb(message: OpMessage) -> str:
+    if message.op != "set_state":
+        verb = _BY_WIRE.get(message.op)
+        if verb is None:
+            raise Refused("unknown_op", f"this version doesn't know the command {message.op!r}")
+        return verb
+    state = message.args.get("state")
+    verb = _BY_STATE.get(state) if isinstance(state, str) else None
+    if verb is None:
+        shown = ascii(state)[:24]
+        raise Refused("bad_state", f"a node can't be set to {shown}; use alive, updating or draining")
+    return verb
+
+
+def strict_object(message: bytes) -> dict[str, Any]:
+    """Returns the JSON object in these bytes. Refused `malformed`, also for a repeated key."""
+    try:
+        fields = json.loads(message.decode(), object_pairs_hook=_no_repeats, parse_constant=_no_constant)
+    except (ValueError, RecursionError) as why:
+        raise Refused("malformed", f"not one UTF-8 JSON object: {one_line_text(why)}") from why
+    if not isinstance(fields, dict):
+        raise Refused("malformed", "not a JSON object")
+    return fields
+
+
+def one_line_text(why: Exception) -> str:
+    """Returns an error text that may quote the sender, on one line and without control characters."""
+    return "".join(c if c.isprintable() else "?" for c in str(why))[:120]
+
+
+def _no_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
+        raise ValueError("a key appears twice")
+    return fields
+
+
+def _no_constant(name: str) -> Any:
+    raise ValueError(f"{name} is not JSON")

@@ -1,0 +1,34 @@
+"""The op that an order stands for. Pure."""
+
+from __future__ import annotations
+
+from agent.core.ops.message import Op, build_op, decode_op
+from agent.core.ops.order_args import OrderArgs
+from discovery.errors import LocalError, Refused
+
+NO_NONCE = "0" * 32
+NO_ID = "0" * 26
+
+
+def op_of_order(order: OrderArgs, op_id: str, mesh: str, now_ms: int) -> Op:
+    """Returns the op for the host that obeys an order now. LocalError if its arguments are invalid."""
+    deadline_ms = order.args.get("deadline_ms")
+    message = build_op(
+        order.op,
+        mesh=mesh,
+        target=order.node,
+        op_id=op_id,
+        nonce=NO_NONCE,
+        now_ms=now_ms,
+        deadline_ms=deadline_ms,
+        fields={key: value for key, value in order.args.items() if key != "deadline_ms"},
+    )
+    return decode_op(message)
+
+
+def check_order(order: OrderArgs) -> None:
+    """Refused `malformed` for an order that its host could not obey."""
+    try:
+        op_of_order(order, NO_ID, "mesh", 0)
+    except LocalError as why:
+        raise Refused("malformed", str(why)) from why

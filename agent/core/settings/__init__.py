@@ -1,0 +1,1 @@
+"""Settings of agent and client: the table of options, and how their values are read."""

@@ -1,0 +1,177 @@
+"""Parsers of settings, one for each kind of value: the text of a flag or variable, or a value of the TOML file.
+
+They raise ValueError("why; what to do") if the value is invalid.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from agent.core.quantities import DEADLINE_MAX_MS, duration_ms
+from discovery.member import Addr
+
+LONGEST_TAG = 64
+BACK_WITHIN_MIN_MS = 5_000
+_HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})", re.ASCII)
+_IPV6 = re.compile(r"[0-9A-Fa-f:.]{2,45}(?:%[A-Za-z0-9._-]{1,32})?", re.ASCII)
+_TRUE, _FALSE = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
+
+
+def deadline(value: Any) -> int:
+    """Parses a duration that nodes accept as a deadline, in milliseconds."""
+    return duration_ms(value, DEADLINE_MAX_MS)
+
+
+def back_within(value: Any) -> int | None:
+    """Parses a duration of at least BACK_WITHIN_MIN_MS, in milliseconds, or `never` as None."""
+    if str(value).lower() == "never":
+        return None
+    ms = duration_ms(value)
+    if ms < BACK_WITHIN_MIN_MS:
+        raise ValueError("too short; give at least 5s, or never")
+    return ms
+
+
+def host_port(text: str, default_port: int | None = None) -> Addr:
+    """Parses `HOST:PORT` or `[IPv6]:PORT`; `default_port` is used if there is no port.
+
+    Raises ValueError("why; what to do") otherwise."""
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket or not _IPV6.fullmatch(host):
+            raise ValueError("not an address in brackets; write it as [::1]:7433")
+        port, colon = rest[1:], rest[:1]
+        if rest and colon != ":":
+            raise ValueError("something other than :PORT after the brackets; write it as [::1]:7433")
+    elif text.count(":") > 1:
+        raise ValueError("an IPv6 address needs brackets; write it as [::1]:7433")
+    else:
+        host, colon, port = text.partition(":")
+        if not _HOST.fullmatch(host):
+            raise ValueError("not a host name or address; write it as HOST:PORT")
+    if not colon:
+        if default_port is None:
+            raise ValueError("no port; write it as HOST:PORT")
+        return host, default_port
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and 1 <= int(port) <= 65535):
+        raise ValueError("not a port; use 1 to 65535")
+    return host, int(port)
+
+
+def listen_at(value: Any) -> Addr:
+    """Parses `PORT` (on this host only) or `HOST:PORT`."""
+    text = str(value)
+    if ":" in text:
+        return host_port(text)
+    if isinstance(value, bool) or not (text.isascii() and text.isdigit()):
+        raise ValueError("neither a port nor an address; write it as 9420 or 0.0.0.0:9420")
+    return "127.0.0.1", integer(0, 65535)(value)
+
+
+def text(value: Any) -> str:
+    if not isinstance(value, str) or not value:
+        raise ValueError("must be text")
+    return value
+
+
+def integer(least: int, most: int) -> Callable[[Any], int]:
+    def read(value: Any) -> int:
+        text = str(value)
+        if isinstance(value, bool) or not re.fullmatch(r"[0-9]{1,12}", text, re.ASCII):
+            raise ValueError(f"not a whole number; use {least} to {most}")
+        if not least <= int(text) <= most:
+            raise ValueError(f"out of range; use {least} to {most}")
+        return int(text)
+
+    return read
+
+
+def percent(value: Any) -> float:
+    try:
+        number = float("nan") if isinstance(value, bool) else float(value)
+    except (TypeError, ValueError):
+        number = float("nan")
+    if not 1 <= number <= 100:
+        raise ValueError("not a percentage; use 1 to 100 (100 = never)")
+    return number
+
+
+def boolean(value: Any) -> bool:
+    if isinstance(value, bool):
+        return value
+    word = str(value).lower()
+    if word not in _TRUE | _FALSE:
+        raise ValueError("neither yes nor no; use 1 or 0")
+    return word in _TRUE
+
+
+def path(value: Any) -> Path:
+    return Path(text(value)).expanduser().absolute()
+
+
+def addr(value: Any) -> Addr:
+    return host_port(text(value))
+
+
+def host(value: Any) -> str:
+    word = text(value)
+    if _HOST.fullmatch(word) or (":" in word and _IPV6.fullmatch(word)):
+        return word
+    raise ValueError("not a host name or address; give it without a port")
+
+
+def backbone(value: Any) -> str:
+    word = text(value)
+    scheme, sep, _ = word.partition("://")
+    if sep and scheme not in ("nats", "tls"):
+        raise ValueError("not a backbone; use HOST:PORT or nats://HOST:PORT")
+    if sep:
+        from discovery.backbone.buckets import parse_servers
+
+        parse_servers(word)
+    else:
+        host_port(word)
+    return word
+
+
+def tag(value: Any) -> tuple[str, str]:
+    key, sep, word = text(value).partition("=")
+    if (
+        not sep
+        or not key
+        or len(key) > LONGEST_TAG
+        or len(word) > LONGEST_TAG
+        or not (key + word).isprintable()
+    ):
+        raise ValueError(f"not a tag; write it as key=value, {LONGEST_TAG} characters each at most")
+    return key, word
+
+
+def command(value: Any) -> tuple[str, ...]:
+    try:
+        words = shlex.split(value) if isinstance(value, str) else [text(word) for word in value]
+    except (TypeError, ValueError) as why:
+        raise ValueError(f"not a command ({why}); give one line, or a list of words") from why
+    if not words:
+        raise ValueError("an empty command; give one line, or a list of words")
+    return tuple(words)
+
+
+def keys(value: Any) -> dict[str, str]:
+    if not isinstance(value, dict) or not all(isinstance(key, str) and key for key in value.values()):
+        raise ValueError('not a table of keys; write keys.drain = "d"')
+    return dict(value)
+
+
+def choice(*words: str) -> Callable[[Any], str]:
+    def read(value: Any) -> str:
+        word = str(value).lower()
+        if word not in words:
+            raise ValueError(f"not one of {', '.join(words)}; use one of them")
+        return word
+
+    return read

@@ -1,0 +1,394 @@
+"""Table of all options of the agent, the commands and the console, with their help texts.
+
+Each option is declared once, here. The names of its flag, its environment variable and its TOML key follow from its own:
+`mem_budget` is `--mem-budget`, `QD_MEM_BUDGET` and `mem_budget`. To add an option, add a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import msgspec
+
+from agent.core.quantities import YEAR_MS, duration_ms, duration_text
+from agent.core.reconciler.maintenance_state import MaintenanceState
+from agent.core.settings import option_parsers as parse
+from discovery.identity import check_kind, check_mesh, check_node_name
+from discovery.lifecycle import State
+from discovery.member import MAX_ADDRS, MAX_TAGS
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+class Option(msgspec.Struct, frozen=True):
+    """One setting. `read` converts the given value (text from a flag or the environment, a TOML value from the file), and
+    raises ValueError("why; what to do") or LocalError if it is invalid."""
+
+    name: str
+    read: Callable[[Any], Any]
+    help: str
+    default: Any = None
+    many: bool = False
+    flag: bool = False
+    hidden: bool = False
+    metavar: str | None = None
+    limit: int = 256
+    """Maximum of values for an option with `many`."""
+    in_file: bool = True
+
+    @property
+    def switch(self) -> str:
+        return "--" + self.name.replace("_", "-")
+
+    @property
+    def variable(self) -> str:
+        return "QD_" + self.name.upper()
+
+
+HOME = Option(
+    "home",
+    parse.path,
+    "Folder for configuration, keys and state. Default: ~/.config/quarterdeck and ~/.local/state/quarterdeck.",
+    metavar="DIR",
+    in_file=False,
+)
+MESH = Option("mesh", lambda v: check_mesh(parse.text(v)), "Name of the mesh.", metavar="MESH")
+
+AGENT_OPTIONS: tuple[Option, ...] = (
+    MESH,
+    Option(
+        "kind",
+        lambda v: check_kind(parse.text(v)),
+        "What the node is for: gateway (also connects you to hosts behind NAT), broker, compute, registry, or a word "
+        "of your own.",
+        "compute",
+        metavar="KIND",
+    ),
+    Option(
+        "name",
+        lambda v: check_node_name(parse.text(v)),
+        "Name of the node. Default: made of the mesh, the kind and the node's id.",
+        metavar="NAME",
+    ),
+    Option(
+        "bind",
+        parse.host,
+        "Address to listen on. `::` stands for all IPv4 and IPv6 addresses.",
+        "::",
+        metavar="HOST",
+    ),
+    Option(
+        "port",
+        parse.integer(0, 65535),
+        "UDP and TCP port to listen on; 0 takes any free one. Default: the port of the last start, else 7420, else "
+        "any free one.",
+        metavar="PORT",
+    ),
+    Option(
+        "advertise",
+        parse.host,
+        "Address at which other nodes reach this one. Default: all addresses found on the host.",
+        many=True,
+        metavar="HOST",
+        limit=MAX_ADDRS,
+    ),
+    Option("join", parse.addr, "Node of the mesh to contact first.", many=True, metavar="HOST:PORT"),
+    Option(
+        "backbone",
+        parse.backbone,
+        "Where to find other meshes: a gateway or console of any of them, or a NATS server as nats://HOST:PORT[,…].",
+        many=True,
+        metavar="ADDR",
+    ),
+    Option(
+        "nats_credentials",
+        parse.path,
+        "File with your login for NATS: a .creds file, or the seed of an NKey.",
+        metavar="FILE",
+    ),
+    Option(
+        "tag",
+        parse.tag,
+        "Label of the node, such as rack=3. Filters can select nodes by it.",
+        many=True,
+        metavar="KEY=VALUE",
+        limit=MAX_TAGS,
+    ),
+    Option(
+        "no_mdns",
+        parse.boolean,
+        "Don't search for other nodes on the local network, and don't announce this one there.",
+        False,
+        flag=True,
+    ),
+    Option(
+        "log",
+        parse.choice("text", "json"),
+        "Format of the log on stderr: text or json.",
+        "text",
+        metavar="FORM",
+    ),
+    Option("record", parse.path, "Write all events of this node to a file, for `qd replay`.", metavar="FILE"),
+    Option(
+        "profile",
+        parse.choice("local", "lan", "wan"),
+        "How quickly nodes notice that another one has failed: local is the fastest, wan the most patient.",
+        "lan",
+        metavar="NAME",
+    ),
+    Option(
+        "suspicion_ms",
+        parse.integer(1, YEAR_MS),
+        "How many milliseconds a silent node has to answer before it counts as dead. Default: depends on the size of "
+        "the mesh.",
+        metavar="N",
+    ),
+    Option(
+        "cpu_budget",
+        parse.percent,
+        "The node is shown as degraded while its host uses more CPU than this, in percent. 100 switches this check off.",
+        95.0,
+        metavar="PCT",
+    ),
+    Option(
+        "mem_budget",
+        parse.percent,
+        "The node is shown as degraded while its host uses more memory than this, in percent. 100 switches this check "
+        "off.",
+        95.0,
+        metavar="PCT",
+    ),
+    Option(
+        "disk_budget",
+        parse.percent,
+        "The node is shown as degraded while the disk with its state is fuller than this, in percent. It then takes no "
+        "copies of chains and files either. 100 switches both off.",
+        95.0,
+        metavar="PCT",
+    ),
+    Option(
+        "rtt_limit",
+        duration_ms,
+        "This node stores no copies on nodes with a longer round-trip time.",
+        250,
+        metavar="DURATION",
+    ),
+    Option(
+        "ssh_port",
+        parse.integer(1, 65535),
+        "Port of the host's own sshd on 127.0.0.1, for `qd ssh`.",
+        22,
+        metavar="PORT",
+    ),
+    Option(
+        "update_command",
+        parse.command,
+        "Command that `qd update` runs on the host first, for instance to fetch the new version.",
+        (),
+        metavar="COMMAND",
+    ),
+    Option(
+        "reboot_command",
+        parse.command,
+        "Command with which a job reboots this host, such as `sudo reboot`. Default: `reboot` if the agent is a system "
+        "service of root, else none.",
+        (),
+        metavar="COMMAND",
+    ),
+    Option(
+        "back_within",
+        parse.back_within,
+        "How long this host may be gone after a shutdown before it counts as dead, from 5s; `never` for a host that is "
+        "switched off at night.",
+        180_000,
+        metavar="DURATION",
+    ),
+    Option(
+        "workstation",
+        parse.boolean,
+        "This is an operator's own machine, not a server: filters and specs leave it out, and it never counts as dead.",
+        False,
+        flag=True,
+    ),
+    Option(
+        "metrics",
+        parse.listen_at,
+        "Serve metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",
+        metavar="[HOST:]PORT",
+    ),
+    Option("stdin_goodbye", parse.boolean, "Leave the mesh when stdin ends.", False, flag=True, hidden=True),
+    HOME,
+)
+"""Options of `qd agent`. Without `port` the node uses its last one, or a free one."""
+ONE_START = frozenset({"home", "mesh", "kind", "name", "record", "stdin_goodbye"})
+"""Options that name the node, or that are only for one start: a second recording would replace the first."""
+
+CLIENT_OPTIONS: tuple[Option, ...] = (
+    msgspec.structs.replace(MESH, help="Mesh that the command is for."),
+    Option(
+        "via",
+        parse.text,
+        "Ask this node (a name or HOST:PORT), or any node of this mesh. Default: a node on this machine, "
+        "else any that answers.",
+        metavar="NODE",
+    ),
+    Option(
+        "operator_key",
+        parse.path,
+        "Your private SSH key that signs the command. Default: the one in the configuration folder, else your ssh-agent, "
+        "else ~/.ssh/id_ed25519.",
+        metavar="FILE",
+    ),
+    Option(
+        "attach",
+        parse.text,
+        "Connect to the agent at this address instead of starting a node on this machine.",
+        metavar="HOST[:PORT]",
+    ),
+    Option(
+        "read_only", parse.boolean, "Only look: no key of the console changes anything.", False, flag=True
+    ),
+    Option(
+        "plain",
+        parse.boolean,
+        "Print lines of text instead of a screen, for screen readers and simple terminals.",
+        False,
+        flag=True,
+    ),
+    Option("timeout", duration_ms, "How long to wait for the result.", 30_000, metavar="DURATION"),
+    Option(
+        "deadline",
+        parse.deadline,
+        "How long the nodes may take to stop or move what they run.",
+        metavar="DURATION",
+    ),
+    Option("ttl", duration_ms, "How long the token is valid, from 1s to 24h.", 600_000, metavar="DURATION"),
+    Option(
+        "retire",
+        duration_ms,
+        "How long the old key still works, from 1s to 168h (7 days).",
+        3_600_000,
+        metavar="DURATION",
+    ),
+    Option(
+        "json",
+        parse.boolean,
+        "Print one JSON document on stdout. Messages for people go to stderr.",
+        False,
+        flag=True,
+    ),
+    Option(
+        "yes",
+        parse.boolean,
+        "Don't ask for confirmation. Without a terminal (cron, scripts) and with --json, commands never ask.",
+        False,
+        flag=True,
+    ),
+    Option("dry_run", parse.boolean, "Show what would happen, and change nothing.", False, flag=True),
+    Option(
+        "wait",
+        parse.choice(
+            *("gone", *(state.word for state in State), *(state.value for state in MaintenanceState)),
+            *("drained", "running", "stopped"),
+        ),
+        "Wait until the nodes have this state, such as alive, drained, maintenance or gone; at most as long as --timeout.",
+        metavar="STATE",
+    ),
+    Option(
+        "watch",
+        parse.boolean,
+        "Keep running and show changes. With --json: one object per line.",
+        False,
+        flag=True,
+    ),
+    Option(
+        "follow",
+        parse.boolean,
+        "Keep running and print what is new. With --json: one object per line.",
+        False,
+        flag=True,
+    ),
+    Option("show", parse.boolean, "Print the spec that is in force, and change nothing.", False, flag=True),
+    Option("limit", parse.integer(0, 10_000), "Print only the last N.", metavar="N"),
+    Option("all", parse.boolean, "Print everything, also what is left out by default.", False, flag=True),
+    Option(
+        "ssh_option",
+        parse.text,
+        "Option for ssh, as for `ssh -o`, such as Port=2222.",
+        many=True,
+        metavar="OPTION",
+    ),
+    Option(
+        "wheels",
+        parse.path,
+        "Folder with the Python packages (wheels) to install on the hosts. Nothing is downloaded then.",
+        metavar="DIR",
+    ),
+    Option(
+        "at_once",
+        parse.boolean,
+        "Act on all nodes at the same time, not one after the other.",
+        False,
+        flag=True,
+    ),
+    HOME,
+)
+"""Options that commands share; each command accepts those that it needs."""
+
+SECTIONS: dict[str, tuple[Option, ...]] = {
+    "console": (
+        Option(
+            "keys", parse.keys, "Keys that you want to change: the name of an action, and its new key.", {}
+        ),
+        Option(
+            "glyphs",
+            parse.choice("unicode", "ascii"),
+            "ascii for terminals that draw the console's signs too wide.",
+            "unicode",
+        ),
+        Option("bell", parse.boolean, "Ring the terminal's bell when a new alert fires.", False),
+        Option("theme", parse.text, "Colours: auto, dark, light, or the name of a theme.", "auto"),
+    ),
+}
+"""Tables of config.toml that belong to one program; their keys have no flags."""
+
+
+def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
+    """Decorates a click command with these options. Their values arrive as text, unset ones as None or (), so that only
+    `agent.core.settings.config` checks them, with the same errors for every source."""
+    import click
+
+    declared = list(options)
+
+    def decorate(command: _F) -> _F:
+        for option in reversed(declared):
+            shape: dict[str, Any] = {"type": str, "metavar": option.metavar, "multiple": option.many}
+            if option.flag:
+                shape = {"is_flag": True}
+            command = click.option(
+                option.switch,
+                option.name,
+                envvar=option.variable,
+                default=None,
+                hidden=option.hidden,
+                help=_help(option),
+                **shape,
+            )(command)
+        return command
+
+    return decorate
+
+
+def default_text(option: Option) -> str:
+    """Returns the default as a user would write it; an empty string if there is none."""
+    if option.default in (None, False, (), {}):
+        return ""
+    if option.read in (duration_ms, parse.back_within):
+        return duration_text(option.default)
+    return f"{option.default:g}" if isinstance(option.default, float) else str(option.default)
+
+
+def _help(option: Option) -> str:
+    default = f" Default: {default_text(option)}." if default_text(option) else ""
+    return f"{option.help}{default}{' Can be given several times.' if option.many else ''}"

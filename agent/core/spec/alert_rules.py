@@ -1,0 +1,172 @@
+"""Rules for an `[[alert]]` of a spec, and the capabilities that a node needs to send the alert. Pure.
+
+Every member can read the spec, so it must not contain secrets: it names contacts, whose URLs are in files of the nodes
+that send alerts. Only URLs without a login are allowed in a spec.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from agent.core.quantities import duration_ms
+from agent.core.spec.spec_file import AlertSpec
+from discovery.errors import LocalError
+
+SCHEMES = ("json", "xml", "form")
+"""URL schemes that are allowed in a spec. The first one works without extra packages."""
+VIEWS = ("fleet", "map", "meshes", "daemons", "chains", "failures", "jobs")
+"""Views that alerts may use: their rows are states that last, or events that are reported once."""
+CONTACT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+MAX_FOR_MS = 7 * 24 * 3600 * 1000
+MIN_AGAIN_MS = 1000
+
+
+class ReceiverNeeds(NamedTuple):
+    """Capabilities that a node needs to send an alert."""
+
+    contacts: tuple[str, ...] = ()
+    program: str = ""
+    apprise: bool = False
+
+    @property
+    def text(self) -> str:
+        """The needs as text; equal for equal needs."""
+        return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
+
+
+JOB_ALERT = "job paused, too few nodes reachable"
+"""Name of the alert about a job that is paused because too few nodes can be reached. It needs no rule in the spec."""
+JOB_ALERT_FOR = "10s"
+"""Time that such a pause has to last: nodes that come back together are seen one after the other."""
+
+
+def with_job_alert(alerts: Iterable[AlertSpec]) -> list[AlertSpec]:
+    """Returns the alerts of a spec with the one about jobs, unless the spec has its own. It has the receivers of the first
+    alert about nodes, or else of the first one that has any."""
+    found = list(alerts)
+    sent = [alert for alert in found if alert.to or alert.run]
+    if not sent or any(alert.when.split()[:1] == ["jobs"] or alert.name == JOB_ALERT for alert in found):
+        return found
+    of = next((alert for alert in sent if alert.when.split()[:1] == ["fleet"]), sent[0])
+    return [
+        *found,
+        AlertSpec(name=JOB_ALERT, when="jobs no_majority:yes", for_=JOB_ALERT_FOR, to=of.to, run=of.run),
+    ]
+
+
+def is_url(to: str) -> bool:
+    """Returns True if `to` is a URL, and False if it names a contact."""
+    return "://" in to
+
+
+def needs_of(alert: AlertSpec) -> ReceiverNeeds:
+    """Returns the capabilities that sending the alert takes."""
+    urls = [to for to in alert.to if is_url(to)]
+    contacts = sorted({to for to in alert.to if not is_url(to)})
+    return ReceiverNeeds(
+        tuple(contacts),
+        alert.run[0] if alert.run else "",
+        any(urlsplit(url).scheme != "json" for url in urls),
+    )
+
+
+def for_ms(alert: AlertSpec) -> int:
+    """Returns how long a row must exist before the alert is sent."""
+    return duration_ms(alert.for_)
+
+
+def reminder_ms(alert: AlertSpec) -> int | None:
+    """Returns the interval of reminders; None if the alert is sent once."""
+    return None if alert.again is None else duration_ms(alert.again)
+
+
+def check_alert(alert: AlertSpec, *, when: bool) -> None:
+    """Raises LocalError for an invalid alert. `when`: checks its locator, too, which imports the views."""
+    name = alert.name
+    if not name.strip() or not name.isprintable() or name != name.strip():
+        raise LocalError(
+            "alert: `name`: not a name; use printable characters, with no space at its start or end"
+        )
+    what = f"alert {name}"
+    for key, given in (("for", alert.for_), ("again", alert.again)):
+        if given is None:
+            continue
+        try:
+            ms = duration_ms(given)
+        except ValueError as why:
+            raise LocalError(f"{what}: `{key}`: {why}") from why
+        if key == "for" and ms > MAX_FOR_MS:
+            raise LocalError(f"{what}: `for`: longer than a week; give a shorter one")
+        if key == "again" and ms < MIN_AGAIN_MS:
+            raise LocalError(f"{what}: `again`: less than a second; give a longer one, or leave it out")
+    for to in alert.to:
+        _check_to(what, to)
+    if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
+        raise LocalError(
+            f"{what}: `run`: {_printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
+        )
+    if when:
+        _check_when(what, alert.when)
+
+
+def _check_to(what: str, to: str) -> None:
+    if not is_url(to):
+        if not CONTACT.fullmatch(to):
+            raise LocalError(
+                f"{what}: `to`: {_printable(to)!r} is not a contact; name a file in "
+                f"config/contacts/, or write json://HOST/PATH"
+            )
+        return
+    cure = "put the URL into config/contacts/NAME on the nodes that send the alert, and write NAME here"
+    try:
+        parts = urlsplit(to)
+        login = "@" in parts.netloc or parts.port == 0
+    except ValueError as why:
+        raise LocalError(f"{what}: `to`: not a URL ({why}); write it as json://HOST:PORT/PATH") from why
+    keys = {key.lower() for key, _ in parse_qsl(parts.query, keep_blank_values=True)}
+    if login or keys & {"user", "pass", "password", "token"} or any(key[:1] in (" ", "+") for key in keys):
+        raise LocalError(
+            f"{what}: `to`: the URL contains a login, and every member can read the spec; {cure}"
+        )
+    if parts.scheme not in SCHEMES:
+        legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
+        raise LocalError(f"{what}: `to`: only {legal} URLs are allowed in a spec; {cure}")
+    if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
+        raise LocalError(f"{what}: `to`: not a whole URL; write it as json://HOST:PORT/PATH")
+
+
+def _check_when(what: str, when: str) -> None:
+    from agent.core.views.registry import LocatorError, parse_locator
+
+    try:
+        locator = parse_locator(when)
+    except LocatorError as why:
+        raise LocalError(
+            f"{what}: `when`: {why.text}, at character {why.pos + 1}; see `qd view --help`"
+        ) from why
+    if locator.view not in VIEWS:
+        raise LocalError(
+            f"{what}: `when`: {locator.view} shows the past, not the current state; use "
+            f"{', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
+        )
+
+
+def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
+    """Raises LocalError if an alert is about nodes of another mesh than its own."""
+    from agent.core.views.registry import parse_locator
+
+    for alert in alerts:
+        locator = parse_locator(alert.when)
+        if locator.mesh not in (None, mesh) and locator.view != "meshes":
+            raise LocalError(
+                f"alert {alert.name}: `when`: an alert sees only its own mesh; apply it to mesh "
+                f"{locator.mesh}, "
+                f"or leave @{locator.mesh} out"
+            )
+
+
+def _printable(text: str) -> str:
+    return "".join(c if c.isprintable() else "?" for c in text)[:160]

@@ -1,0 +1,210 @@
+"""Structure of a spec file as frozen structs: every table and key, with its limits and its default.
+
+`docs/reference.py` prints the docstrings of the tables and keys in the manual, so they are written for operators.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.quantities import parse_keep_bytes, parse_keep_ms
+
+Seconds = Annotated[float, Meta(ge=0, le=7 * 24 * 3600)]
+Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
+Argument = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")]
+Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
+Replicas = Annotated[int, Meta(ge=1, le=64)]
+
+
+class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Finds out whether a daemon is healthy. Give exactly one of `exec`, `tcp` and `http`."""
+
+    exec: Annotated[list[Argument], Meta(min_length=1, max_length=64)] | None = None
+    """A command that ends with exit status 0 while the daemon is healthy."""
+    tcp: str | None = None
+    """`HOST:PORT` that accepts a connection. A port alone is on the node itself."""
+    http: str | None = None
+    """A URL that answers 2xx or 3xx: plain `http://`, without a login."""
+    interval_s: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
+    """Time between checks."""
+    timeout_s: Annotated[float, Meta(ge=0.1, le=300)] = 5.0
+    """Time limit of a check."""
+
+
+Hook = str | list[Argument]
+"""A signal's name (`SIGUSR1`), or a command."""
+
+
+class ControlHooks(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Tells a program without the SDK about drains and overload. A command finds the time left or the level in
+    QD_GRACE_MS and QD_LEVEL, and the process id in QD_PID."""
+
+    drain_start: Hook | None = None
+    """When the node is drained. A signal's name, or a command that finds the time left in `QD_GRACE_MS`."""
+    drain_finish: Hook | None = None
+    """When the drain is lifted or has failed: a signal's name, or a command."""
+    backpressure_on: Hook | None = None
+    """When the node is overloaded and the daemon has to take less work: a signal's name, or a command. `QD_LEVEL` says
+    how much less, from 0 to 1."""
+    backpressure_off: Hook | None = None
+    """When the overload is over: a signal's name, or a command."""
+
+
+class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """CPU and memory that are reserved for a daemon on the node where it is placed. They don't limit it. Give at least
+    one."""
+
+    cpu: Annotated[float, Meta(ge=0.001, le=100_000)] | None = None
+    """Cores to reserve."""
+    memory: Annotated[int, Meta(ge=1, le=1 << 60)] | None = None
+    """Memory to reserve, in bytes or as `"512M"` (K, M, G, T of 1,024)."""
+
+    @property
+    def millicores(self) -> int:
+        return round((self.cpu or 0) * 1000)
+
+
+class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[daemon]]`: a program, and the nodes that run it. Give one of `command`, `entry_point`, `unit` and
+    `container`."""
+
+    name: Name
+    """The name in the mesh: small letters, digits, `.`, `_` and `-`, at most 64."""
+    command: Annotated[list[Argument], Meta(max_length=256)] = []
+    """The program and its arguments. No shell reads them."""
+    entry_point: str | None = None
+    """A Python class that runs as a program of its own: the name of its entry point in the group
+    `quarterdeck.daemons`."""
+    unit: str | None = None
+    """A systemd service (`nginx.service`) to watch, start and stop wherever it exists. It keeps running when the agent
+    ends or this entry is removed."""
+    container: str | None = None
+    """A Docker or Podman container, handled like a unit."""
+    on: str = ""
+    """The nodes that may run it, as a selector: `kind=compute,tag.zone=a`. Empty: every node but consoles and
+    workstations."""
+    count: Annotated[int, Meta(ge=1, le=10_000)] | None = None
+    """Run it on this many of the matching nodes. A node that goes away is replaced."""
+    all: bool = False
+    """Run it on every matching node. Without `count` and `all` a daemon runs once, and a unit or container
+    everywhere."""
+    env: dict[str, Text] = {}
+    """Environment variables, added to the agent's: `{ PORT = "80" }`."""
+    cwd: str | None = None
+    """The working directory, an absolute path. Default: the agent's own."""
+    user: str | None = None
+    """The user that it runs as. Any other user than the agent's needs an agent run by root. Default: the agent's."""
+    stop_signal: Annotated[str, Meta(max_length=16)] = "SIGTERM"
+    """The signal that stops it."""
+    grace_s: Seconds = 30.0
+    """Time from the stop signal to SIGKILL, or until the stop's own deadline if that comes first."""
+    start_timeout_s: Seconds = 90.0
+    """Time to report READY=1, with `readiness = "sd_notify"`. After that it is killed, which counts as a crash."""
+    watchdog_s: Annotated[float, Meta(ge=0.1, le=3600)] | None = None
+    """Longest time between two WATCHDOG=1 messages once it is ready. After that it is killed, which counts as a crash.
+    Default: none needed."""
+    after: list[Name] = []
+    """Daemons of the same node that have to run and be healthy before this one starts."""
+    health: HealthCheck | None = None
+    """A health check: one of `exec`, `tcp` and `http`. Default: what the daemon reports itself, or a container's own
+    check."""
+    readiness: Literal["exec", "sd_notify", "none"] = "exec"
+    """When it counts as running. `exec`: once it was started; `sd_notify`: once it has reported READY=1; `none`: once
+    it was started, and its messages are ignored."""
+    restart_on_update: bool = True
+    """`false`: it keeps running while the agent is updated."""
+    copy_log: bool = True
+    """`false`: the lines that it writes stay on their host. By default two other nodes keep the last 256 KiB, to be read
+    when the host is dead."""
+    snapshot: Literal["host"] | None = None
+    """`"host"`: its [snapshots](daemon-protocol.md#snapshots) stay on their host. By default the last one goes along when a
+    daemon with `count = 1` moves to another host."""
+    control: ControlHooks = ControlHooks()
+    """Signals or commands that tell a program without the SDK about drains and overload."""
+    resources: Resources | None = None
+    """Resources to reserve, `cpu` or `memory` or both. They don't limit it. Default: none; it is placed without regard
+    to other daemons."""
+
+    @property
+    def adopts(self) -> tuple[str, str] | None:
+        """The unit or container that is adopted, as (`unit` or `container`, name); None if the agent starts it itself."""
+        if self.unit is not None:
+            return "unit", self.unit
+        return None if self.container is None else ("container", self.container)
+
+    @property
+    def moves_snapshot(self) -> bool:
+        """True if the daemon starts from its last snapshot on any host. Otherwise each host has a snapshot of its own."""
+        single = not self.all and self.count in (None, 1)
+        return single and self.snapshot is None and self.adopts is None
+
+
+RESTARTING_KEYS = frozenset(
+    {"command", "entry_point", "unit", "container", "env", "cwd", "user", "readiness", "watchdog_s"}
+)
+"""Keys of a daemon that need a new process when they change. The others apply to the running process at once."""
+
+
+class ChainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[chain]]`: an append-only log that several nodes keep."""
+
+    name: Name
+    """The name for `qd append` and `qd tail`. No stored file may have the same name."""
+    replicas: Replicas = 3
+    """Number of nodes that keep it."""
+    keep_bytes: int | str = "64M"
+    """Size that each node keeps, in bytes or with K, M, G, T of 1,024; at least `"1M"`. The oldest records go
+    first."""
+    keep_for: str | int | None = None
+    """Age up to which records are kept: `"90m"`, `"12h"`, `"7d"`, or seconds. Default: any age."""
+
+    @property
+    def keep(self) -> tuple[int, int | None]:
+        """Retention of the chain: bytes, and milliseconds or None. ValueError for values that `read_spec` refuses."""
+        return parse_keep_bytes(self.keep_bytes), None if self.keep_for is None else parse_keep_ms(
+            self.keep_for
+        )
+
+
+class ArtifactSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[artifact]]`: a file uploaded with `qd put`, and the number of nodes that keep it."""
+
+    name: Name
+    """The name given to `qd put`, now or later."""
+    replicas: Replicas = 3
+    """Number of nodes that keep it. Overrides `qd put --replicas`."""
+
+
+class AlertSpec(
+    msgspec.Struct,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    rename={"for_": "for", "again": "again"},
+):
+    """One `[[alert]]`: the rows that trigger it, and who is notified."""
+
+    name: Annotated[str, Meta(min_length=1, max_length=64)]
+    """The name in notifications."""
+    when: Annotated[str, Meta(min_length=1, max_length=1024)]
+    """A view with a filter, as in the console. Each row that it shows is one alert."""
+    for_: str | int | float = 0
+    """Time that a row has to be there before anybody is notified: `"30s"`, or seconds; at most a week."""
+    to: Annotated[list[Annotated[str, Meta(min_length=1, max_length=2048)]], Meta(max_length=16)] = []
+    """Contacts to notify: names of contact files on the nodes that send, and URLs without a login."""
+    run: Annotated[list[Argument], Meta(max_length=64)] = []
+    """A program on those nodes, with its arguments. It reads the alert as one line of JSON."""
+    again: str | int | float | None = None
+    """Time after which a lasting alert is sent again: `"4h"`, or seconds. Default: never."""
+
+
+class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A whole spec file of one mesh."""
+
+    daemon: list[DaemonSpec] = []
+    chain: list[ChainSpec] = []
+    artifact: list[ArtifactSpec] = []
+    alert: list[AlertSpec] = []

@@ -1,0 +1,293 @@
+"""Puts events into words that stand beside the name of their node, such as `left: shut down, by ops`.
+
+For kinds without words here, the kind itself is used: a newer agent may send more kinds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from agent.core.views.safe_text import clean
+from discovery.lifecycle import THERE_BEFORE
+
+
+class EventFields(Protocol):
+    """Lists the fields of an event that its text needs."""
+
+    kind: str
+    node: str
+    mesh: str
+
+    def text(self, key: str, /) -> str: ...
+
+    @property
+    def to_state(self) -> str: ...
+
+
+ENDING_TEXTS = {
+    "control_op": "shut down",
+    "signal": "stopped on its host",
+    "console_exit": "its console was closed",
+    "update": "for its update",
+    "error": "after an error",
+}
+"""Text for the reason why a node ended."""
+OP_TEXTS = {
+    "ack": ("acknowledged an alert", "acknowledge an alert"),
+    "append": ("added a record to a chain", "add a record to a chain"),
+    "apply": ("applied a spec", "apply a spec"),
+    "clear_avoid": ("cleared the avoid list of {node}", "clear the avoid list of {node}"),
+    "copy": ("copied a file to {node}", "copy a file to {node}"),
+    "confirm": ("confirmed changes on {node}", "confirm changes on {node}"),
+    "cordon": ("cordoned {node}", "cordon {node}"),
+    "drain": ("drained {node}", "drain {node}"),
+    "drop_replicas": ("dropped copies of {node}", "drop copies of {node}"),
+    "forget": ("removed a node that was away", "remove a node that is away"),
+    "grant_operator": ("granted an operator", "grant an operator"),
+    "invalidate_placement": ("moved copies of {node}", "move copies of {node}"),
+    "invite": ("invited a host", "invite a host"),
+    "job": ("started a job", "start a job"),
+    "job_cancel": ("cancelled a job", "cancel a job"),
+    "job_pause": ("paused a job", "pause a job"),
+    "job_resume": ("resumed a job", "resume a job"),
+    "kill": ("killed {node}", "kill {node}"),
+    "maintenance_enter": ("put {node} into maintenance", "put {node} into maintenance"),
+    "maintenance_exit": ("took {node} out of maintenance", "take {node} out of maintenance"),
+    "order": ("left a command for a host that is away", "leave a command for a host that is away"),
+    "put": ("stored a file", "store a file"),
+    "restart": ("restarted a service on {node}", "restart a service on {node}"),
+    "restart_daemons": ("restarted all daemons of {node}", "restart all daemons of {node}"),
+    "resume": ("resumed {node}", "resume {node}"),
+    "revoke_operator": ("revoked an operator", "revoke an operator"),
+    "rotate_key": ("changed the mesh key", "change the mesh key"),
+    "run": ("ran a command on {node}", "run a command on {node}"),
+    "silence": ("silenced alerts", "silence alerts"),
+    "start": ("started a service on {node}", "start a service on {node}"),
+    "stop": ("stopped a service on {node}", "stop a service on {node}"),
+    "tag": ("changed the tags of {node}", "change the tags of {node}"),
+    "uncordon": ("uncordoned {node}", "uncordon {node}"),
+    "withdraw_order": ("withdrew a command for a host", "withdraw a command for a host"),
+    "update": ("updated {node}", "update {node}"),
+}
+"""Text for an op that took effect, and for one that did not."""
+PLAIN_REASONS = frozenset(
+    {"synced with a first peer", "started", "drain", "drained", "update", "updated", "resumed"}
+)
+"""Reasons that add nothing to the state."""
+LOGIN_REFUSAL_TEXTS = {
+    "flood": "too many connections were waiting to log in",
+    "links_full": "too many connections are open",
+    "login": "its key is not accepted",
+    "login_timeout": "it took too long",
+    "no_link": "the client sent no request",
+    "not_ssh": "not an ssh client",
+    "rate": "too many attempts",
+    "too_many_keys": "too many keys were tried",
+}
+"""Text for the code of the rule that refused a connection."""
+KIND_TEXTS = {
+    "admission.invited": "created an invitation",
+    "admission.joined": "let a host join with an invitation",
+    "admission.refused": "refused a host that wanted to join",
+    "artifact.bad_chunk": "received a damaged part of a file",
+    "artifact.damaged": "found a damaged file",
+    "artifact.put": "stored a file",
+    "backbone.changed": "changed its connection to other meshes",
+    "build.stale": "",
+    "chains.damaged": "found a damaged record",
+    "control.refused": "refused a command",
+    "daemons.adopted": "took over daemons that were still running",
+    "events.lost": "missed some events",
+    "host.problem": "reports a kernel error",
+    "job.begin": "begins its part of a job",
+    "job.check": "waits for its services, in a job",
+    "job.done": "is done with its part of a job",
+    "job.drain": "drains for a job",
+    "job.failed": "failed in a job",
+    "job.reboot": "reboots for a job",
+    "job.run": "runs the command of a job",
+    "journal.damaged": "found damaged records in its journal",
+    "journal.refused": "can't write its journal",
+    "keys.problem": "has a problem with its keys",
+    "keys.rotated": "uses a new mesh key",
+    "metrics.ready": "serves metrics",
+    "mdns.problem": "can't search the local network for nodes",
+    "node.close_failed": "did not shut down completely",
+    "node.defect": "had an internal error",
+    "node.moved": "",
+    "node.rekeyed": "has a new node key",
+    "node.renamed": "was renamed",
+    "node.taken_up": "restored its cordon, drain or maintenance after the restart",
+    "node.twins": "runs twice",
+    "roster.differs": "",
+    "spec.kept": "keeps its previous spec",
+    "spec.superseded": "a spec applied during a network split was replaced",
+    "spec.unreadable": "can't read the spec",
+    "udp.back": "UDP works again",
+    "udp.lost": "UDP doesn't work",
+    "unconfirmed.failed": "can't undo a change",
+    "unconfirmed.kept": "keeps a change",
+    "unconfirmed.undone": "undid a change",
+    "wire.incompatible": "",
+}
+"""Text for a kind of event; empty if its reason is a sentence of its own."""
+
+
+def event_sentence(event: EventFields) -> str:
+    """Returns the event in words."""
+    if event.kind in ("node.changed", "node.state_changed", "node.joined") and event.to_state:
+        return _state(event)
+    group, _, rest = event.kind.partition(".")
+    if (made := _MADE.get(event.kind) or _MADE.get(group)) is not None:
+        return made(event)
+    said = KIND_TEXTS.get(event.kind, rest.replace("_", " ") or group)
+    return with_reason(said, event.text("reason"), event.text("by"))
+
+
+def with_reason(said: str, reason: str, by: str = "") -> str:
+    """Returns `text: reason, by somebody`, without the parts that are empty."""
+    told = ": ".join(part for part in (said, reason) if part)
+    return f"{told}, by {by}" if by and told else told or by
+
+
+def _state(event: EventFields) -> str:
+    to, before, source = event.to_state, event.text("from"), event.text("source")
+    if to == "dead":
+        who = event.text("by").replace(f"{event.mesh}.", "") if event.mesh else event.text("by")
+        if source == "exited":
+            return f"dead: its process has exited{f', reported by {who}' if who else ''}"
+        if source == "left":
+            return "dead: shut down, and not back in time"
+        return f"dead: it doesn't answer{f' {who}' if who else ''}" if source == "silent" else "dead"
+    said = to
+    if event.kind == "node.joined":
+        said = "joined" if to in ("joining", "alive") else f"joined, {to}"
+    elif to == "alive" and before not in ("", "joining"):
+        said = "alive again"
+    reason = event.text("reason")
+    if reason == THERE_BEFORE:
+        return f"{to}, as before"
+    return with_reason(
+        said, "" if reason in PLAIN_REASONS or reason in (to, before) else reason, event.text("by")
+    )
+
+
+def _left(event: EventFields) -> str:
+    if event.text("source") != "left":
+        return "removed from the list: it is dead"
+    return with_reason("left", ENDING_TEXTS.get(event.text("reason"), event.text("reason")), event.text("by"))
+
+
+def _stops(event: EventFields) -> str:
+    return with_reason(
+        "stops", ENDING_TEXTS.get(event.text("reason"), event.text("reason")), event.text("by")
+    )
+
+
+def _daemon(event: EventFields) -> str:
+    words = {"exited_cleanly": "exited", "released": "is no longer managed"}
+    word = event.kind.partition(".")[2]
+    return with_reason(
+        f"{event.text('daemon')} {words.get(word, word.replace('_', ' '))}", event.text("reason")
+    )
+
+
+def _op(event: EventFields, effective: bool, node: str) -> str:
+    """Returns `cordoned web-1`, or `cordon web-1` for an op without effect."""
+    op = event.text("op")
+    past, infinitive = OP_TEXTS.get(op, (f"sent {op.replace('_', ' ')} to {{node}}", op.replace("_", " ")))
+    return (past if effective else infinitive).replace("{node}", node or "the node")
+
+
+def _received(event: EventFields) -> str:
+    """Returns `ops cordoned web-1`, or `ops tried to cordon web-1: refused, REASON`."""
+    by, result, reason = event.text("by") or "an unknown operator", event.text("result"), event.text("reason")
+    if not event.text("op"):
+        return with_reason(f"{by} sent a command", reason)
+    if result in ("", "done", "accepted"):
+        return with_reason(f"{by} {_op(event, True, event.node)}", reason)
+    return f"{by} tried to {_op(event, False, event.node)}: {result}" + (f", {reason}" if reason else "")
+
+
+def _sent(event: EventFields) -> str:
+    """Returns `sent to web-1: cordon, done`. The node only forwards the op, and doesn't know who signed it."""
+    said = (event.text("op").replace("_", " "), event.text("result"), event.text("reason"))
+    return with_reason(f"sent to {event.text('target')}", ", ".join(filter(None, said)), event.text("by"))
+
+
+def _refused(event: EventFields) -> str:
+    reason = event.text("reason")
+    count = event.text("count")
+    what = "a login" if count in ("", "1") else f"{count} more logins"
+    return with_reason(f"refused {what}{_whose(event)}", LOGIN_REFUSAL_TEXTS.get(reason, reason))
+
+
+def _whose(event: EventFields) -> str:
+    key, addr = event.text("key"), event.text("addr")
+    return (f" with key {key}" if key else "") + (f" from {addr}" if addr else "")
+
+
+def _speaker(event: EventFields) -> str:
+    to = event.text("to")
+    if to and to == event.node:
+        return f"publishes mesh {event.mesh}"
+    return f"{to} publishes mesh {event.mesh}" if to else f"no node publishes mesh {event.mesh}"
+
+
+def _mesh(event: EventFields) -> str:
+    words = {"seen": "is reachable", "expired": "is unreachable", "dropped": "was removed from the list"}
+    word = event.kind.partition(".")[2]
+    return with_reason(f"mesh {event.mesh} {words[word]}" if word in words else "", event.text("reason"))
+
+
+def _placement(event: EventFields) -> str:
+    """Returns `orders: copied from web-2`. Agents up to 0.2.0 leave the verb out of some reasons."""
+    word = event.kind.partition(".")[2]
+    reason = event.text("reason")
+    if word == "avoided":
+        return with_reason(f"avoids {event.text('target')}", reason)
+    return with_reason(event.text("target"), reason or word)
+
+
+def _alert(event: EventFields) -> str:
+    words = {
+        "firing": "alert",
+        "over": "alert over",
+        "told": "notification sent",
+        "failed": "notification failed",
+    }
+    word = event.kind.partition(".")[2]
+    return with_reason(words.get(word, f"alert {clean(word)}"), event.text("reason"))
+
+
+_MADE: dict[str, Callable[[EventFields], str]] = {
+    "alert": _alert,
+    "control.received": _received,
+    "control.sent": _sent,
+    "daemon": _daemon,
+    "lease.changed": _speaker,
+    "login.refused": _refused,
+    "mesh": _mesh,
+    "node.evicted": _left,
+    "node.maintenance": lambda e: with_reason(e.text("to").replace("_", " "), e.text("reason"), e.text("by")),
+    "node.ready": lambda e: with_reason("started", e.text("reason")),
+    "node.stopping": _stops,
+    "order.obeyed": lambda e: with_reason(
+        f"{e.text('op').replace('_', ' ')} as ordered while it was away: {e.text('result')}",
+        e.text("reason"),
+        e.text("by"),
+    ),
+    "placement": _placement,
+    "reach.checked": lambda e: with_reason(f"checked a connection to {e.text('target')}", "", e.text("by")),
+    "spec.applied": lambda e: with_reason(
+        f"uses the spec that {e.text('by') or 'an unknown operator'} applied", e.text("reason")
+    ),
+    "spec.void": lambda e: (
+        f"the spec that {e.text('by') or 'an unknown operator'} applied is no longer valid"
+    ),
+    "ssh.opened": lambda e: with_reason(
+        f"opened a connection to sshd on {e.text('target')}", "", e.text("by")
+    ),
+    "visitor.came": lambda e: f"ssh login{_whose(e)}",
+}

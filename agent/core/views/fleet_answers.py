@@ -1,0 +1,172 @@
+"""Holds answers that were gathered from the whole fleet: rows, their age, and the nodes that didn't answer.
+
+A silent node may still have rows. Its last ones stay for a while and age, and the node is named.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Generic, Protocol, TypeVar
+
+from agent.core.views import formatting
+from agent.core.views.safe_text import clean, elide
+from agent.core.views.spans import Line, line_width
+
+ROWS_MAX = 20_000
+"""Number of rows that are read from one answer."""
+SILENT_MAX = 1_000
+PERIOD_S = 2.0
+"""Seconds between two answers. The fleet is asked once a second, and nodes get one second to answer."""
+STALE_S = 3 * PERIOD_S
+SILENT_KEPT_S = 60.0
+"""Seconds for which the rows of a silent node stay, like those of a dead node."""
+
+
+class ReportedRow:
+    """Base of rows that nodes report themselves. `data` is the row as received, `ago_ms` its age by then.
+
+    Durations count on by the viewer's own clock.
+    """
+
+    __slots__ = ("_search", "data", "id", "mesh", "node", "node_id", "reason", "received")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        self.data = data
+        self.received = now - (formatting.number(data.get("ago_ms")) or 0.0) / 1000
+        self.node_id = clean(data.get("node_id"))
+        self.node = clean(data.get("node")) or self.node_id
+        self.mesh = clean(data.get("mesh"))
+        self.reason = clean(data.get("reason"))
+        self.id = ""
+        self._search: str | None = None
+
+    def figure(self, key: str) -> float | None:
+        """Returns a number of the row; None if it is unknown or invalid."""
+        return formatting.number(self.data.get(key))
+
+    def age_ms(self, now: float) -> float | None:
+        """Milliseconds since it began or happened."""
+        age = self.figure("age_ms")
+        return None if age is None else age + (now - self.received) * 1000
+
+    def search_words(self) -> list[str]:
+        """Texts for bare words and regular expressions, besides node, mesh and reason."""
+        return []
+
+    @property
+    def search(self) -> str:
+        """All texts of the row in lower case."""
+        if self._search is None:
+            found = [*self.search_words(), self.node, self.node_id, self.mesh, self.reason]
+            self._search = " ".join(word for word in found if word).lower()
+        return self._search
+
+
+class NodeAnswer(Protocol):
+    """Lists the fields that every row of an answer has."""
+
+    id: str
+    node: str
+    received: float
+
+
+T = TypeVar("T", bound=NodeAnswer)
+
+
+class FleetAnswers(Generic[T]):
+    """Holds rows by id, updated from each answer. `make` reads a row; None for an invalid one."""
+
+    def __init__(self, make: Callable[[Mapping[str, Any], float], T | None]) -> None:
+        self._make = make
+        self.rows: dict[str, T] = {}
+        self.version = 0
+        """Number of answers that changed anything."""
+        self.silent: tuple[str, ...] = ()
+        """Names of the nodes that were missing in the last answer."""
+        self.answered_by = ""
+        """Name of the node that gathered the answer."""
+        self.answered_at: float | None = None
+        """Time of the last answer; None before the first."""
+        self.error = ""
+        """Reason why the latest request failed; empty if it didn't."""
+
+    def fold(self, answer: object, now: float) -> None:
+        """Applies `{"rows","silent","answered_by"}`. Invalid parts are skipped and never raise."""
+        given: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
+        found: dict[str, T] = {}
+        for data in _list(given, "rows")[:ROWS_MAX]:
+            made = self._make(data, now) if isinstance(data, Mapping) else None
+            if made is None:
+                continue
+            name, again = made.id, 1
+            while made.id in found:
+                again += 1
+                made.id = f"{name}~{again}"
+            found[made.id] = made
+        self.silent = tuple(sorted({clean(name) for name in _list(given, "silent")[:SILENT_MAX]} - {""}))
+        quiet = set(self.silent) - {row.node for row in found.values()}
+        for old in self.rows.values():
+            if old.node in quiet and old.id not in found and now - old.received <= SILENT_KEPT_S:
+                found[old.id] = old
+        self.rows = found
+        self.version += 1
+        self.answered_by = clean(given.get("answered_by"))
+        self.answered_at, self.error = now, ""
+
+    @classmethod
+    def read(cls, documents: Iterable[object], now: float = 0.0) -> list[T]:
+        """Returns rows from documents that are read once, as commands print them."""
+        book: Any = cls
+        made: FleetAnswers[T] = book()
+        made.fold({"rows": list(documents)}, now)
+        return list(made.rows.values())
+
+    def failed(self, why: str) -> None:
+        """Notes that a request failed. The rows stay, and age."""
+        self.error = clean(why) or "no answer"
+
+    def is_stale(self, row: T, now: float) -> bool:
+        """Returns True if a row is older than three periods."""
+        return now - row.received > STALE_S
+
+    def status_line(self, now: float, cells: int) -> Line:
+        """Returns the age of the answer and the silent nodes, in at most `cells`. Without room for names,
+        only their number is shown."""
+        if self.error and self.answered_at is None:
+            return _first([[("no answer", "hot")]], cells)
+        age = (
+            "asking…"
+            if self.answered_at is None
+            else f"{formatting.age((now - self.answered_at) * 1000)} old"
+        )
+        if self.error:
+            return _first([[(f"no answer: {self.error}", "hot"), (f", {age}", "soft")],
+                           [("no answer", "hot"), (f", {age}", "soft")], [("no answer", "hot")]], cells)  # fmt: skip
+        if not self.silent:
+            by = f"from {self.answered_by}, " if self.answered_by else ""
+            return _first([[(f"{by}{age}", "soft")], [(age, "soft")]], cells)
+        count = len(self.silent)
+        wordings = []
+        for named in range(min(4, count), 0, -1):
+            more = f" +{count - named}" if count > named else ""
+            names = ", ".join(elide(name, 32) for name in self.silent[:named])
+            wordings.append(f"{count} silent: {names}{more}")
+        wordings.append(f"{count} silent")
+        return _first([[(text, "hot"), (f", {age}", "soft")] for text in wordings], cells)
+
+    def silent_text(self) -> str:
+        """Returns a sentence that names the silent nodes; empty if all answered."""
+        if not self.silent:
+            return ""
+        said = "does not answer" if len(self.silent) == 1 else "do not answer"
+        return f"{', '.join(self.silent)} {said}: their data is old or missing"
+
+
+def _first(lines: list[Line], cells: int) -> Line:
+    """Returns the first line that fits; empty if none does."""
+    return next((line for line in lines if line_width(line) <= cells), [])
+
+
+def _list(given: Mapping[str, Any], key: str) -> list[Any]:
+    found = given.get(key)
+    return found if isinstance(found, list) else []

@@ -1,0 +1,155 @@
+"""State of a job, from the operators' ops and from the steps that its hosts report. Pure.
+
+The plan of a job is signed, and each step is a record of the host that took it. So all nodes come to the same result
+without a leader: a host may begin when the records prove that all hosts before it are done. A node that wrongly believes
+to carry the job on can't have two batches work at the same time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.chain.admin.admin_state import Job
+from agent.core.chain.hlc import Position
+from agent.core.ops.job_args import HostId, JobId
+from discovery.identity import id_text
+
+STEP_KIND = "job.step"
+"""Kind of chain records that hold a step."""
+Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
+JobState = Literal["running", "paused", "done", "failed", "cancelled"]
+ENDED = ("done", "failed")
+NOT_TRIED = "not_tried"
+
+
+class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Progress of one host in a job."""
+
+    job: JobId
+    host: HostId
+    stage: Stage
+    result: Literal["done", "timed_out", "refused", "unreachable"] | None = None
+    """Result as in `qd run`, once the host has ended."""
+    status: int | None = None
+    """Exit status of the command."""
+    reason: Annotated[str, Meta(max_length=500)] | None = None
+    drained: bool = False
+    rebooted: bool = False
+    began_ms: Annotated[int, Meta(ge=0, le=2**53)]
+    at_ms: Annotated[int, Meta(ge=0, le=2**53)]
+
+    @property
+    def ended(self) -> bool:
+        return self.stage in ENDED
+
+
+class Progress(msgspec.Struct):
+    """Last step of each host of a job, by host id."""
+
+    steps: dict[str, HostStep] = {}
+    failed: dict[str, str] = {}
+    """Hosts with which the job stopped, each with the reason, even if they have ended well since."""
+
+    def has_ended(self, host: str) -> bool:
+        return host in self.failed or (host in self.steps and self.steps[host].ended)
+
+    def busy(self) -> set[str]:
+        """Returns the hosts that are at work. They may be away."""
+        return {host for host, step in self.steps.items() if not step.ended and host not in self.failed}
+
+
+class JobBook:
+    """Progress of all jobs, by id."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, Progress] = {}
+        self._positions: dict[tuple[str, str], Position] = {}
+
+    def progress(self, job: str) -> Progress:
+        return self.jobs.get(job) or Progress()
+
+    def apply(self, position: Position, body: Mapping[str, Any]) -> bool:
+        """Applies a record. Returns False for one that doesn't count: only a host itself reports its steps, but any
+        member may report that it failed."""
+        try:
+            step = msgspec.convert({key: body[key] for key in body if key != "hlc"}, HostStep)
+        except msgspec.ValidationError:
+            return False
+        progress = self.jobs.setdefault(step.job, Progress())
+        if step.stage == "failed":
+            progress.failed.setdefault(step.host, step.reason or "")
+        by_host = id_text(position.node) == step.host
+        key = step.job, step.host
+        if not by_host and (
+            step.stage != "failed" or (key in self._positions and progress.steps[step.host].ended)
+        ):
+            return False
+        if key in self._positions and position <= self._positions[key]:
+            return False
+        self._positions[key] = position
+        progress.steps[step.host] = step
+        return True
+
+    def forget(self, known: Collection[str]) -> None:
+        """Drops all jobs but the known ones."""
+        self.jobs = {job: progress for job, progress in self.jobs.items() if job in known}
+        self._positions = {key: at for key, at in self._positions.items() if key[0] in known}
+
+
+class Sight(NamedTuple):
+    """Number of a job's nodes that this node sees. Hosts that are away for the job count as seen."""
+
+    seen: int
+    total: int
+
+    @property
+    def is_majority(self) -> bool:
+        return 2 * self.seen > self.total
+
+
+def sight_of(job: Job, progress: Progress, present: Collection[str]) -> Sight:
+    """Returns how much of the mesh a node sees to which these nodes are present, itself among them."""
+    nodes = {*job.args.hosts, *job.args.others}
+    return Sight(len(nodes & ({*present} | progress.busy())), len(nodes))
+
+
+def stopped_by(job: Job, progress: Progress) -> list[str]:
+    """Returns the failed hosts with which the job stopped, in the order of the plan."""
+    return [host for host in job.args.hosts if host in progress.failed and host not in job.skipped]
+
+
+def state_of(job: Job, progress: Progress, sight: Sight, now_ms: int) -> tuple[JobState, str | None]:
+    """Returns the state of a job, and the reason for one that does not go on."""
+    if job.wanted == "cancelled":
+        return "cancelled", f"cancelled by {job.wanted_by}"
+    if stopped_by(job, progress):
+        return "failed", None
+    if all(progress.has_ended(host) for host in job.args.hosts):
+        return "done", None
+    if now_ms >= job.args.until_ms and not progress.busy():
+        return "failed", "its time is over"
+    if job.wanted == "paused":
+        return "paused", f"paused by {job.wanted_by}"
+    if not sight.is_majority:
+        return "paused", f"only {sight.seen} of {sight.total} nodes are reachable"
+    return "running", None
+
+
+def next_hosts(job: Job, progress: Progress, now_ms: int) -> list[str]:
+    """Returns the hosts that may begin now: those of the first batch that isn't done."""
+    if job.wanted != "running" or stopped_by(job, progress) or now_ms >= job.args.until_ms:
+        return []
+    for batch in job.args.batches:
+        left = [host for host in batch if not progress.has_ended(host)]
+        if left:
+            return [host for host in left if host not in progress.steps]
+    return []
+
+
+def pick_carrier(nodes: Iterable[str], progress: Progress) -> str | None:
+    """Returns the node that carries the job on, of those that can: the first by id that is not at work itself."""
+    return min(set(nodes) - progress.busy(), default=None)

@@ -1,0 +1,241 @@
+"""Console process of one SSH session: a child process without any of the agent's keys, connected to the client's
+terminal.
+
+It talks to this agent over links with the client's own login, and requests each of them on the socket that it inherits.
+So it has the client's rights and no more. It ends with the client's connection, or when the client's key loses its
+access.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from agent.exec.ssh_console.pty import open_pty, resize
+from discovery.errors import Refused
+from discovery.links import Link, StockSession
+
+LINKS_MAX = 16
+"""Most open links of one process."""
+INPUT_BUFFER_BYTES = 64 * 1024
+"""Input that is buffered before the client has to wait."""
+READ_BYTES = 64 * 1024
+HANGUP_TIMEOUT_S = 2.0
+SIGNAL_STATUS = 128
+
+
+class SessionInfo(msgspec.Struct, frozen=True):
+    """First message to the process: the command words of the client, and folders that the process must not use."""
+
+    words: str | None
+    private: tuple[str, ...]
+
+
+class ConsoleProcess:
+    """Serves one session, as a `VisitHandler`. `judge()` returns the reason why the client has lost its access, or
+    None."""
+
+    def __init__(
+        self,
+        session: StockSession,
+        letter: SessionInfo,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        check_access: Callable[[], Refused | None],
+    ) -> None:
+        """OSError if the process can't be started."""
+        self._session = session
+        self._check_access = check_access
+        self._loop = asyncio.get_running_loop()
+        self._ended_event = asyncio.Event()
+        self._refusal: Refused | None = None
+        self._links: set[Link] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._input = bytearray()
+        self._input_ended = self._input_paused = False
+        pty = open_pty(session.terminal)
+        self._input_fd: int | None = pty.input_fd
+        self._output_fds = pty.output_fds
+        self._control, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._control.setblocking(False)
+        try:
+            self._control.send(msgspec.json.encode(letter))
+            stdin, stdout, stderr = pty.child_fds
+            self._process = subprocess.Popen(
+                [*command, str(child_socket.fileno())],
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                pass_fds=(child_socket.fileno(),),
+                env=dict(env),
+                cwd="/",
+                start_new_session=True,
+            )
+            self._pidfd = os.pidfd_open(self._process.pid)
+        except OSError:
+            pty.close()
+            self._control.close()
+            raise
+        finally:
+            pty.close_child_fds()
+            child_socket.close()
+        self._loop.add_reader(self._control, self._handle_link_request)
+        self._loop.add_reader(self._pidfd, self._handle_exit)
+        self.resume_writing()
+
+    @property
+    def running(self) -> bool:
+        return not self._ended_event.is_set()
+
+    async def wait_finished(self) -> None:
+        await self._ended_event.wait()
+
+    # --- client
+
+    def input_received(self, data: bytes) -> None:
+        self._input += data
+        self._write_input()
+
+    def input_ended(self) -> None:
+        self._input_ended = True
+        self._write_input()
+
+    def _write_input(self) -> None:
+        """Writes as much buffered input as the process accepts now, and the rest when it is ready."""
+        fd = self._input_fd
+        if fd is None:
+            self._input.clear()
+            return
+        try:
+            while self._input:
+                del self._input[: os.write(fd, self._input[:READ_BYTES])]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._input.clear()
+        self._loop.remove_writer(fd)
+        if self._input:
+            self._loop.add_writer(fd, self._write_input)
+        elif self._input_ended and fd not in self._output_fds:
+            self._input_fd = None
+            os.close(fd)
+        if self._input_paused != (len(self._input) > INPUT_BUFFER_BYTES):
+            self._input_paused = not self._input_paused
+            self._session.pause_input(self._input_paused)
+
+    def resized(self, columns: int, lines: int) -> None:
+        if self._input_fd is not None and self._input_fd in self._output_fds:
+            resize(self._input_fd, columns, lines)
+
+    def pause_writing(self) -> None:
+        for fd in self._output_fds:
+            self._loop.remove_reader(fd)
+
+    def resume_writing(self) -> None:
+        for fd in self._output_fds:
+            self._loop.add_reader(fd, self._forward_output, fd)
+
+    def connection_lost(self) -> None:
+        """Closes the terminal, because the client has disconnected."""
+        for fd in list(self._output_fds):
+            self._close(fd)
+        if self._input_fd is not None:
+            self._close(self._input_fd)
+        self._hang_up()
+
+    # --- process
+
+    def _forward_output(self, fd: int) -> None:
+        try:
+            data = os.read(fd, READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""  # no process has the terminal open any more
+        if data:
+            self._session.write(data, error=self._output_fds[fd])
+        else:
+            self._close(fd)
+            self._finish_session()
+
+    def _close(self, fd: int) -> None:
+        self._loop.remove_reader(fd)
+        self._loop.remove_writer(fd)
+        self._output_fds.pop(fd, None)
+        if fd == self._input_fd:
+            self._input_fd = None
+        os.close(fd)
+
+    def _handle_link_request(self) -> None:
+        """Opens another link for the process and sends it the other end."""
+        try:
+            link_request = self._control.recv(16)
+        except BlockingIOError:
+            return
+        except OSError:
+            link_request = b""
+        if not link_request:
+            self._loop.remove_reader(self._control)
+            return
+        if len(self._links) + len(self._tasks) >= LINKS_MAX:
+            self._control.send(b"busy")
+            return
+        own_socket, child_socket = socket.socketpair()
+        with child_socket:
+            socket.send_fds(self._control, [b"link"], [child_socket.fileno()])
+        task = self._loop.create_task(self._open_link(own_socket))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _open_link(self, sock: socket.socket) -> None:
+        link = await self._session.link_over(sock)
+        self._links.add(link)
+
+        def closed() -> None:
+            self._links.discard(link)
+            if (why := self._check_access()) is not None:
+                self.end(why)
+
+        link.on_close(closed)
+
+    # --- exit
+
+    def end(self, why: Refused) -> None:
+        """Ends the process, and tells the client why."""
+        if self._refusal is None:
+            self._refusal = why
+            self._hang_up()
+
+    def _hang_up(self) -> None:
+        """Sends SIGHUP, as after the loss of a terminal, and SIGKILL if the process goes on."""
+        if not self._ended_event.is_set():
+            self._signal(signal.SIGHUP)
+            self._loop.call_later(HANGUP_TIMEOUT_S, self._signal, signal.SIGKILL)
+
+    def _signal(self, number: int) -> None:
+        if not self._ended_event.is_set():
+            signal.pidfd_send_signal(self._pidfd, number)
+
+    def _handle_exit(self) -> None:
+        self._loop.remove_reader(self._pidfd)
+        self._process.wait()
+        os.close(self._pidfd)
+        self._loop.remove_reader(self._control)
+        self._control.close()
+        self._ended_event.set()
+        self._finish_session()
+
+    def _finish_session(self) -> None:
+        """Sends the exit status to the client after all output."""
+        if self._ended_event.is_set() and not self._output_fds:
+            status = self._process.returncode
+            if self._refusal is not None:
+                self._session.write(f"qd: {self._refusal.sentence}\r\n".encode(), error=True)
+                status = 1
+            self._session.exit(status if status >= 0 else SIGNAL_STATUS - status)

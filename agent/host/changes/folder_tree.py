@@ -1,0 +1,144 @@
+"""Changes of files in whole folder trees. Only folders that the kernel reports are listed again."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import grp
+import os
+import pwd
+import stat
+import time
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.host.changes.change import Change
+from agent.host.changes.files import FileState, compare_folder, is_listed
+from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
+
+FOLDERS_MAX = 5_000
+UNWATCHED_EVERY_S = 60.0
+"""Interval at which all folders are listed where the kernel can't watch them."""
+SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
+
+Folders = dict[str, bytes]
+"""States of the files in each folder, encoded: thousands of objects would stay in the memory of an idle agent."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(dict[str, FileState]).decode
+
+
+class Listing(NamedTuple):
+    """Files of a folder, with the time in milliseconds at which each changed, and the folders in it."""
+
+    files: dict[str, FileState]
+    changed_ms: dict[str, int]
+    folders: list[str]
+    folder_changed_ms: int
+    exists: bool = True
+
+    def known_before(self, since_ms: int) -> dict[str, FileState]:
+        """Returns the files as they may have been at an earlier time. One that changed later counts as new if its folder
+        changed, too."""
+        return {
+            name: state if self.changed_ms[name] < since_ms else replace(state, mtime_ns=0)
+            for name, state in self.files.items()
+            if self.changed_ms[name] < since_ms or self.folder_changed_ms < since_ms
+        }
+
+
+class FolderTree:
+    """Files below some folders. The caller keeps their states, so that nothing of it stays in memory."""
+
+    def __init__(self, roots: Iterable[str]) -> None:
+        self._roots = list(dict.fromkeys(os.path.realpath(root) for root in roots))
+        self._watcher = FileWatcher(MASK | ATTRIBUTES)
+        self._is_watched = True
+        self._listed_at = float("-inf")
+        self._missing: list[str] = []
+        """Roots that don't exist yet."""
+
+    def changed_folders(self) -> set[str] | None:
+        """Returns the folders to list again; None for all."""
+        found = self._watcher.changed_folders()
+        if not self._is_watched and time.monotonic() - self._listed_at >= UNWATCHED_EVERY_S:
+            return None
+        return None if found is None else found | {root for root in self._missing if os.path.isdir(root)}  # noqa: PTH112
+
+    def update(self, known: Folders, changed: set[str] | None, since_ms: int | None) -> Iterator[Change]:
+        """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
+        only what changed after that time is a change."""
+        waiting = sorted(changed if changed is not None else {*self._roots, *known}, reverse=True)
+        if changed is None:
+            self._listed_at, self._is_watched = time.monotonic(), True
+        seen = set[str]()
+        while waiting:
+            folder = waiting.pop()
+            if folder in seen or (folder not in known and len(known) >= FOLDERS_MAX):
+                continue
+            seen.add(folder)
+            watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
+            listing = _list_folder(folder)
+            if changed is not None:
+                waiting += [each for each in _folders_in(folder, known) if each not in listing.folders]
+            if not listing.exists:
+                yield from _compare(folder, known.pop(folder, b""), listing)
+                continue
+            self._is_watched = self._is_watched and watched
+            waiting += [each for each in listing.folders if each not in known]
+            before = known.get(folder, b"") if since_ms is None else _encode(listing.known_before(since_ms))
+            known[folder] = _encode(listing.files)
+            if before != known[folder]:
+                yield from _compare(folder, before, listing)
+        self._missing = [root for root in self._roots if root not in known]
+
+
+def _folders_in(folder: str, known: Iterable[str]) -> Iterator[str]:
+    """Yields the known folders that are directly in a folder."""
+    inside = f"{folder}/"
+    return (each for each in known if each.startswith(inside) and "/" not in each[len(inside) :])
+
+
+def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
+    known = _decode(before) if before else {}
+    return compare_folder(
+        folder, known, listing.files, listing.changed_ms, listing.folder_changed_ms, owner_name
+    )
+
+
+def _list_folder(folder: str) -> Listing:
+    """Returns the content of a folder. It doesn't exist if it can't be read."""
+    files: dict[str, FileState] = {}
+    changed: dict[str, int] = {}
+    folders = []
+    try:
+        changed_ms = os.stat(folder).st_mtime_ns // 1_000_000  # noqa: PTH116
+        entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
+    except OSError:
+        return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
+    for entry in entries:
+        with contextlib.suppress(OSError):
+            status = entry.stat(follow_symlinks=False)
+            if stat.S_ISDIR(status.st_mode):
+                if entry.name not in SKIPPED:
+                    folders.append(entry.path)
+            elif is_listed(entry.name):
+                files[entry.name] = FileState(
+                    status.st_mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid
+                )
+                changed[entry.name] = status.st_ctime_ns // 1_000_000
+    return Listing(files, changed, folders, changed_ms)
+
+
+@functools.lru_cache(maxsize=64)
+def owner_name(uid: int, gid: int) -> str:
+    """Returns `user:group`, with numbers for those without a name."""
+    user, group = str(uid), str(gid)
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(uid).pw_name
+    with contextlib.suppress(KeyError):
+        group = grp.getgrgid(gid).gr_name
+    return f"{user}:{group}"

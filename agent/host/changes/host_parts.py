@@ -1,0 +1,121 @@
+"""Addresses, disks and the boot of this host, and a cheap sign that one of them may have changed."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import re
+import select
+import socket
+from pathlib import Path
+
+import psutil
+
+from agent.host.disk_usage import NETWORK_TYPES
+from agent.process.process_id import boot_id, stat_of
+from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
+from agent.process.system.os_info import uptime_ms
+
+CONTAINER_INTERFACES = re.compile(
+    rf"{CONTAINER_BRIDGES.pattern}|(?:veth|cali|flannel|cilium|lxc|vnet|tap|tunl|kube-|nodelocaldns|ve-|vb-).*"
+)
+VIRTUAL_DISKS = re.compile(r"(?:loop|ram|zram|dm-|nbd|sr|fd|rbd)\d.*")
+CONTAINER_MOUNTS = re.compile(
+    r"/(?:var/lib/(?:docker|containers|containerd|kubelet|lxc|lxd|incus|machines)|run|snap|proc|sys|dev|tmp)(?:/.*)?"
+)
+MOUNTS, BLOCK = "/proc/self/mountinfo", "/sys/block"
+_ADDRESS_GROUPS = 0x10 | 0x100
+"""Groups of netlink that report changes of IPv4 and IPv6 addresses."""
+
+
+def addresses() -> dict[str, str]:
+    """Returns the interface of each address of this host, without those of containers and those that change daily."""
+    passing = flagged_addresses(TEMPORARY)
+    found = {}
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries if CONTAINER_INTERFACES.fullmatch(name) is None else ():
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                address = ipaddress.ip_address(entry.address.partition("%")[0])
+                if not (address.is_loopback or address.is_link_local or address in passing):
+                    found[str(address)] = name
+    return found
+
+
+def disks() -> dict[str, str]:
+    """Returns the size of each disk, and the source of each mounted disk by its folder."""
+    found = {}
+    for name in _block_devices():
+        with contextlib.suppress(OSError, ValueError):
+            sectors = int(Path(BLOCK, name, "size").read_text())
+            if sectors:
+                found[f"/dev/{name}"] = f"{sectors * 512 / 1e9:.0f} GB"
+    with contextlib.suppress(OSError):
+        for line in Path(MOUNTS).read_text(errors="replace").splitlines():
+            fields, _, source = line.partition(" - ")
+            place, (kind, device, *_) = _unescape(fields.split(" ")[4]), source.split(" ")
+            is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
+            if (is_disk or kind in NETWORK_TYPES) and CONTAINER_MOUNTS.fullmatch(place) is None:
+                found[place] = _unescape(device)
+    return found
+
+
+def _block_devices() -> list[str]:
+    with contextlib.suppress(OSError):
+        return sorted(name for name in os.listdir(BLOCK) if VIRTUAL_DISKS.fullmatch(name) is None)  # noqa: PTH208
+    return []
+
+
+def _unescape(text: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), text)
+
+
+def boot() -> tuple[str, int]:
+    """Returns what is the same until the next boot, and the milliseconds since this one."""
+    first = stat_of(1)
+    return f"{boot_id()} {first.start if first else ''}", uptime_ms()
+
+
+class HostSigns:
+    """Signs of the kernel that addresses or disks changed. It only answers when asked, so it never wakes the process."""
+
+    def __init__(self) -> None:
+        self._mounts = -1
+        self._poll = select.poll()
+        self._addresses: socket.socket | None = None
+        self._devices = _block_devices()
+        with contextlib.suppress(OSError):
+            self._mounts = os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC)
+            self._poll.register(self._mounts, select.POLLPRI | select.POLLERR)
+        with contextlib.suppress(OSError):
+            self._addresses = socket.socket(
+                socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC, 0
+            )
+            self._addresses.bind((0, _ADDRESS_GROUPS))
+
+    def changed(self) -> bool:
+        """Returns True if something may have changed since the last call."""
+        devices, before = _block_devices(), self._devices
+        self._devices = devices
+        mounted = self._mounts >= 0 and bool(self._poll.poll(0))
+        return self._addresses_changed() or mounted or devices != before
+
+    def _addresses_changed(self) -> bool:
+        if self._addresses is None:
+            return True
+        found = False
+        try:
+            while self._addresses.recv(65_536):
+                found = True
+        except BlockingIOError:
+            return found
+        except OSError:  # the kernel has dropped some
+            return True
+        return found
+
+    def close(self) -> None:
+        if self._mounts >= 0:
+            os.close(self._mounts)
+            self._mounts = -1
+        if self._addresses is not None:
+            self._addresses.close()

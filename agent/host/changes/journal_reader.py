@@ -1,0 +1,85 @@
+"""Changes of a host in the journal of its node: those that the node noted, and what operators did there. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from agent.core.chain.record import Record
+from agent.core.ops.message import VERBS
+from agent.host.changes.change import CHANGES_KIND, Change, changes_in
+
+COMMAND_KIND, RESULT_KIND = "control.op", "control.result"
+READ_KINDS = (CHANGES_KIND, COMMAND_KIND, RESULT_KIND)
+"""Kinds of records that matter here."""
+NO_CHANGE = frozenset(("append", "put", "invite", "clear_avoid", "drop_replicas", "invalidate_placement"))
+"""Verbs that change nothing on the host. Those for a whole mesh are left out, too."""
+UPDATE_MS = 600_000
+"""Time after an `update` in which a new version counts as its effect."""
+
+
+class JournalChanges:
+    """Collects the changes in the records of one journal, which are added in their order."""
+
+    def __init__(self, since_ms: int) -> None:
+        self._since_ms = since_ms
+        self._found: list[Change] = []
+        self._commands: dict[str, Change] = {}
+
+    def add(self, record: Record) -> None:
+        """Adds the changes in one record."""
+        body = record.body or {}
+        if record.kind == CHANGES_KIND:
+            self._found += changes_in(body)
+        elif record.kind == COMMAND_KIND:
+            if (change := _command(record.emitted_at_ms, body)) is not None:
+                self._commands[str(body.get("op_id"))] = change
+        elif record.kind == RESULT_KIND and body.get("result") == "refused":
+            self._commands.pop(str(body.get("op_id")), None)
+
+    def changes(self) -> list[Change]:
+        """Returns the changes since the wanted time, oldest first."""
+        updates = [change for change in self._commands.values() if change.subject == "update"]
+        found = [_with_operator(change, updates) for change in self._found]
+        return sorted(
+            (change for change in (*found, *self._commands.values()) if change.at_ms >= self._since_ms),
+            key=lambda change: change.at_ms,
+        )
+
+
+def _command(at_ms: int, body: dict[str, Any]) -> Change | None:
+    """Returns the change that an operator made with a command, or None if it changes nothing on the host."""
+    name, by = body.get("op"), body.get("operator")
+    verb = VERBS.get(name) if isinstance(name, str) else None
+    if verb is None or name is None or name in NO_CHANGE or verb.mesh_wide:
+        return None
+    said = body.get("command") if name in ("run", "copy") else _subject(body.get("message"))
+    subject = " ".join(filter(None, ("" if name in ("run", "copy") else name.replace("_", " "), said)))
+    return Change(
+        at_ms,
+        "copy" if name == "copy" else "command",
+        subject or name,
+        by=by if isinstance(by, str) else None,
+    )
+
+
+def _subject(message: Any) -> str:
+    """Returns the service or the tags that a signed command is about."""
+    with contextlib.suppress(msgspec.DecodeError, TypeError, AttributeError):
+        args = msgspec.json.decode(message).get("args", {})
+        tags = [f"{key}={value}" for key, value in args.get("add", {}).items()]
+        tags += [f"without {key}" for key in args.get("remove", [])]
+        return str(args.get("name") or ", ".join(tags))
+    return ""
+
+
+def _with_operator(change: Change, updates: Iterable[Change]) -> Change:
+    """Returns a new version of the agent with the operator who had the node updated."""
+    if change.kind == "agent" and change.by is None:
+        for update in updates:
+            if 0 <= change.at_ms - update.at_ms <= UPDATE_MS:
+                return msgspec.structs.replace(change, by=update.by)
+    return change

@@ -1,0 +1,97 @@
+"""Notes the changes of this node's host in the node's journal, of which three members have a copy.
+
+Of several nodes of a mesh on one host only one does. It looks when the other periodic work is done, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from agent.core.node_context import NodeContext
+from agent.host.changes.change import CHANGES_KIND, record_bodies
+from agent.host.changes.damper import Damper
+from agent.process.event_log import wall_ms
+from agent.process.ticker import due
+
+if TYPE_CHECKING:
+    from agent.host.changes.host_watch import HostWatch
+
+FIRST_CHECK_S = 3.0
+"""Delay after the start. By then the node knows the others on its host."""
+CHECK_EVERY_S = 5.0
+SOONEST = 0.1
+"""Minimum distance between two checks, as a share of the period. It is small, so that a late or long check doesn't delay the
+next one: a change has to be in the journal within 10 s."""
+
+
+class ChangeTracker:
+    """Tracks one host. `is_reporter()` is False while another node of the mesh does. `images()`: the image of each
+    container."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        *,
+        is_reporter: Callable[[], bool],
+        images: Callable[[], Mapping[str, str]],
+    ) -> None:
+        self._context = context
+        self._is_reporter = is_reporter
+        self._images = images
+        self._seen_images: dict[str, str] = {}
+        self._damper = Damper()
+        self._lock = asyncio.Lock()
+        self._watch: HostWatch | None = None
+
+    async def run(self) -> None:
+        """Tracks changes as long as the node runs."""
+        await asyncio.sleep(FIRST_CHECK_S)
+        clock = asyncio.get_running_loop().time
+        while True:
+            next_at = due(clock(), CHECK_EVERY_S, SOONEST)
+            await self.check()
+            await asyncio.sleep(next_at - clock())
+
+    async def check(self) -> None:
+        """Writes the changes since the last check to the journal."""
+        async with self._lock:
+            if not self._is_reporter():
+                self.close()
+                return
+            from agent.host.changes.host_watch import (  # late: not needed at the start
+                ALL,
+                HostWatch,
+                version_text,
+            )
+
+            if self._watch is None:
+                me = self._context
+                self._watch = await asyncio.to_thread(
+                    HostWatch,
+                    me.place.path.parent / "host.state",
+                    agent=version_text(me.build),
+                    started_ms=me.start_ms,
+                )
+                news = ALL
+            else:
+                news = self._watch.news()
+            now_ms, images = wall_ms(), dict(self._images())
+            step = self._watch.clock_step()
+            found = [step] if step is not None else []
+            looks = bool(news) or images != self._seen_images
+            if looks:
+                found += await asyncio.to_thread(self._watch.changes, news, images)
+                self._seen_images = images
+            if found or self._damper.is_due(now_ms):
+                for body in record_bodies(self._damper.take(found, now_ms)):
+                    self._context.journal.append(CHANGES_KIND, body)
+            if looks:
+                await asyncio.to_thread(self._watch.save)
+
+    def close(self) -> None:
+        """Gives the watches back to the kernel."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None

@@ -1,0 +1,181 @@
+"""State of a container by its engine's inspection: how it runs, how it ended, and if somebody on its host ended it. Pure."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
+from agent.host.services.service import State, signal_text
+
+CLEAN_EXIT_STATUSES = frozenset({0, 143})
+"""Exit statuses of a container that ended well or was asked to end."""
+ENDING_SIGNALS = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGKILL})
+"""Signals that are sent to end a program. The stop signal of a container is one, too."""
+REASON_CHARS = 200
+
+
+def mapping(value: object) -> Mapping[str, Any]:
+    return value if isinstance(value, Mapping) else {}
+
+
+def container_state(state: Mapping[str, Any]) -> tuple[State, str | None, bool]:
+    """State, reason, and True if it ended badly, from the `State` of an inspected container."""
+    status = str(state.get("Status") or "").lower()
+    code = state.get("ExitCode")
+    if status in ("running", "paused"):
+        return "running", (container_health(state) or HEALTHY_CONDITION)[1] or None, False
+    if status == "restarting":
+        return "restarting", _exit_reason(code, state), True
+    if status in ("removing", "stopping"):
+        return "stopping", None, False
+    if status in ("created", "configured", "initialized") or not state.get("FinishedAt"):
+        return "stopped", "was never started", False
+    if status in ("exited", "dead", "stopped"):
+        bad = bool(state.get("OOMKilled")) or status == "dead" or code not in CLEAN_EXIT_STATUSES
+        return ("failed" if bad else "stopped"), _exit_reason(code, state), bad
+    return "stopped", status or None, False
+
+
+def container_health(state: Mapping[str, Any]) -> Condition | None:
+    """Result of the health check in the container's image or settings, None if there is none yet. A paused container is
+    degraded.
+    """
+    if state.get("Status") == "paused":
+        return DaemonHealth.DEGRADED, "paused on its host"
+    health = mapping(state.get("Health") or state.get("Healthcheck"))
+    if health.get("Status") == "healthy":
+        return HEALTHY_CONDITION
+    if health.get("Status") != "unhealthy":
+        return None
+    log = health.get("Log")
+    output = str(mapping(log[-1]).get("Output") or "") if isinstance(log, list) and log else ""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    reason = ": ".join(["its health check fails", *lines[-1:]])
+    return DaemonHealth.UNHEALTHY, "".join(filter(str.isprintable, reason))[:REASON_CHARS]
+
+
+def _exit_reason(code: object, state: Mapping[str, Any]) -> str | None:
+    if state.get("OOMKilled"):
+        return "killed: out of memory"
+    if error := str(state.get("Error") or ""):
+        return error.splitlines()[0][:REASON_CHARS]
+    if not isinstance(code, int) or code == 0:
+        return "ended" if code == 0 else None
+    return f"killed by {signal_text(code - 128)}" if 128 < code < 160 else f"exit status {code}"
+
+
+def crash_reason(events: Iterable[Mapping[str, Any]]) -> str | None:
+    """Returns the reason of a container's last exit in these events; None if it ended well, or if they have no exit."""
+    code = 0
+    for event in events:
+        attributes = mapping(mapping(event.get("Actor")).get("Attributes"))
+        status = str(attributes.get("exitCode") or attributes.get("containerExitCode") or "")
+        if event.get("Action") == "die" and status.isdecimal():
+            code = int(status)
+    return None if code in CLEAN_EXIT_STATUSES else _exit_reason(code, {})
+
+
+# --- ends that somebody on the host asked for
+
+END_ACTIONS = ("kill", "stop", "cleanup")
+PODMAN_CLEANUP_MS = 3000
+"""Time in which Podman restarts a container that ended, or cleans up after it."""
+SECOND_CLEANUP_MS = 300
+"""Time between the two cleanups after a stop."""
+
+KILL_MS = 500
+"""Longest time between a signal that kills a container at once and its end."""
+
+
+class EndEvent(NamedTuple):
+    """Event of an engine that tells how a container came to its end."""
+
+    at_ms: int
+    """Unix time."""
+    action: str
+    """One of END_ACTIONS."""
+    signal: int | None
+    """Signal of a `kill`; None where the engine does not report it, as Podman."""
+
+
+def end_event(event: Mapping[str, Any], now_ms: int) -> EndEvent | None:
+    """Converts an event of the engine; None if it is about something else."""
+    action = str(event.get("Action") or event.get("status"))
+    if action not in END_ACTIONS:
+        return None
+    at_ns = event.get("timeNano")
+    at_ms = at_ns // 1_000_000 if isinstance(at_ns, int) and at_ns else now_ms
+    return EndEvent(
+        at_ms, action, signal_number(mapping(mapping(event.get("Actor")).get("Attributes")).get("signal"))
+    )
+
+
+def ended_on_request(details: Mapping[str, Any], events: Iterable[EndEvent]) -> bool:
+    """Returns True if a container that has ended did so because somebody stopped it. A signal such as SIGHUP, which makes
+    programs read their settings again, counts only if it was the one that ended it.
+
+    Podman reports no stop, but cleans up twice after one: as after every end, and at the end of its command.
+    """
+    state = mapping(details.get("State"))
+    if state.get("OOMKilled"):
+        return False
+    started_ms, ended_ms = (parse_time_ms(state.get(key)) or 0 for key in ("StartedAt", "FinishedAt"))
+    recent = [event for event in events if event.at_ms >= started_ms]
+    if len(_cleanups(state, recent)) > 1 or any(event.action == "stop" for event in recent):
+        return True
+    code = state.get("ExitCode")
+    killed_by = code - 128 if isinstance(code, int) and 128 < code < 160 else 0
+    stop_signal = signal_number(mapping(details.get("Config")).get("StopSignal")) or signal.SIGTERM
+    return any(
+        event.signal in (*ENDING_SIGNALS, stop_signal, killed_by)
+        if event.signal is not None
+        else killed_by != 0 and abs(event.at_ms - ended_ms) < KILL_MS
+        for event in recent
+        if event.action == "kill"
+    )
+
+
+def podman_still_works_on(state: Mapping[str, Any], events: Iterable[EndEvent], now_ms: int) -> bool:
+    """Returns True if Podman may still restart a container that has ended, or tell that somebody had stopped it."""
+    ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
+    cleanups = _cleanups(state, events)
+    if not cleanups:
+        return now_ms - ended_ms < PODMAN_CLEANUP_MS
+    return len(cleanups) == 1 and now_ms - cleanups[0] < SECOND_CLEANUP_MS
+
+
+def _cleanups(state: Mapping[str, Any], events: Iterable[EndEvent]) -> list[int]:
+    ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
+    return [event.at_ms for event in events if event.action == "cleanup" and event.at_ms >= ended_ms]
+
+
+def signal_number(value: object) -> int | None:
+    """Number of a signal that is given as `15`, `"15"`, `"SIGTERM"` or `"TERM"`; None for anything else."""
+    text = str(value or "").upper()
+    if text.isdecimal():
+        return int(text)
+    name = text if text.startswith("SIG") else f"SIG{text}"
+    return int(signal.Signals[name]) if name in signal.Signals.__members__ else None
+
+
+# --- times
+
+_TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:?\d\d)$")
+
+
+def parse_time_ms(text: object) -> int | None:
+    """Unix milliseconds of a time in Go's format, with up to nine decimals. None for the year 1, which means never."""
+    found = _TIME.match(text) if isinstance(text, str) else None
+    if found is None or found[1].startswith("0001"):
+        return None
+    zone = "+00:00" if found[3] == "Z" else found[3]
+    try:
+        at = datetime.fromisoformat(found[1] + zone).timestamp()
+    except ValueError:
+        return None
+    return round(at * 1000) + round(float(found[2] or 0) * 1000)

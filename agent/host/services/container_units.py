@@ -1,0 +1,108 @@
+"""Units of systemd that start containers: when their host boots, or again after a stop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.host.services.docker_api import DockerApi
+from agent.host.services.process_table import user_of
+from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd, runtime_folder
+from agent.host.services.unit_details import starts_with_host
+from discovery.errors import Refused, Unreachable
+
+DOCKER_POLICIES = frozenset({"always", "unless-stopped"})
+"""Restart policies that Docker follows when it starts."""
+DOCKER_UNITS = ("docker.service", "docker.socket")
+PODMAN_UNIT = "podman-restart.service"
+"""Podman has no process of its own, so its restart policies count after a boot only with this unit."""
+LINGER = Path("/var/lib/systemd/linger")
+"""Folder with a file for each user whose services run without a login."""
+
+
+class BootRules(NamedTuple):
+    """Containers that an engine and systemd start when the host boots."""
+
+    policies: frozenset[str] | None
+    """Restart policies that the engine follows then; None if that is not known."""
+    units: frozenset[str] = frozenset()
+    """Units that run one container each, and start with the host."""
+
+
+async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRules:
+    """Returns what starts the containers of an engine when the host boots. `units` are those that run one of them."""
+    known = None if engine.is_podman else DOCKER_POLICIES
+    if (bus := _bus_of(engine)) is None:
+        return BootRules(known)
+    if bus.own and not (LINGER / user_of(os.geteuid())).exists():
+        return BootRules(frozenset())
+    try:
+        async with open_systemd(bus) as manager:
+            enabled = {unit for unit in units if await _starts_at_boot(manager, unit)}
+            if engine.is_podman:
+                return BootRules(await _podman_policies(manager), frozenset(enabled))
+            states = [await _starts_at_boot(manager, unit) for unit in DOCKER_UNITS]
+    except (Refused, Unreachable):
+        return BootRules(known)
+    no_units = all(state is None for state in states)
+    return BootRules(DOCKER_POLICIES if no_units or True in states else frozenset(), frozenset(enabled))
+
+
+async def starts_again(engine: DockerApi, unit: str) -> bool:
+    """Returns True if a unit runs now, and starts its container again when that is stopped."""
+    found = await _read_unit(engine, unit, "Unit.ActiveState", "Service.Restart")
+    return found is not None and found[0] == "active" and found[1] != "no"
+
+
+async def is_engine_stopping(engine: DockerApi) -> bool:
+    """Returns True while Docker is being stopped."""
+    found = None if engine.is_podman else await _read_unit(engine, DOCKER_UNITS[0], "Unit.ActiveState")
+    return found == ["deactivating"]
+
+
+async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
+    """Returns True if a container ended because Docker was stopped or restarted. Podman's need no engine to run."""
+    if engine.is_podman:
+        return False
+    times = await _read_unit(engine, DOCKER_UNITS[0], "Unit.ActiveExitTimestamp", "Unit.ActiveEnterTimestamp")
+    if times is None:
+        return False
+    stopped_ms, started_ms = (time // 1000 for time in times)
+    return bool(0 < stopped_ms <= ended_ms and (started_ms < stopped_ms or ended_ms <= started_ms))
+
+
+async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any] | None:
+    """Returns properties of a unit; None if systemd gives no answer."""
+    if (bus := _bus_of(engine)) is None:
+        return None
+    try:
+        async with open_systemd(bus) as manager:
+            return await manager.get_all(await manager.load_unit(unit), *properties)
+    except (Refused, Unreachable):
+        return None
+
+
+def _bus_of(engine: DockerApi) -> Bus | None:
+    """Returns the systemd that starts the engine: the user's own for an engine without root."""
+    own = os.geteuid() != 0 and engine.socket.is_relative_to(runtime_folder())
+    return next((bus for bus in find_buses() if bus.own is own), None)
+
+
+async def _podman_policies(manager: SystemdConnection) -> frozenset[str]:
+    """Returns the policies that Podman's unit names in its command; newer versions have one word for both."""
+    if not await _starts_at_boot(manager, PODMAN_UNIT):
+        return frozenset()
+    (commands,) = await manager.get_all(await manager.load_unit(PODMAN_UNIT), "Service.ExecStart")
+    words = {word for command in commands for word in command[1]}
+    if "should-start-on-boot=true" in words:
+        return DOCKER_POLICIES
+    return frozenset(policy for policy in DOCKER_POLICIES if f"restart-policy={policy}" in words)
+
+
+async def _starts_at_boot(manager: SystemdConnection, unit: str) -> bool | None:
+    """Returns True if a unit starts when the host boots, and None if there is no such unit."""
+    path = await manager.load_unit(unit)
+    (load,) = await manager.get_all(path, "Unit.LoadState")
+    return None if load == "not-found" else await starts_with_host(manager, path)

@@ -1,0 +1,437 @@
+"""Containers of Docker and Podman on this host: their state, log, start and stop."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.core.reconciler.inputs import DaemonHealth
+from agent.daemons.daemon_log import escaped
+from agent.host.services.container_state import (
+    PODMAN_CLEANUP_MS,
+    container_health,
+    container_state,
+    crash_reason,
+    end_event,
+    ended_on_request,
+    mapping,
+    parse_time_ms,
+)
+from agent.host.services.container_units import BootRules, read_boot_rules, starts_again
+from agent.host.services.docker_api import DockerApi
+from agent.host.services.engine_sockets import find_engines, status_command
+from agent.host.services.service import CRASH_SHOWN_MS, START_CHECK_S, Service, State, with_crash
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused, Unreachable
+
+LIST_TIMEOUT_S = 3.0
+"""Time for the list of containers, or for the search for one. Without an answer the rest of the host is still shown."""
+COMMAND_TIMEOUT_S = 20.0
+"""Time that an operation waits for the engine. A longer command is reported as accepted and continues."""
+EVENTS_BEFORE_S = 600
+EVENTS_AFTER_S = 5
+"""Time before and after the end of a container from which its events are read."""
+EVENTS_TIMEOUT_S = 0.5
+RESTART_CHECK_S = 2.0
+"""Interval of checks for a restart, while the log of an ended container is followed."""
+VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
+
+
+class Container(NamedTuple):
+    """Container as its engine describes it."""
+
+    engine: DockerApi
+    id: str
+    name: str
+    details: Mapping[str, Any]
+    """Complete result of its inspection."""
+
+    @property
+    def state(self) -> Mapping[str, Any]:
+        return mapping(self.details.get("State"))
+
+    @property
+    def pid(self) -> int | None:
+        pid = self.state.get("Pid")
+        return pid if isinstance(pid, int) and pid > 0 else None
+
+    @property
+    def image(self) -> str:
+        """Name and id of its image: one name may stand for another image later."""
+        name = mapping(self.details.get("Config")).get("Image")
+        return f"{name} ({str(self.details.get('Image')).removeprefix('sha256:')[:12]})"
+
+    @property
+    def paused(self) -> bool:
+        return self.state.get("Status") == "paused"
+
+    @property
+    def restarts(self) -> int | None:
+        """Number of restarts by its restart policy since somebody started it."""
+        count = self.details.get("RestartCount")
+        return count if isinstance(count, int) else None
+
+    @property
+    def policy(self) -> str:
+        """Restart policy: `no`, `always`, `unless-stopped` or `on-failure`."""
+        policy = mapping(mapping(self.details.get("HostConfig")).get("RestartPolicy"))
+        return str(policy.get("Name") or "no")
+
+    @property
+    def unit(self) -> str | None:
+        """systemd unit that runs it, if Podman was told of one."""
+        labels = mapping(mapping(self.details.get("Config")).get("Labels"))
+        return str(labels.get("PODMAN_SYSTEMD_UNIT") or "") or None
+
+    def starts_at_boot(self, rules: BootRules) -> bool | None:
+        """Returns True if it starts with its host, None if that is not known."""
+        if self.unit in rules.units:
+            return True
+        if self.policy not in ("always", "unless-stopped"):
+            return False
+        if self.policy == "unless-stopped" and container_state(self.state)[0] in ("stopped", "failed"):
+            return False
+        return None if rules.policies is None else self.policy in rules.policies
+
+
+class HostContainers(NamedTuple):
+    """Containers of a host, and their names by id. `notes` name the engines that could not be asked, and `complete` is
+    False if one of them may answer later, or may soon tell that somebody had stopped a container.
+    """
+
+    rows: list[Service]
+    names: dict[str, str]
+    notes: list[str]
+    complete: bool
+
+
+class LookUp(NamedTuple):
+    """Result of a search for a container. If there is none, `notes` name the engines that could not be asked, and
+    `answered` is False if one of them may answer later.
+    """
+
+    container: Container | None
+    notes: list[str]
+    answered: bool
+
+
+class Containers:
+    """Containers that the agent's user may access."""
+
+    def __init__(
+        self, wanted_as: Callable[[], dict[str, str]], stopped_by: Callable[[str], str | None]
+    ) -> None:
+        self._wanted_as = wanted_as
+        """Maps a container to the daemon of the spec that adopts it."""
+        self._stopped_by = stopped_by
+        self._ends: dict[str, tuple[object, bool]] = {}
+        """Last end of each container that ended badly, and True if somebody had stopped it."""
+        self.needs_polling = False
+        """True if the last list had a container with a health check or a recent crash. Both change while it runs."""
+        self.images: dict[str, str] = {}
+        """Image of each container in the last list, by the container's name."""
+        self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """Commands that the engines carry out now, by container and verb."""
+
+    async def rows(self) -> HostContainers:
+        """Lists all containers."""
+        sockets, notes = find_engines()
+        complete = True
+        rows: dict[str, Service] = {}
+        ids: dict[str, str] = {}
+        images: dict[str, str] = {}
+        for engine in map(DockerApi, sockets):
+            try:
+                async with asyncio.timeout(LIST_TIMEOUT_S):
+                    listed = await self._inspect_all(engine)
+                    units = {container.unit for container in listed if container.unit}
+                    started = units or any(container.policy != "no" for container in listed)
+                    rules = await read_boot_rules(engine, units) if started else BootRules(None)
+                    stopped = await asyncio.gather(*(self._was_stopped(container) for container in listed))
+                    crashes = await asyncio.gather(*map(_recent_crash, listed))
+                complete = complete and not any(map(_ended_just_now, listed))
+                for container, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
+                    ids[container.id] = container.name
+                    images.setdefault(container.name, container.image)
+                    rows.setdefault(
+                        container.name, with_crash(self.describe(container, rules, was_stopped), crash)
+                    )
+            except (Refused, Unreachable) as why:
+                complete = complete and isinstance(why, Refused)
+                notes.append(str(why))
+            except TimeoutError:
+                complete = False
+                notes.append(f"{engine.name}: no answer yet, so its containers are not shown; try again")
+        self.needs_polling = any(row.health is not None for row in rows.values())
+        self._ends = {id_: end for id_, end in self._ends.items() if id_ in ids}
+        self.images = images
+        return HostContainers(list(rows.values()), ids, notes, complete)
+
+    async def failed(self) -> list[Service]:
+        """Returns the containers that crashed, or whose health check fails. Unreachable if that is not certain yet."""
+        found = await self.rows()
+        if not found.complete:
+            raise Unreachable("; ".join(found.notes) or "podman: still at work on a container that ended")
+        return [row for row in found.rows if row.bad]
+
+    async def _inspect_all(self, engine: DockerApi) -> list[Container]:
+        listed = await engine.get("/containers/json", all="1")
+        ids = [
+            str(container["Id"])
+            for container in listed or ()
+            if isinstance(container, dict) and container.get("Id")
+        ]
+        found = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))
+        return [container for container in found if container is not None]
+
+    async def _was_stopped(self, container: Container) -> bool:
+        """Returns True if a container that ended badly had been stopped on its host, by the events of its engine."""
+        ended_at = container.state.get("FinishedAt")
+        ended_ms = parse_time_ms(ended_at)
+        if container_state(container.state)[0] != "failed" or ended_ms is None:
+            return False
+        known = self._ends.get(container.id)
+        if known is not None and known[0] == ended_at:
+            return known[1]
+        until_s = min(ended_ms, wall_ms() - EVENTS_AFTER_S * 1000) // 1000 + EVENTS_AFTER_S
+        events = await _past_events(container, ended_ms // 1000 - EVENTS_BEFORE_S, until_s)
+        if events is None:
+            return False
+        ends = [end for event in events if (end := end_event(event, ended_ms)) is not None]
+        stopped = ended_on_request(container.details, ends)
+        if wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
+            self._ends[container.id] = ended_at, stopped
+        return stopped
+
+    def describe(self, container: Container, rules: BootRules, was_stopped: bool) -> Service:
+        state, reason, bad = container_state(container.state)
+        stopped_by = None if container.state.get("OOMKilled") else self._stopped_by(container.name)
+        if state == "failed" and (was_stopped or stopped_by):
+            how = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
+            state, reason, bad = "stopped", f"stopped by {stopped_by or 'somebody on its host'}{how}", False
+        health = container_health(container.state) if state == "running" else None
+        under_way = [VERB_STATES[verb] for id_, verb in self._commands if id_ == container.id]
+        if state == "running" and under_way:
+            state = under_way[0]  # Docker calls it running until it has ended
+        since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
+        return Service(
+            name=container.name,
+            kind="container",
+            state=state,
+            reason=reason,
+            since_ms=age_ms(since),
+            pid=container.pid,
+            restarts=container.restarts,
+            enabled=container.starts_at_boot(rules),
+            health=None if health is None else health[0].value,
+            wanted_as=self._wanted_as().get(container.name),
+            bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
+        )
+
+    async def find(self, name: str) -> Container | None:
+        """Finds a container by name in any engine that answers."""
+        return (await self.look_up(name)).container
+
+    async def look_up(self, name: str, timeout_s: float = LIST_TIMEOUT_S) -> LookUp:
+        """Looks for a container by name in all engines. `timeout_s`: the time for each."""
+        sockets, notes = find_engines()
+        answered = bool(sockets)
+        for engine in map(DockerApi, sockets):
+            try:
+                async with asyncio.timeout(timeout_s):
+                    found = await inspect_container(engine, name)
+            except (Refused, Unreachable) as why:
+                answered = answered and isinstance(why, Refused)
+                notes.append(str(why))
+            except TimeoutError:
+                answered = False
+                notes.append(
+                    f"{engine.name}: no answer within {timeout_s:g} s; {status_command(engine.socket)}"
+                )
+            else:
+                if found is not None and found.name == name:
+                    return LookUp(found, [], True)
+        return LookUp(None, notes, answered)
+
+    async def control(self, verb: str, name: str, node: str) -> tuple[str, State, str | None]:
+        """Starts, stops or restarts a container and returns (result, state, reason). Refused if that fails."""
+        container, notes, _ = await self.look_up(name)
+        if container is None:
+            raise Refused("unknown", "; ".join([f"{node}/{name}: no such container", *notes]))
+        state = container_state(container.state)[0]
+        if verb == "start" and state == "running" and not container.paused:
+            return "done", "running", f"{name} is already running"
+        if verb == "stop" and state in ("stopped", "failed"):
+            return "done", "stopped", f"{name} was not running"
+        if verb == "stop" and state == "stopping":
+            return "accepted", state, f"{name} is stopping already"
+        again = ""
+        if verb == "stop" and container.unit and await starts_again(container.engine, container.unit):
+            again = f"{container.unit} starts it again; `qd stop {node}/{container.unit}` stops both"
+        key = container.id, verb
+        if (command := self._commands.get(key)) is None:  # a second signal makes some programs end at once
+            command = self._commands[key] = asyncio.get_running_loop().create_task(
+                control_container(container, verb)
+            )
+            command.add_done_callback(partial(self._forget_command, key))
+        if not (await asyncio.wait({command}, timeout=COMMAND_TIMEOUT_S))[0]:
+            return "accepted", VERB_STATES[verb], f"{name}: {container.engine.name} is still working on it"
+        await command
+        if verb == "stop":
+            return "done", "stopped", f"{name} is stopped, but {again}" if again else None
+        started_ms = wall_ms()
+        await asyncio.sleep(START_CHECK_S)
+        now = await inspect_container(container.engine, container.id)
+        after, reason, bad = container_state(now.state) if now is not None else ("stopped", None, False)
+        if now is not None and (crash := await _last_crash(now, started_ms)):
+            reason, bad = crash, True
+        if bad:
+            raise Refused(
+                "failed", f"{name} did not {verb}: {reason}; `qd logs {node}/{name}` shows its output"
+            )
+        return "done", after, None
+
+    def _forget_command(self, key: tuple[str, str], command: asyncio.Task[None]) -> None:
+        del self._commands[key]
+        if not command.cancelled():
+            command.exception()  # of a command that was accepted, nobody else takes it
+
+    async def read_log(
+        self, name: str, limit: int, follow: bool, since_ms: int | None = None
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Log lines of a container, oldest first: `{"at_ms", "line"}`."""
+        container, notes, _ = await self.look_up(name)
+        if container is None:
+            raise Refused("unknown", "; ".join([f"{name}: no such container", *notes]))
+        if mapping(mapping(container.details.get("HostConfig")).get("LogConfig")).get("Type") == "none":
+            raise Refused("unsupported", f"{name}: its log driver is none, so its output is kept nowhere")
+        tty = bool(mapping(container.details.get("Config")).get("Tty"))
+        log_sent = False
+        while True:
+            started_at = container.state.get("StartedAt")
+            if not log_sent or container.state.get("Status") == "running":
+                since = parse_time_ms(started_at) if log_sent else since_ms
+                async for raw in container.engine.logs(container.id, limit, follow, tty, since):
+                    yield parse_log_line(raw)
+                log_sent = True
+            if not follow:
+                return
+            while container.state.get("StartedAt") == started_at:  # it may be started again
+                await asyncio.sleep(RESTART_CHECK_S)
+                if (found := await self.find(name)) is None:
+                    return
+                container = found
+
+
+def check_not_own(container: Container) -> None:
+    """Refused `off_limits` for the container in which the agent itself runs."""
+    if container.id in own_containers():
+        raise Refused("off_limits", f"{container.name} is the container in which the agent itself runs")
+
+
+async def _past_events(container: Container, since_s: float, until_s: float) -> list[dict[str, Any]] | None:
+    """Returns the events of a container between two Unix times; None if its engine doesn't answer at once."""
+    try:
+        async with asyncio.timeout(EVENTS_TIMEOUT_S):
+            return await container.engine.past_events(container.id, since_s, until_s)
+    except (Refused, Unreachable, TimeoutError, ValueError):
+        return None
+
+
+async def _recent_crash(container: Container) -> str | None:
+    """Returns the reason if the engine restarted a container after a crash within the last minute."""
+    started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+    if wall_ms() - started_ms > CRASH_SHOWN_MS:
+        return None
+    return await _last_crash(container, started_ms - CRASH_SHOWN_MS)
+
+
+async def _last_crash(container: Container, since_ms: int) -> str | None:
+    """Returns the reason if the engine restarted a container after a crash since that time. After a restart only the
+    events have the exit status."""
+    if not container.restarts:
+        return None
+    return crash_reason(await _past_events(container, since_ms / 1000, wall_ms() / 1000) or ())
+
+
+def _ended_just_now(container: Container) -> bool:
+    """Returns True if Podman may still tell that somebody had stopped a container, or restart it."""
+    ended_ms = parse_time_ms(container.state.get("FinishedAt")) or 0
+    failed = container_state(container.state)[0] == "failed"
+    return failed and container.engine.is_libpod and wall_ms() - ended_ms < PODMAN_CLEANUP_MS
+
+
+async def control_container(container: Container, verb: str) -> None:
+    """Sends a command to the engine and waits until it is done, however long that takes."""
+    check_not_own(container)
+    if verb == "stop" and container.state.get("Status") == "stopping":
+        return  # Podman is at it, and would send the signal again
+    path = f"/containers/{container.id}"
+    if container.paused:  # Podman stops no paused container
+        await container.engine.post(f"{path}/unpause")
+    if verb != "start" or not container.paused:
+        await container.engine.post(f"{path}/{verb}")
+
+
+async def inspect_container(engine: DockerApi, name: str) -> Container | None:
+    """Inspects a container by name or id; None if there is none."""
+    from urllib.parse import quote
+
+    try:
+        details = await engine.get(f"/containers/{quote(name, safe='')}/json")
+    except Refused as why:
+        if why.code == "unknown":
+            return None
+        raise
+    if not isinstance(details, dict) or not details.get("Id"):
+        return None
+    return Container(
+        engine, str(details["Id"]), str(details.get("Name") or details["Id"]).lstrip("/"), details
+    )
+
+
+def own_cgroup() -> str:
+    """Text of the agent's own cgroup file."""
+    return _read_own("cgroup")
+
+
+def own_containers() -> frozenset[str]:
+    """Ids of the containers in which the agent runs, or whose network it shares."""
+    return find_container_ids(own_cgroup(), _read_own("mountinfo"))
+
+
+_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
+_ENGINE_FILES = frozenset({"/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/run/.containerenv"})
+"""Files that engines mount into a container from a folder with its id."""
+
+
+def find_container_ids(cgroup: str, mountinfo: str) -> frozenset[str]:
+    """Container ids in the texts of /proc/self/cgroup and /proc/self/mountinfo. With cgroup version 2 only the second has
+    one.
+    """
+    mounts = (line.split() for line in mountinfo.splitlines())
+    sources = [fields[3] for fields in mounts if len(fields) > 4 and fields[4] in _ENGINE_FILES]
+    return frozenset(_ID.findall("\n".join([cgroup, *sources])))
+
+
+def _read_own(name: str) -> str:
+    try:
+        return Path("/proc/self", name).read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def age_ms(text: object) -> int | None:
+    at_ms = parse_time_ms(text)
+    return None if at_ms is None else max(0, wall_ms() - at_ms)
+
+
+def parse_log_line(raw: bytes) -> dict[str, Any]:
+    """Parses a line of a container's log, which begins with its time."""
+    stamp, space, text = raw.decode("utf-8", "replace").rstrip("\r").partition(" ")
+    at_ms = parse_time_ms(stamp) if space or stamp else None
+    return {"at_ms": at_ms, "line": escaped(text if at_ms is not None else f"{stamp}{space}{text}")}

@@ -1,0 +1,106 @@
+"""Sockets of the container engines on this host, and the reason where one can't be read."""
+
+from __future__ import annotations
+
+import grp
+import os
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.host.services.process_table import user_of
+from agent.host.services.systemd_dbus import runtime_folder
+
+DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
+PODMAN = Path("/run/podman/podman.sock")
+PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
+"""Folder that Podman makes for its first container."""
+
+
+class EngineSockets(NamedTuple):
+    """Sockets that exist, and one sentence for each engine whose containers can't be shown, with what helps."""
+
+    found: list[Path]
+    notes: list[str]
+
+
+def find_sockets() -> list[Path]:
+    """Existing sockets of Docker and Podman."""
+    return find_engines().found
+
+
+def find_engines() -> EngineSockets:
+    """Finds the sockets of Docker and Podman. If `DOCKER_HOST` is set, only that one counts."""
+    if configured := os.environ.get("DOCKER_HOST", ""):
+        return _configured_socket(configured)
+    uid = os.geteuid()
+    runtime = runtime_folder()
+    own = [] if uid == 0 else [runtime / "docker.sock", runtime / "podman/podman.sock"]
+    found: list[Path] = []
+    notes: list[str] = []
+    for path in (*own, *DOCKER, PODMAN):
+        try:
+            real = path.resolve(strict=True)
+            if real.is_socket() and real not in found:
+                found.append(real)
+        except PermissionError:
+            notes.append(denied_access(path))
+        except OSError:
+            continue
+    if not any("podman" in str(path) for path in found) and (note := _podman_note(uid, bool(found))):
+        notes.append(note)
+    return EngineSockets(found, notes)
+
+
+def denied_access(socket: Path) -> str:
+    """Returns the sentence for a socket that the agent's user may not open."""
+    problem = f"{socket} can't be opened by the agent's user, so its containers are not shown"
+    try:
+        status = socket.stat()
+        group = grp.getgrgid(status.st_gid).gr_name
+        helps = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
+    except (OSError, KeyError):
+        helps = False
+    if not helps:
+        return f"{problem}; an agent that runs as root shows them"
+    user = user_of(os.geteuid())
+    return f"{problem}; `usermod -aG {group} {user}` and a restart of the agent let it (as powerful as root)"
+
+
+def status_command(socket: Path) -> str:
+    """Returns what tells why an engine does not answer."""
+    manager = "systemctl --user" if socket.is_relative_to("/run/user") else "systemctl"
+    return f"`{manager} status {'podman.socket' if 'podman' in str(socket) else 'docker'}` tells why"
+
+
+def _configured_socket(configured: str) -> EngineSockets:
+    path = Path(configured.removeprefix("unix://"))
+    if not path.is_absolute():
+        why = "the agent reads containers only through a Unix socket of its own host"
+        return EngineSockets(
+            [], [f"DOCKER_HOST is {configured}: {why}; start it without DOCKER_HOST, or with unix:///PATH"]
+        )
+    try:
+        if path.resolve(strict=True).is_socket():
+            return EngineSockets([path.resolve()], [])
+        why = "that is no socket"
+    except OSError as error:
+        why = (error.strerror or "it can't be read").lower()
+    return EngineSockets(
+        [], [f"DOCKER_HOST is {configured}: {why}, so no containers are shown; start the agent without it"]
+    )
+
+
+def _podman_note(uid: int, other_engine: bool) -> str | None:
+    """Returns how to switch Podman's socket on. Beside another engine, and for ordinary users, Podman counts only if it
+    has had a container.
+    """
+    home = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share")
+    data = PODMAN_DATA if uid == 0 else home / "containers/storage/libpod"
+    if shutil.which("podman") is None or ((other_engine or uid != 0) and not data.exists()):
+        return None
+    command = "systemctl" if uid == 0 else "systemctl --user"
+    return (
+        f"podman is installed, but its API socket is off, so its containers are not shown; run `{command} "
+        f"enable --now podman.socket`"
+    )

@@ -1,0 +1,126 @@
+"""Services of this host that have failed although no spec adopts them. They are listed by `qd failures`, and mark the node.
+
+A node looks for them by itself only now and then, and again when somebody asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from agent.host.services.engine_sockets import find_sockets
+from agent.host.services.host_services import HostServices
+from agent.host.services.service import FoundService, Service
+from agent.host.services.systemd_dbus import runtime_folder
+from agent.process.event_log import wall_ms
+from agent.process.ticker import tick
+from discovery.errors import Unreachable
+
+CHECK_EVERY_S = 10.0
+CONTAINERS_EVERY_S = 30.0
+"""Each container costs a question to its engine."""
+FRESH_S = 2.0
+"""Age of a result that is returned again."""
+ANSWER_TIMEOUT_S = 0.5
+"""Time for a check when somebody asks. After that the last result is returned."""
+
+
+class FailedServices:
+    """Failed units and containers of one host.
+
+    `is_reporter()` is False while another node of the mesh reports this host. `on_change(names)` is called when others
+    have failed than before.
+    """
+
+    def __init__(
+        self,
+        host_services: HostServices,
+        *,
+        is_reporter: Callable[[], bool],
+        on_change: Callable[[Sequence[str]], None],
+    ) -> None:
+        self._host_services = host_services
+        self.is_reporter = is_reporter
+        self._on_change = on_change
+        self._lock = asyncio.Lock()
+        self._checked_at = float("-inf")
+        self._containers_changed_ns: int | None = -1
+        self._containers_at = float("-inf")
+        self._containers: list[Service] = []
+        self._failed: dict[tuple[str, str], dict[str, Any]] = {}
+
+    async def run(self) -> None:
+        """Looks for failed services as long as the node runs."""
+        while True:
+            await self._check()
+            await tick(CHECK_EVERY_S)
+
+    async def rows(self) -> list[dict[str, Any]]:
+        """Returns a row of `qd failures` for each failed service, the oldest first."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                await self._check(asked=True)
+        now_ms = wall_ms()
+        rows = [{**row, "age_ms": max(0, now_ms - row["at_ms"])} for row in self._failed.values()]
+        return sorted(rows, key=lambda row: row["at_ms"])
+
+    async def _check(self, *, asked: bool = False) -> None:
+        async with self._lock:
+            if time.monotonic() - self._checked_at > FRESH_S:
+                self._update(await self._find(asked) if self.is_reporter() else [])
+                self._checked_at = time.monotonic()
+
+    async def _find(self, asked: bool) -> list[Service]:
+        changed_ns, now = _containers_changed_ns(), time.monotonic()
+        must_ask = changed_ns is None or self._host_services.needs_polling
+        is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
+        if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
+            self._containers_at = now
+            with contextlib.suppress(Unreachable):  # then those that had failed before are still shown
+                self._containers = await self._host_services.failed_containers()
+                self._containers_changed_ns = changed_ns
+        found = [*await self._host_services.failed_units(), *self._containers]
+        return [
+            row for row in found if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
+        ]
+
+    def _update(self, services: Sequence[Service]) -> None:
+        before, now_ms = self._failed, wall_ms()
+        self._failed = {}
+        for service in services:
+            key = (service.kind, service.name)
+            # In whole seconds, so that it is the same failure to alerts after the agent was started again.
+            began_ms = round(now_ms - (service.since_ms or 0), -3)
+            self._failed[key] = {
+                "at_ms": before[key]["at_ms"] if key in before else began_ms,
+                "age_ms": None,
+                "source": service.kind,
+                "action": None,
+                "target": service.name,
+                "reason": service.reason or service.state,
+                "retry_after_ms": None,
+                "until_ms": None,
+                "from_replica": None,
+            }
+        if before.keys() != self._failed.keys():
+            self._on_change([name if kind == "unit" else f"{kind} {name}" for kind, name in self._failed])
+
+
+def _containers_changed_ns() -> int | None:
+    """Returns when a container of Podman was last made, removed or started, or ended, and None if only the engines know.
+    Podman's service is started for each question and leaves lines in the journal, so it is not asked without need."""
+    if any("podman" not in str(path) for path in find_sockets()):
+        return None
+    exits, containers = Path("/run/libpod/exits"), Path("/run/containers/storage")
+    if os.geteuid() != 0:
+        exits, containers = runtime_folder() / "libpod/tmp/exits", runtime_folder() / "containers"
+    changed_ns = 0
+    for folder in (exits, *containers.glob("*-containers")):
+        with contextlib.suppress(OSError):
+            changed_ns = max(changed_ns, folder.stat().st_mtime_ns)
+    return changed_ns

@@ -1,0 +1,294 @@
+"""Services of one host in one list: the node's daemons, systemd services and containers; and the host's processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agent.core.ops.message import Service as ServiceArgs
+from agent.core.spec.unit_names import possible_names
+from agent.daemons.log_query import LogQuery, select_lines
+from agent.host.services.containers import Containers, check_not_own, own_cgroup
+from agent.host.services.process_table import (
+    Process,
+    ProcessScan,
+    ProcessTable,
+    Usage,
+    age_ms,
+    command_of,
+    process_tree,
+    user_of,
+)
+from agent.host.services.service import (
+    DAEMON_STATES,
+    FoundService,
+    Service,
+    State,
+    find_service,
+    parse_cgroup,
+    short_list,
+    sort_services,
+)
+from agent.host.services.systemd_services import SystemdServices, user_bus_notes
+from agent.process.process_id import boot_id
+from discovery.errors import Refused
+
+ROWS_MAX = 2000
+Row = dict[str, Any]
+
+
+class HostRows(NamedTuple):
+    """Rows of a list, and notes on missing information."""
+
+    rows: list[Row]
+    notes: list[str]
+
+
+class UnknownService(Refused):
+    """No service has that name. `notes` name the managers that could not be asked for it."""
+
+    def __init__(self, sentence: str, notes: Sequence[str]) -> None:
+        super().__init__("unknown", "; ".join([sentence, *notes]))
+        self.notes = notes
+
+
+class HostServices:
+    """Services and processes on the host of one node.
+
+    `daemons()` returns the node's own daemons as in `qd daemons`. `adopted()` maps (kind, name) of each adopted service
+    to its daemon in the spec. `stopped_by(name)` returns who stopped a service, by the admin chain.
+    """
+
+    def __init__(
+        self,
+        who: Mapping[str, Any],
+        *,
+        daemons: Callable[[], list[Row]],
+        adopted: Callable[[], Mapping[tuple[str, str], str]],
+        stopped_by: Callable[[str], str | None],
+    ) -> None:
+        host = {"host": os.uname().nodename, "boot": boot_id()[:8], "root": os.geteuid() == 0}
+        self._node_fields = {**who, **host}
+        self._node = str(who["node"])
+        self._daemons = daemons
+        self._adopted = adopted
+        self._units = SystemdServices(lambda: self._adopted_names("unit"))
+        self._containers = Containers(
+            lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}")
+        )
+        self._processes = ProcessTable()
+
+    def _adopted_names(self, kind: str) -> dict[str, str]:
+        return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
+
+    async def services(self, every: bool) -> HostRows:
+        """Lists services, trouble first: all of them, or the short list."""
+        (units, unit_notes), (containers, ids, more_notes, _), scan = await asyncio.gather(
+            self._units.rows(every), self._containers.rows(), self._processes.sample()
+        )
+        daemons = [_daemon_service(row) for row in self._daemons()]
+        reasons = {daemon.name: daemon.reason for daemon in daemons}
+        adopted = [
+            msgspec.structs.replace(row, reason=row.reason or reasons.get(row.wanted_as or ""))
+            if row.state != "running"
+            else row
+            for row in (*units, *containers)
+        ]
+        found = [*daemons, *adopted]
+        shown = sort_services(found if every else short_list(found))[:ROWS_MAX]
+        owners = ProcessOwners(scan, ids, daemons)
+        rows = [{**self._node_fields, **msgspec.to_builtins(owners.with_usage(row))} for row in shown]
+        for row in rows:
+            del row["bad"]  # the state already shows this
+        return HostRows(rows, unit_notes + more_notes)
+
+    async def processes(self, by: str, limit: int) -> HostRows:
+        """Lists the processes that use most CPU time or memory."""
+        scan, (_, ids, notes, _) = await asyncio.gather(self._processes.sample(), self._containers.rows())
+        owners = ProcessOwners(scan, ids, [_daemon_service(row) for row in self._daemons()])
+
+        def weight(process: Process) -> tuple[float, float]:
+            cpu, memory = scan.cpu.get(process.pid, 0.0), process.private + process.shared
+            return (memory, cpu) if by == "mem" else (cpu, memory)
+
+        largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
+        rows = [
+            {
+                **self._node_fields,
+                "pid": process.pid,
+                "user": user_of(process.uid),
+                "cpu": round(scan.cpu.get(process.pid, 0.0), 4),
+                "mem_bytes": process.private + process.shared,
+                "since_ms": age_ms(process.start),
+                "command": command_of(process.pid),
+                "service": owners.service_of(process),
+            }
+            for process in largest
+        ]
+        unnamed = any(process.container is not None and process.container not in ids for process in largest)
+        return HostRows(rows, notes if unnamed else [])
+
+    async def failed_units(self) -> list[Service]:
+        """Returns the systemd services that have failed."""
+        return await self._units.failed()
+
+    async def failed_containers(self) -> list[Service]:
+        """Returns the containers that ended badly."""
+        return await self._containers.failed()
+
+    @property
+    def images(self) -> dict[str, str]:
+        """Image of each container, as of the last time when containers were listed."""
+        return self._containers.images
+
+    @property
+    def needs_polling(self) -> bool:
+        """True if some container had a health check or a recent crash when the containers were last listed."""
+        return self._containers.needs_polling
+
+    async def find(self, args: ServiceArgs) -> FoundService:
+        """Finds the unit or container for a name that no daemon has. Refused `unknown`, with the engines that could not be
+        asked, or `ambiguous`.
+        """
+        kind, name = args.kind if ":" in args.name else "", args.name.rpartition(":")[2]
+        unit, unit_names = None, possible_names(name) if kind in ("", "unit") else []
+        while unit is None and unit_names:
+            unit = await self._units.find_unit(asked := unit_names.pop(0))
+        containers = await self._containers.look_up(name) if kind in ("", "container") else None
+        units = {asked} if unit is not None else set()
+        names = {name} if containers is not None and containers.container is not None else set()
+        try:
+            found = find_service(args.name, units, names, self._node)
+        except Refused as why:
+            if why.code != "unknown":
+                raise
+            notes = [*user_bus_notes(), *(containers.notes if containers is not None else ())]
+            raise UnknownService(why.sentence, notes) from None
+        return FoundService("unit", unit[1]) if found.kind == "unit" and unit is not None else found
+
+    def daemon_of(self, found: FoundService) -> str | None:
+        """Returns the daemon of the spec that adopts this service, or None."""
+        return self._adopted().get((found.kind, found.name))
+
+    async def canonical_name(self, args: ServiceArgs) -> str:
+        """Returns the name that a signed operation has to use: a daemon's plain name, or `KIND:NAME` for others.
+
+        An unknown or ambiguous name is returned unchanged; the operation is then refused with the reason.
+        """
+        plain = args.plain
+        if plain in {row["name"] for row in self._daemons()}:
+            return plain
+        try:
+            found = await self.find(args)
+        except Refused:
+            return args.name
+        return self.daemon_of(found) or f"{found.kind}:{found.name}"
+
+    async def check(self, found: FoundService) -> None:
+        """Refused if nobody may start or stop this service, or if this agent's user may not."""
+        if found.kind == "unit":
+            await self._units.check(found.name, own_unit(), self._node)
+        elif (container := await self._containers.find(found.name)) is not None:
+            check_not_own(container)
+
+    async def control(self, verb: str, found: FoundService) -> tuple[str, State, str | None]:
+        """Starts, stops or restarts a service and returns (result, state, reason)."""
+        if found.kind == "unit":
+            return await self._units.control(verb, found.name, own_unit(), self._node)
+        return await self._containers.control(verb, found.name, self._node)
+
+    async def find_log(self, name: str) -> FoundService:
+        """Finds the unit or container whose log has that name; for an adopted service this is the daemon's name.
+        Refused `unknown`.
+        """
+        plain = name.removeprefix("daemon:")
+        for (kind, service), daemon in self._adopted().items():
+            if daemon == plain:
+                return FoundService("unit" if kind == "unit" else "container", service)
+        if plain in {row["name"] for row in self._daemons()}:
+            raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
+        return await self.find(ServiceArgs(name))
+
+    async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[dict[str, Any], None]:
+        """Yields the wanted lines of a unit or container, oldest first."""
+        if found.kind == "unit":
+            lines = self._units.read_log(found.name, query)
+        else:
+            # numbers count from the oldest line
+            since_ms = query.since_ms if query.from_line is None else None
+            every = self._containers.read_log(found.name, query.lines_to_read, query.follow, since_ms)
+            lines = select_lines(every, query)
+        async with contextlib.aclosing(lines):
+            async for line in lines:
+                yield line
+
+
+def own_unit() -> str | None:
+    """systemd unit in which this agent runs, or None."""
+    unit = parse_cgroup(own_cgroup())[0]
+    return None if unit is None else unit.rpartition("/")[2]
+
+
+def _daemon_service(row: Mapping[str, Any]) -> Service:
+    """Converts a row of `qd daemons` to a `Service`."""
+    state = str(row.get("state"))
+    hold_reason = row.get("held_back")
+    return Service(
+        name=str(row["name"]),
+        kind="daemon",
+        state=DAEMON_STATES.get(state, "stopped"),
+        reason=row.get("reason") or hold_reason or None,
+        since_ms=row.get("age_ms"),
+        pid=row.get("pid"),
+        restarts=row.get("restarts"),
+        enabled=row.get("intent") == "run" and not str(hold_reason or "").startswith("stopped"),
+        health=row.get("health"),
+    )
+
+
+class ProcessOwners:
+    """Maps each process to its service."""
+
+    def __init__(self, scan: ProcessScan, ids: Mapping[str, str], daemons: Iterable[Service]) -> None:
+        self._scan = scan
+        self._members: dict[tuple[str, str], list[Process]] = {}
+        self._names: dict[int, str] = {}
+        own_manager = f"user@{os.geteuid()}.service" if os.geteuid() != 0 else ""
+        for process in scan.processes.values():
+            if process.container is not None:
+                self._add(("container", ids.get(process.container, process.container[:12])), process)
+            elif process.unit is not None:
+                manager, _, unit = process.unit.rpartition("/")
+                if manager == own_manager:
+                    self._add(("unit", unit), process)
+                elif manager:  # another user's services are listed as one
+                    self._add(("unit", manager), process)
+                else:
+                    self._add(("system unit", unit), process)
+                self._names[process.pid] = unit
+        for daemon in daemons:
+            if daemon.pid is not None and daemon.pid != os.getpid():
+                for process in process_tree(scan.processes, daemon.pid):
+                    self._add(("daemon", daemon.name), process)
+
+    def _add(self, key: tuple[str, str], process: Process) -> None:
+        self._members.setdefault(key, []).append(process)
+        self._names[process.pid] = key[1]
+
+    def service_of(self, process: Process) -> str | None:
+        return self._names.get(process.pid)
+
+    def with_usage(self, row: Service) -> Service:
+        """Adds the resource use to a service. It is unknown for daemons inside the agent process."""
+        members = self._members.get((row.kind, row.name)) or self._members.get(
+            (f"system {row.kind}", row.name)
+        )
+        if row.state == "stopped" or members is None:
+            members = []
+        usage: Usage = self._scan.usage_of(members)
+        return msgspec.structs.replace(row, cpu=usage.cpu, mem_bytes=usage.mem_bytes)

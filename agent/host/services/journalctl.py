@@ -1,0 +1,251 @@
+"""Journal of a systemd unit, and the line in which a failed unit gave its reason."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+from collections.abc import AsyncGenerator, Iterable
+from math import inf
+from pathlib import Path
+from typing import Any
+
+from agent.daemons.daemon_log import escaped
+from agent.daemons.log_query import LogQuery, Position, next_position, split_position
+from agent.host.services.process_table import user_of
+from agent.process.system.log_levels import level_of
+from discovery.errors import Refused
+
+ENTRY_MAX_BYTES = 1 << 20
+LINE_MAX_CHARS = 1 << 16
+"""Longer than what journald takes from a program's output as one line."""
+JOURNAL_FOLDERS = (Path("/var/log/journal"), Path("/run/log/journal"))
+TOO_LONG = "… a message of more than 1 MiB is left out; journalctl on the host shows it"
+NO_JOURNAL = (
+    "its host keeps no journal; set Storage=persistent in /etc/systemd/journald.conf there, and restart "
+    "systemd-journald"
+)
+MESSAGE_TIMEOUT_S = 1.0
+LINES_READ = 30
+"""Journal lines that are searched after a unit failed."""
+MESSAGES_KEPT = 200
+_GREPPED = re.compile(r"(?!.*(  |\\))[ -~]+")
+"""Texts that are in a message as in its lines, where control characters are replaced."""
+MESSAGE_MAX_CELLS = 160
+
+
+async def read_journal(
+    name: str, query: LogQuery, *, own: bool, namespace: str = ""
+) -> AsyncGenerator[dict[str, Any], None]:
+    """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line", "by"}`, with `number` where places are
+    asked for. Reads no more of the journal than that needs. With `own` the unit belongs to this user's manager. `namespace`
+    names the journal that the unit writes to beside the usual one.
+    """
+    if not may_read_journal(own=own):
+        raise Refused("not_permitted", f"{name}: {no_permission()}")
+    backwards = query.limit is not None and not (query.follow or query.oldest)
+    options = [f"--{'user-' if own else ''}unit={name}", *_options(query, backwards)]
+    if namespace:
+        options.append(f"--namespace=+{namespace}")
+    newest: list[dict[str, Any]] = []
+    async with contextlib.aclosing(_matching(_read_messages(name, options), query, backwards)) as lines:
+        async for line in lines:
+            if backwards:
+                newest.append(line)
+            else:
+                yield line
+    for line in reversed(newest):
+        yield line
+
+
+async def _matching(
+    messages: AsyncGenerator[list[dict[str, Any]], None], query: LogQuery, backwards: bool
+) -> AsyncGenerator[dict[str, Any], None]:
+    """Yields the wanted lines in the order in which they are read, and stops when there are enough."""
+    left = inf if query.limit is None or query.follow else query.limit
+    async with contextlib.aclosing(messages):
+        async for message in messages:
+            lines = _between(message, query)
+            for line in reversed(lines) if backwards else lines:
+                if left <= 0 or (backwards and (line["at_ms"] or inf) < (query.since_ms or 0)):
+                    return
+                if query.matches(line["at_ms"], line["line"]):
+                    left -= 1
+                    yield line
+            if left <= 0:
+                return
+
+
+def _options(query: LogQuery, backwards: bool) -> list[str]:
+    """Returns the options by which journalctl selects messages. It selects some more than are wanted."""
+    options = ["--reverse"] if backwards else ["--follow"] if query.follow else []
+    place = query.to_line if backwards else query.from_line
+    if isinstance(place, str):
+        options.append(f"--cursor={split_position(place)[0]}")
+    elif query.since_ms is not None:
+        options.append(f"--since=@{query.since_ms / 1000:.3f}")
+    if query.until_ms is not None and not query.follow:
+        options.append(f"--until=@{(query.until_ms + 1) / 1000:.3f}")
+    if _GREPPED.fullmatch(query.text):
+        options.append(f"--grep={re.escape(query.text)}")
+    if query.follow and query.selects:
+        options.append("--lines=all")
+    elif (
+        query.limit is not None and not query.looks_at_lines and (isinstance(place, str) or not query.oldest)
+    ):
+        options.append(
+            f"--lines={query.limit + isinstance(place, str)}"
+        )  # the message at a cursor may be left out
+    return options
+
+
+def _between(lines: list[dict[str, Any]], query: LogQuery) -> list[dict[str, Any]]:
+    """Returns the lines of a message that are between the places of a query."""
+    first, end = 0, len(lines)
+    if isinstance(query.from_line, str) and lines[0]["number"] == _message_place(query.from_line):
+        first = split_position(query.from_line)[1]
+    if isinstance(query.to_line, str) and lines[0]["number"] == _message_place(query.to_line):
+        end = split_position(query.to_line)[1]
+    with_places = query.from_line is not None
+    return [line if with_places else {**line, "number": None} for line in lines[first:end]]
+
+
+def _message_place(place: str) -> str:
+    return f"{split_position(place)[0]}#0"
+
+
+async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[dict[str, Any]], None]:
+    """Yields the lines of each message that journalctl prints."""
+    argv = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
+    # without --all, fields over 4 KiB are null
+    argv += ["--all", "--output-fields=MESSAGE,SYSLOG_IDENTIFIER"]
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *argv,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            limit=ENTRY_MAX_BYTES,
+        )
+    except OSError as why:
+        raise Refused("unsupported", f"{name}: journalctl can't be run here: {why.strerror}") from why
+    assert process.stdout is not None and process.stderr is not None
+    any_line = in_long_entry = False
+    place: Position = 0
+    try:
+        while True:
+            try:
+                raw = await process.stdout.readline()
+            except ValueError:  # an entry beyond the limit, which comes in several parts
+                if not in_long_entry:
+                    yield [{"at_ms": None, "line": TOO_LONG, "by": None, "number": next_position(place)}]
+                any_line = in_long_entry = True
+                continue
+            if not raw:
+                break
+            if lines := parse_entry(raw):
+                any_line, in_long_entry = True, False
+                place = lines[-1]["number"]
+                yield lines
+        if not any_line and (message := (await process.stderr.read()).decode("utf-8", "replace").strip()):
+            reason = no_permission() if "permission" in message else message.splitlines()[0][:200]
+            raise Refused("not_permitted", f"{name}: {reason}")
+        if not any_line and not any(
+            file for folder in JOURNAL_FOLDERS for file in folder.glob("*/*.journal")
+        ):
+            raise Refused("unsupported", f"{name}: {NO_JOURNAL}")
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+
+
+def may_read_journal(*, own: bool, folders: Iterable[Path] = JOURNAL_FOLDERS) -> bool:
+    """Returns False if this user may not read the journal of the system's services, or with `own` that of the user's own.
+    journalctl then shows an empty log without a word if the user may read any other journal.
+    """
+    found = [file for folder in folders for file in folder.glob("*/system.journal")]
+    if own:
+        found = [file for folder in folders for file in folder.glob(f"*/user-{os.getuid()}.journal")] or found
+    return not found or any(os.access(file, os.R_OK) for file in found)
+
+
+def no_permission() -> str:
+    """Returns why the journal can't be read, and what helps."""
+    user = user_of(os.geteuid())
+    return (
+        f"user {user}, which runs the agent, may not read the journal; `usermod -aG systemd-journal {user}` as root "
+        f"allows it, once `systemctl restart user@{os.geteuid()}` has started the agent again"
+    )
+
+
+def parse_entry(raw: bytes) -> list[dict[str, Any]]:
+    """Lines of one message from `journalctl --output=json`; a message may have several."""
+    try:
+        entry = json.loads(raw)
+    except ValueError:
+        return []
+    message = entry.get("MESSAGE") if isinstance(entry, dict) else None
+    if isinstance(message, list):  # journalctl's form for bytes that are not valid text
+        message = bytes(b & 255 for b in message if isinstance(b, int)).decode("utf-8", "replace")
+    if not isinstance(message, str):
+        return []
+    stamp, identifier = str(entry.get("__REALTIME_TIMESTAMP", "")), entry.get("SYSLOG_IDENTIFIER")
+    at_ms = int(stamp) // 1000 if stamp.isdecimal() else None
+    cursor = entry.get("__CURSOR")
+    return [
+        {"at_ms": at_ms, "line": _cut(escaped(line)), "by": identifier, "number": f"{cursor}#{at}"}
+        for at, line in enumerate(message.splitlines() or [""])
+    ]
+
+
+def _cut(line: str) -> str:
+    return line if len(line) <= LINE_MAX_CHARS else line[:LINE_MAX_CHARS] + "…"
+
+
+def failure_line(lines: list[dict[str, Any]]) -> str:
+    """Reason that a failed unit gave since its last start: its first error line, or else its last line."""
+    messages: list[str] = []
+    # systemd's process for the program may log its error before the manager logs "Started"
+    early: list[str] = []
+    restarts = False
+    for line in lines:
+        if line["by"] != "systemd":
+            messages.append(line["line"])
+            early += [line["line"]] if str(line["by"]).startswith("(") else []
+        elif line["line"].startswith("Started "):
+            messages, early = early, []
+        elif "Scheduled restart job" in line["line"]:
+            restarts = True
+        elif line["line"].startswith("Stopped ") and restarts:
+            restarts = False  # keeps the error of the last run, in case the start limit allows no further one
+        elif line["line"].startswith(("Starting ", "Stopped ")):
+            messages, early = [], []
+    from agent.core.views.safe_text import (
+        shorten,  # imported here because an agent needs it only after a failure
+    )
+
+    messages = [line for line in messages if not line[:1].isspace()] or messages  # without continued lines
+    chosen = next((line for line in messages if level_of(line) == "error"), messages[-1] if messages else "")
+    return shorten(chosen, MESSAGE_MAX_CELLS)
+
+
+class FailureMessages:
+    """Cache of the units' failure messages. Each failure is looked up once."""
+
+    def __init__(self) -> None:
+        self._messages: dict[tuple[str, int], str] = {}
+
+    async def message_of(self, name: str, failed_at: int, *, own: bool) -> str:
+        """Message of the failure at `failed_at`, the time by its manager. Empty if there is none."""
+        key = (name, failed_at)
+        if key not in self._messages:
+            lines: list[dict[str, Any]] = []
+            with contextlib.suppress(Refused, TimeoutError):
+                async with asyncio.timeout(MESSAGE_TIMEOUT_S):
+                    lines = [line async for line in read_journal(name, LogQuery(LINES_READ), own=own)]
+            self._messages = dict(list(self._messages.items())[-MESSAGES_KEPT:]) | {key: failure_line(lines)}
+        return self._messages[key]

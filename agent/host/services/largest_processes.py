@@ -1,0 +1,98 @@
+"""Largest processes of this host: those that use most memory or CPU time. One small file is read of each process, and
+more only of the few that are returned."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from heapq import nlargest
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.host.services.process_table import (
+    KERNEL_THREAD,
+    age_ms,
+    command_of,
+    read_process,
+    read_text,
+    user_of,
+)
+
+BY_MEMORY, BY_CPU = 6, 4
+"""Number of processes that are returned by each of the two."""
+CPU_MIN = 0.01
+"""Share of the host's processors below which a process is not returned for its CPU use."""
+COMMAND_MAX_CHARS = 200
+YIELD_EVERY = 64
+"""Number of processes that are read between two pauses: less than a millisecond of work."""
+_TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+
+
+class _Use(NamedTuple):
+    """Memory of a process in pages, and the CPU time in clock ticks that it has used since it started at `start`."""
+
+    pages: int
+    ticks: int
+    start: int
+
+
+class LargestProcesses:
+    """Reads the largest processes on request. CPU use counts since the request before."""
+
+    def __init__(self, proc: Path = Path("/proc")) -> None:
+        self._proc = proc
+        self._uses: dict[int, _Use] = {}
+        self._kernel_threads: set[str] = set()
+        """Threads of the kernel, often most of the table. They aren't read again."""
+        self._read_at = time.monotonic()
+
+    async def rows(self) -> list[dict[str, Any]]:
+        """Returns a row for each process as in `qd top`, the one with most memory first."""
+        before, passed_s = self._uses, max(0.001, time.monotonic() - self._read_at)
+        uses = self._uses = await self._read_uses()
+        self._read_at = time.monotonic()
+        ticks = passed_s * _TICKS_A_SECOND * (os.cpu_count() or 1)
+        cpu = {pid: _ticks_since(before.get(pid), use) / ticks for pid, use in uses.items()} if before else {}
+        chosen = dict.fromkeys(nlargest(BY_MEMORY, uses, key=lambda pid: uses[pid].pages))
+        chosen |= dict.fromkeys(
+            pid for pid in nlargest(BY_CPU, cpu, key=cpu.__getitem__) if cpu[pid] >= CPU_MIN
+        )
+        rows = []
+        for pid in chosen:
+            if (process := read_process(f"{self._proc}/{pid}", pid)) is not None:
+                unit = (process.unit or "").rpartition("/")[2]
+                row = {"pid": pid, "user": user_of(process.uid)}
+                row |= {"cpu": round(min(1.0, cpu[pid]), 4) if pid in cpu else None}
+                row |= {"mem_bytes": process.private + process.shared, "since_ms": age_ms(process.start)}
+                row |= {"command": command_of(pid)[:COMMAND_MAX_CHARS]}
+                rows.append(row | {"service": unit or (process.container or "")[:12] or None})
+        return sorted(rows, key=lambda row: -row["mem_bytes"])
+
+    async def _read_uses(self) -> dict[int, _Use]:
+        found = {}
+        names = {name for name in os.listdir(self._proc) if name.isdecimal()}  # noqa: PTH208
+        self._kernel_threads &= names
+        for count, name in enumerate(names - self._kernel_threads, 1):
+            if count % YIELD_EVERY == 0:
+                await asyncio.sleep(0)
+            if (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
+                found[int(name)] = use
+            else:
+                self._kernel_threads.add(name)
+        return found
+
+
+def _read_use(path: str) -> _Use | None:
+    try:
+        fields = read_text(path).rpartition(")")[2].split(None, 22)
+        if int(fields[6]) & KERNEL_THREAD:
+            return None
+        return _Use(int(fields[21]), int(fields[11]) + int(fields[12]), int(fields[19]))
+    except (OSError, IndexError, ValueError):
+        return None
+
+
+def _ticks_since(before: _Use | None, use: _Use) -> int:
+    """Returns the CPU time since an earlier reading. A process that began after it counts from its start."""
+    return max(0, use.ticks - (before.ticks if before is not None and before.start == use.start else 0))

@@ -1,0 +1,81 @@
+"""Interface of a manager of services, and the connection that it keeps open while services are watched."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from agent.host.services.adoption_rules import ObservedState
+from discovery.errors import QuarterdeckError
+
+RETRY_S = (2.0, 60.0)
+"""First and longest delay before a lost manager is connected again."""
+
+
+class ServiceManager(Protocol):
+    """Manager of one kind of service."""
+
+    def watch(self, name: str, callback: Callable[[], None]) -> None:
+        """Calls `callback` after every possible change of a service, and after the manager was unreachable."""
+
+    def unwatch(self, name: str) -> None: ...
+    async def observe(self, name: str) -> ObservedState:
+        """Returns the state of a service. Unreachable while the manager does not answer."""
+
+    async def start(self, name: str, triggers: Sequence[str] = ()) -> None:
+        """Starts a service, and before it the triggers that `stop` returned."""
+
+    async def stop(self, name: str) -> Sequence[str]:
+        """Stops a service. Returns the sockets, timers and paths that were stopped with it, as they would start it."""
+
+    async def kill(self, name: str) -> None: ...
+    def close(self) -> None: ...
+
+
+class ManagerWatch:
+    """Connection that exists while services are watched, and is opened again after it was lost."""
+
+    def __init__(self) -> None:
+        self._callbacks: dict[str, Callable[[], None]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def watch(self, name: str, callback: Callable[[], None]) -> None:
+        self._callbacks[name] = callback
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(
+                self._keep_connected(), name=type(self).__name__
+            )
+
+    def unwatch(self, name: str) -> None:
+        self._callbacks.pop(name, None)
+        if not self._callbacks:
+            self.close()
+
+    def close(self) -> None:
+        self._callbacks.clear()
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def _notify_all(self) -> None:
+        for callback in tuple(self._callbacks.values()):
+            callback()
+
+    async def _keep_connected(self) -> None:
+        wait_s = RETRY_S[0]
+        while True:
+            started_at = time.monotonic()
+            with contextlib.suppress(QuarterdeckError, OSError):
+                await self._receive_changes()
+            if time.monotonic() - started_at > RETRY_S[1]:
+                wait_s = RETRY_S[0]
+            self._notify_all()
+            await asyncio.sleep(wait_s)
+            wait_s = min(RETRY_S[1], wait_s * 2)
+
+    async def _receive_changes(self) -> None:
+        """Receives changes until the connection is lost."""
+        raise NotImplementedError

@@ -1,0 +1,179 @@
+"""Process table of this host, read from /proc: the resources that each process and each service uses.
+
+CPU use needs two samples. The last sample is kept for repeated requests; otherwise the second follows after
+SAMPLE_INTERVAL_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import pwd
+import time
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.host.services.service import parse_cgroup
+
+SAMPLE_INTERVAL_S = 0.4
+SAMPLE_AGE_S = (0.35, 15.0)
+"""Youngest and oldest age at which an earlier sample can be reused."""
+COMMAND_MAX_CHARS = 400
+KERNEL_THREAD = 0x00200000
+"""PF_KTHREAD of the kernel's include/linux/sched.h. In a container process 2 is an ordinary one."""
+_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+class Process(NamedTuple):
+    """Process in one sample."""
+
+    pid: int
+    parent: int
+    session: int
+    start: int
+    """Start time in clock ticks after the boot."""
+    used_s: float
+    """CPU time used so far, in seconds."""
+    private: int
+    """Memory of its own, in bytes."""
+    shared: int
+    """Memory that other processes may use too, in bytes: files and shared memory."""
+    uid: int
+    unit: str | None
+    container: str | None
+    """Id of its container."""
+
+
+class Usage(NamedTuple):
+    """Resource use: share of the host's processors, 0 to 1, and memory in bytes."""
+
+    cpu: float | None
+    mem_bytes: int | None
+
+
+class ProcessScan(NamedTuple):
+    """Processes at one moment, and the share of the host's CPU time that each used since the previous sample."""
+
+    at: float
+    processes: Mapping[int, Process]
+    cpu: Mapping[int, float]
+
+    def usage_of(self, members: Iterable[Process]) -> Usage:
+        """Total use of these processes. Shared memory counts once, by the largest share of any of them."""
+        processes = list(members)
+        if not processes:
+            return Usage(None, None)
+        cpu = sum(self.cpu.get(process.pid, 0.0) for process in processes)
+        memory = sum(process.private for process in processes) + max(process.shared for process in processes)
+        return Usage(round(min(1.0, cpu), 4), memory)
+
+
+class ProcessTable:
+    """Samples the processes of this host on request."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._last_sample: tuple[float, dict[int, Process]] | None = None
+        self._lock = asyncio.Lock()
+
+    async def sample(self) -> ProcessScan:
+        """Current processes, with their recent CPU use."""
+        async with self._lock:
+            before = self._last_sample
+            if before is None or not SAMPLE_AGE_S[0] <= self._clock() - before[0] <= SAMPLE_AGE_S[1]:
+                before = self._clock(), await asyncio.to_thread(scan_processes)
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
+            at, found = self._clock(), await asyncio.to_thread(scan_processes)
+            self._last_sample = at, found
+        return ProcessScan(at, found, cpu_shares(before[1], found, at - before[0], os.cpu_count() or 1))
+
+
+def cpu_shares(
+    before: Mapping[int, Process], now: Mapping[int, Process], passed_s: float, processors: int
+) -> dict[int, float]:
+    """CPU share of each process between two samples. A process that began between them counts from its start."""
+    result = {}
+    for pid, process in now.items():
+        earlier = before.get(pid)
+        used_s = process.used_s - (earlier.used_s if earlier and earlier.start == process.start else 0.0)
+        result[pid] = min(1.0, max(0.0, used_s) / max(passed_s, 0.001) / processors)
+    return result
+
+
+def scan_processes(proc: Path = Path("/proc")) -> dict[int, Process]:
+    """Reads all processes except kernel threads. Processes that end during the scan are left out."""
+    result = {}
+    for entry in os.scandir(proc):
+        if entry.name.isdecimal() and (process := read_process(entry.path, int(entry.name))) is not None:
+            result[process.pid] = process
+    return result
+
+
+def read_process(path: str, pid: int) -> Process | None:
+    try:
+        stat = read_text(f"{path}/stat").rpartition(")")[2].split()
+        parent = int(stat[1])
+        if int(stat[6]) & KERNEL_THREAD:
+            return None
+        memory = read_text(f"{path}/statm").split()
+        resident, shared = int(memory[1]) * _PAGE_BYTES, int(memory[2]) * _PAGE_BYTES
+        unit, container = parse_cgroup(read_text(f"{path}/cgroup"))
+        used_s = (int(stat[11]) + int(stat[12])) * _TICK_S
+        uid = os.stat(path).st_uid  # noqa: PTH116
+        return Process(
+            pid, parent, int(stat[3]), int(stat[19]), used_s, resident - shared, shared, uid, unit, container
+        )
+    except (OSError, IndexError, ValueError):
+        return None
+
+
+def read_text(path: str) -> str:
+    """Reads a small file of /proc with one call, because there are thousands of them."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 1 << 14).decode("utf-8", "replace")
+    finally:
+        os.close(fd)
+
+
+def process_tree(processes: Mapping[int, Process], leader: int) -> list[Process]:
+    """Processes of a daemon: the leader, its session, and all their descendants."""
+    members: dict[int, Process] = {}
+    children: dict[int, list[Process]] = {}
+    for process in processes.values():
+        children.setdefault(process.parent, []).append(process)
+    waiting = [
+        process for process in processes.values() if process.pid == leader or process.session == leader
+    ]
+    while waiting:
+        process = waiting.pop()
+        if process.pid not in members:
+            members[process.pid] = process
+            waiting += children.get(process.pid, ())
+    return list(members.values())
+
+
+def command_of(pid: int) -> str:
+    """Command line of a process, or its bare name if it has none."""
+    try:
+        words = Path(f"/proc/{pid}/cmdline").read_bytes()[: COMMAND_MAX_CHARS * 4]
+        command = words.rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace").strip()
+        return command[:COMMAND_MAX_CHARS] or f"[{read_text(f'/proc/{pid}/comm').strip()}]"
+    except OSError:
+        return ""
+
+
+@functools.lru_cache(maxsize=256)
+def user_of(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def age_ms(start: int) -> int:
+    """Age of a process that started `start` clock ticks after the boot, in milliseconds."""
+    return max(0, round((time.clock_gettime(time.CLOCK_BOOTTIME) - start * _TICK_S) * 1000))

@@ -1,0 +1,232 @@
+"""Common form of everything that runs on a host, with rules for short lists, names, states and protected units. Pure."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from agent.core.spec.unit_names import is_protected, possible_names
+from discovery.errors import Refused
+
+Kind = Literal["daemon", "unit", "container"]
+State = Literal["running", "failed", "stopped", "starting", "stopping", "restarting"]
+STATES: tuple[State, ...] = ("failed", "restarting", "stopping", "starting", "running", "stopped")
+"""Order of lists: trouble first."""
+KINDS: tuple[Kind, ...] = ("daemon", "unit", "container")
+
+DAEMON_STATES: Mapping[str, State] = {
+    "running": "running",
+    "starting": "starting",
+    "stopping": "stopping",
+    "stopped": "stopped",
+    "backing_off": "restarting",
+    "crash_looping": "failed",
+}
+"""Maps the engine's state of a daemon to the state shown for any service."""
+CRASH_SHOWN_MS = 60_000
+"""Time for which a crash is still shown after systemd or the container engine has restarted the service."""
+START_CHECK_S = 1.0
+"""Time for which a service must run before its start counts as done. A program with a wrong setting crashes sooner."""
+
+
+class Service(msgspec.Struct, frozen=True, kw_only=True):
+    """Daemon, systemd unit or container. Unknown values are None."""
+
+    name: str
+    kind: Kind
+    state: State
+    reason: str | None = None
+    since_ms: int | None = None
+    """Time in the present state, in milliseconds."""
+    pid: int | None = None
+    cpu: float | None = None
+    """Share of the host's processors, 0 to 1."""
+    mem_bytes: int | None = None
+    restarts: int | None = None
+    enabled: bool | None = None
+    """True if it starts with the host."""
+    health: str | None = None
+    wanted_as: str | None = None
+    """Daemon of the spec that adopts it."""
+    aliases: tuple[str, ...] = ()
+    """Other names of a unit that are installed."""
+    bad: bool = False
+    """True if it ended badly and nobody had stopped it."""
+
+
+def with_crash(row: Service, reason: str | None) -> Service:
+    """Marks a service that was restarted after a crash with this reason, unless it has a worse problem now."""
+    if reason is None or row.bad or row.state not in ("running", "starting"):
+        return row
+    return msgspec.structs.replace(
+        row, reason=f"restarted after a crash: {reason}", health="degraded", bad=True
+    )
+
+
+def short_list(rows: Iterable[Service]) -> list[Service]:
+    """Services of the short list: daemons, failed or failing services, and those that the spec adopts."""
+    return [
+        row
+        for row in rows
+        if row.kind == "daemon"
+        or row.bad
+        or row.wanted_as is not None
+        or row.state in ("failed", "restarting")
+    ]
+
+
+def sort_services(rows: Iterable[Service]) -> list[Service]:
+    """Sorts by state with trouble first, then by kind and name."""
+    return sorted(rows, key=lambda row: (STATES.index(row.state), KINDS.index(row.kind), row.name))
+
+
+class FoundService(NamedTuple):
+    """Service on this host that a name on the command line refers to."""
+
+    kind: Kind
+    name: str
+
+
+def find_service(text: str, units: Collection[str], containers: Collection[str], node: str) -> FoundService:
+    """Finds the unit or container with that name; the caller has looked for a daemon before. Refused `unknown`, or
+    `ambiguous` if both exist and the name gives no kind.
+    """
+    kind, colon, name = text.partition(":")
+    if not colon or kind not in KINDS:
+        kind, name = "", text
+    asked = possible_names(name) if kind in ("", "unit") else []
+    found = [FoundService("unit", unit) for unit in asked if unit in units][:1]
+    if kind in ("", "container") and name in containers:
+        found.append(FoundService("container", name))
+    if len(found) == 1:
+        return found[0]
+    if found:
+        raise Refused(
+            "ambiguous",
+            f"{node}/{name}: a unit and a container; say {node}/unit:{name} or {node}/container:{name}",
+        )
+    expected = {"unit": "unit", "container": "container"}.get(kind, "daemon, unit or container")
+    raise Refused(
+        "unknown", f"{node}/{name}: no such {expected}; `qd services {node} --all` shows what is there"
+    )
+
+
+def check_not_protected(names: Collection[str], own: str | None, node: str) -> None:
+    """Refused `off_limits` for a unit that nobody may start or stop remotely. `names` are all its names, `own` is the
+    agent's own unit.
+    """
+    if own is not None and own in names:
+        raise Refused(
+            "off_limits", f"{own} is the agent's own unit; `qd kill`, `qd update` and `qd drain` act on it"
+        )
+    if (name := is_protected(names)) is not None:
+        explanation = (
+            f"{name} ends the host or opens a shell; it can't be started or stopped with Quarterdeck"
+        )
+        raise Refused("off_limits", f"{node}: {explanation}")
+
+
+# --- systemd's terms
+
+_ACTIVE: Mapping[str, State] = {
+    "active": "running",
+    "reloading": "running",
+    "refreshing": "running",
+    "failed": "failed",
+    "inactive": "stopped",
+    "activating": "starting",
+    "deactivating": "stopping",
+    "maintenance": "stopping",
+}
+_FAILURE_TEXTS = {
+    "timeout": "its start or stop took too long",
+    "core-dump": "crashed, core dumped",
+    "watchdog": "its watchdog got no message",
+    "start-limit-hit": "failed too often in a row and is no longer restarted",
+    "oom-kill": "killed: out of memory",
+    "resources": "could not be started: a resource is missing",
+    "protocol": "did not report that it is ready",
+    "exec-condition": "a condition of its unit is not met",
+}
+
+
+_SYSTEMD_STATUSES = {
+    200: "its WorkingDirectory= can't be opened",
+    203: "its program can't be run",
+    208: "its StandardInput= can't be opened",
+    209: "its StandardOutput= can't be opened",
+    216: "its Group= doesn't exist",
+    217: "its User= doesn't exist",
+    222: "its StandardError= can't be opened",
+    224: "its session was refused by PAM",
+    226: "a directory for its sandbox is missing",
+    233: "its RuntimeDirectory= can't be created",
+    238: "its StateDirectory= can't be created",
+    239: "its CacheDirectory= can't be created",
+    240: "its LogsDirectory= can't be created",
+}
+"""Exit statuses with which systemd itself gives up before the program of a service runs, as systemd.exec(5) has them."""
+
+
+def unit_state(active: str, sub: str) -> State:
+    """Maps systemd's ActiveState and SubState of a unit to a `State`."""
+    if active == "activating" and sub.startswith("auto-restart"):
+        return "restarting"
+    return _ACTIVE.get(active, "stopped")
+
+
+def unit_reason(result: str, status: int | None, code: int | None) -> str | None:
+    """Reason why a unit failed, by its Result and the end of its main process (`code` 1: exited, 2: killed, 3: core
+    dumped).
+    """
+    if result in ("", "success"):
+        return None
+    if result == "exit-code":
+        return _status_text(status) if status else "a command before its start failed"
+    if result == "signal" and status:
+        return f"killed by {signal_text(status)}"
+    text = _FAILURE_TEXTS.get(result, result.replace("-", " "))
+    if result == "start-limit-hit" and status:
+        how = f"killed by {signal_text(status)}" if code in (2, 3) else _status_text(status)
+        return f"{how}; {text}"
+    return text
+
+
+def _status_text(status: int) -> str:
+    explanation = _SYSTEMD_STATUSES.get(status)
+    return f"exit status {status}" + (f" ({explanation})" if explanation else "")
+
+
+def signal_text(number: int) -> str:
+    import signal
+
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"
+
+
+# --- service of a process
+
+_UNIT = re.compile(r"/([^/]+\.service)(?=/|$)")
+_CONTAINER = re.compile(r"(?:^|[/-])([0-9a-f]{64})(?=[./]|$)")
+
+
+@functools.lru_cache(maxsize=1024)
+def parse_cgroup(text: str) -> tuple[str | None, str | None]:
+    """Unit and container id from the text of /proc/PID/cgroup. The innermost unit counts; one of a user's own manager
+    follows the name of that manager: `user@1000.service/dbus.service`.
+    """
+    unit = container = None
+    for line in text.splitlines():
+        path = line.split(":", 2)[-1]
+        if container is None and (found := _CONTAINER.search(path)) and "conmon" not in path:
+            container = found[1]
+        if units := _UNIT.findall(path):
+            own = [units[0]] if units[0].startswith("user@") and len(units) > 1 else []
+            unit = "/".join([*own, units[-1].removeprefix("_")])
+    return unit, container

@@ -1,0 +1,202 @@
+"""Service managers of this host, systemd and the container engines, for adopted services: they start, stop and observe
+them.
+
+A connection stays open as long as an adopted service is watched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from agent.host.services.adoption_rules import FINISHED, UNMET, ObservedState, as_job
+from agent.host.services.container_manager import ContainerManager
+from agent.host.services.containers import Containers
+from agent.host.services.host_services import own_unit
+from agent.host.services.journalctl import FailureMessages
+from agent.host.services.manager_watch import ManagerWatch, ServiceManager
+from agent.host.services.service import check_not_protected, unit_reason, unit_state
+from agent.host.services.systemd_dbus import MANAGER, PROPERTIES, ROOT, SystemdConnection, connect, find_buses
+from agent.host.services.unit_details import active_triggers, read_job, unmet_condition
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused, Unreachable
+
+
+class SystemdManager(ManagerWatch):
+    """Service manager that this agent may control: the system's for root, the user's own for others."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__()
+        self._node = node
+        self._manager: SystemdConnection | None = None
+        self._watches_changed = asyncio.Event()
+        """Set when units were added to or removed from the watch, or systemd has read its files again."""
+        self._paths: dict[str, frozenset[str]] = {}
+        """Object paths of each watched unit and of its timers. An alias has the path of the unit that it stands for."""
+        self._jobs: dict[str, tuple[str, ...]] = {}
+        """Timers of each watched unit that runs only when one of them is due."""
+        self._failure_messages = FailureMessages()
+
+    async def _receive_changes(self) -> None:
+        bus = next((bus for bus in find_buses() if bus.own or os.geteuid() == 0), None)
+        if bus is None:
+            return
+        manager = await connect(bus)
+        closed = asyncio.ensure_future(manager.wait_closed())
+        try:
+            manager.signal_handlers.append(self._handle_signal)
+            await manager.subscribe(f"interface='{MANAGER}',member='Reloading'")
+            self._paths = {}
+            while not closed.done():
+                self._watches_changed.clear()
+                await self._update_matches(manager)
+                self._manager = manager
+                self._notify_all()
+                await asyncio.wait(
+                    [closed, changed_watches := asyncio.ensure_future(self._watches_changed.wait())],
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                changed_watches.cancel()
+        finally:
+            closed.cancel()
+            self._manager = None
+            manager.close()
+
+    async def _update_matches(self, manager: SystemdConnection) -> None:
+        """Subscribes to the changes of exactly the watched units."""
+        paths: dict[str, frozenset[str]] = {}
+        for name in tuple(self._callbacks):
+            with contextlib.suppress(Refused):  # not a valid name
+                path = await manager.load_unit(name)
+                (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
+                timers = [each for each in triggers if each.endswith(".timer")]
+                for unit in (name, *timers):
+                    await manager.keep_loaded(unit)
+                paths[name] = frozenset([path, *[await manager.load_unit(each) for each in timers]])
+        before, after = set[str]().union(*self._paths.values()), set[str]().union(*paths.values())
+        for path in before ^ after:
+            rule = f"interface='{PROPERTIES}',member='PropertiesChanged',path='{path}'"
+            await (manager.remove_match(rule) if path in before else manager.add_match(rule))
+        self._paths = paths
+
+    def watch(self, name: str, callback: Callable[[], None]) -> None:
+        super().watch(name, callback)
+        self._watches_changed.set()
+
+    def unwatch(self, name: str) -> None:
+        super().unwatch(name)
+        self._watches_changed.set()
+
+    def _handle_signal(self, path: str, interface: str, member: str, body: list[Any]) -> None:
+        if member == "Reloading":
+            self._watches_changed.set()  # an alias may belong to another unit now
+        elif member == "PropertiesChanged":
+            for name, callback in tuple(self._callbacks.items()):
+                if path in self._paths.get(name, ()):
+                    callback()
+
+    def _connected(self) -> SystemdConnection:
+        if self._manager is None:
+            raise Unreachable("systemd: not connected")
+        return self._manager
+
+    async def observe(self, name: str) -> ObservedState:
+        manager = self._connected()
+        path = await manager.load_unit(name)
+        own_name, load, active, sub, changed, (job_id, _) = await manager.get_all(
+            path,
+            *("Unit.Id", "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"),
+            *("Unit.StateChangeTimestampMonotonic", "Unit.Job"),
+        )
+        if load == "not-found":
+            return ObservedState(False)
+        result, status, code, pid, restarts = await manager.get_all(
+            path,
+            *("Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode"),
+            *("Service.MainPID", "Service.NRestarts"),
+        )
+        state = unit_state(active, sub)
+        if job_id and state == "stopped":
+            state = "starting"  # systemd has not come to it yet, or it is between the two halves of a restart
+        since_ms = (
+            round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000) if changed else None
+        )
+        clean = state not in ("failed", "restarting") and result in ("success", "exec-condition")
+        reason = unit_reason(result, status, code) or ""
+        if state in ("failed", "restarting"):
+            message = await self._failure_messages.message_of(own_name, changed, own=manager.bus.own)
+            reason = ": ".join(filter(None, (reason, message)))
+        observed = ObservedState(
+            True,
+            state,
+            reason,
+            pid or None,
+            since_ms,
+            restarts,
+            state == "restarting",
+            clean,
+            load == "masked",
+            own_name,
+            ended_at=str(changed) if state in ("failed", "stopped") else "",
+        )
+        if (job := await read_job(manager, path)) is not None:
+            self._jobs[name] = job.timers
+            return as_job(observed, job._replace(failure=reason if job.failure else ""), wall_ms())
+        if state == "stopped":
+            return observed._replace(idle_reason=await self._idle_reason(manager, path))
+        return observed
+
+    async def _idle_reason(self, manager: SystemdConnection, path: str) -> str:
+        """Returns why a service does not run although nobody stopped it; empty if somebody did."""
+        if condition := await unmet_condition(manager, path):
+            return UNMET.format(condition)
+        kind, began_at = await manager.get_all(
+            path, "Service.Type", "Service.ExecMainStartTimestampMonotonic"
+        )
+        return FINISHED if kind == "oneshot" and began_at else ""
+
+    async def start(self, name: str, triggers: Sequence[str] = ()) -> None:
+        await self._check_allowed(name)
+        with contextlib.suppress(Refused):
+            await self._connected().call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
+        job = self._jobs.get(name, ())
+        for unit in dict.fromkeys([*triggers, *job, *(() if job else (name,))]):
+            await self._connected().call(ROOT, MANAGER, "StartUnit", "ss", unit, "replace")
+
+    async def stop(self, name: str) -> Sequence[str]:
+        await self._check_allowed(name)
+        triggers = await active_triggers(self._connected(), name)
+        for unit in (*triggers, name):
+            await self._connected().call(ROOT, MANAGER, "StopUnit", "ss", unit, "replace")
+        return triggers
+
+    async def kill(self, name: str) -> None:
+        await self._check_allowed(name)
+        await self._connected().call(ROOT, MANAGER, "KillUnit", "ssi", name, "all", 9)
+
+    async def _check_allowed(self, name: str) -> None:
+        manager = self._connected()
+        names, fragment = await manager.get_all(
+            await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
+        )
+        check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit(), self._node)
+
+
+class ServiceManagers:
+    """One manager for each kind of service, created for the first adopted service of that kind."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._managers: dict[str, ServiceManager] = {}
+
+    def get(self, kind: str) -> ServiceManager:
+        if kind not in self._managers:
+            containers = Containers(dict, lambda name: None)
+            self._managers[kind] = (
+                SystemdManager(self._node) if kind == "unit" else ContainerManager(containers)
+            )
+        return self._managers[kind]

@@ -1,0 +1,243 @@
+"""Connection to systemd's manager over D-Bus.
+
+The D-Bus library is loaded on the first request on a host with a bus. Each request opens its own connection, so none
+stays open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
+
+from agent.core.spec.unit_names import SUFFIX
+from discovery.errors import Refused, Unreachable
+
+NAME = "org.freedesktop.systemd1"
+ROOT = "/org/freedesktop/systemd1"
+MANAGER = f"{NAME}.Manager"
+UNIT = f"{NAME}.Unit"
+PROPERTIES = "org.freedesktop.DBus.Properties"
+CONNECT_TIMEOUT_S = 3.0
+CALL_TIMEOUT_S = 10.0
+PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-[0-9a-f]+)?\.service")
+"""Names of the units that run the health checks of Podman's containers."""
+UNKNOWN_UNIT_ERRORS = frozenset({f"{NAME}.NoSuchUnit", f"{NAME}.LoadFailed"})
+PERMISSION_ERRORS = frozenset(
+    [
+        "org.freedesktop.DBus.Error.AccessDenied",
+        "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired",
+        "org.freedesktop.DBus.Error.AuthFailed",
+    ]
+)
+SignalHandler = Callable[[str, str, str, list[Any]], None]
+"""Called for each signal with its path, interface, member and body."""
+
+
+class Bus(NamedTuple):
+    """Address of a service manager on D-Bus: the system's manager, or this user's own."""
+
+    address: str
+    own: bool
+    """True for this user's manager, False for the system's."""
+
+    @property
+    def path(self) -> Path | None:
+        """Socket path in the address; None if the address has none."""
+        for part in self.address.partition(":")[2].split(","):
+            key, _, value = part.partition("=")
+            if key == "path":
+                return Path(unquote(value))
+        return None
+
+
+def find_buses() -> list[Bus]:
+    """Buses that exist on this host: the system's, preceded by the user's own if the user is not root."""
+    found = []
+    if os.geteuid() != 0:
+        found.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", True))
+    system = os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket"
+    found.append(Bus(system, False))
+    return [bus for bus in found if (path := bus.path) is None or path.exists()]
+
+
+def lacks_user_bus() -> bool:
+    """Returns True if this user has a service manager that can't be reached, because the user's D-Bus is missing."""
+    folder = runtime_folder()
+    return os.geteuid() != 0 and (folder / "systemd").exists() and not (folder / "bus").exists()
+
+
+def runtime_folder() -> Path:
+    """Folder with the sockets of this user's services. `su` leaves the variable of the user before."""
+    of_login = os.environ.get("XDG_RUNTIME_DIR", "")
+    return Path(of_login if os.access(of_login, os.X_OK) else f"/run/user/{os.geteuid()}")
+
+
+class UnitRow(NamedTuple):
+    """Loaded service as the manager lists it."""
+
+    name: str
+    load: str
+    active: str
+    sub: str
+    path: str
+
+
+class SystemdConnection:
+    """Open connection to a manager. `open_systemd` creates it for one request."""
+
+    def __init__(self, bus: Bus, connection: Any) -> None:
+        self.bus = bus
+        self._connection = connection
+        self.signal_handlers: list[SignalHandler] = []
+
+    async def call(
+        self, path: str, interface: str, member: str, signature: str = "", *body: Any
+    ) -> list[Any]:
+        """Calls a method of systemd and returns the body of the answer. Refused `unknown`, `not_permitted` or `failed`,
+        with systemd's text.
+        """
+        return await self._ask(NAME, path, interface, member, signature, *body)
+
+    async def _ask(
+        self, destination: str, path: str, interface: str, member: str, signature: str = "", *body: Any
+    ) -> list[Any]:
+        from dbus_fast import Message, MessageType
+
+        message = Message(
+            destination=destination,
+            path=path,
+            interface=interface,
+            member=member,
+            signature=signature,
+            body=list(body),
+        )
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                answer = await self._connection.call(message)
+        except (TimeoutError, EOFError, OSError) as why:
+            raise Unreachable(f"systemd: no answer to {member} over D-Bus", maybe_arrived=True) from why
+        if answer.message_type == MessageType.ERROR:
+            error_text = str(answer.body[0]) if answer.body else str(answer.error_name)
+            code = "unknown" if answer.error_name in UNKNOWN_UNIT_ERRORS else "failed"
+            raise Refused(
+                "not_permitted" if answer.error_name in PERMISSION_ERRORS else code,
+                error_text.splitlines()[0][:300],
+            )
+        answer_body: list[Any] = answer.body
+        return answer_body
+
+    async def services(self, *states: str, suffixes: Sequence[str] = (SUFFIX,)) -> list[UnitRow]:
+        """Lists all loaded services, or those that are in one of these states or substates; with `suffixes` other kinds of
+        units. The health checks of Podman's containers are left out: their results are shown with the containers.
+        """
+        patterns = [f"*{suffix}" for suffix in suffixes]
+        (listed,) = await self.call(ROOT, MANAGER, "ListUnitsByPatterns", "asas", [*states], patterns)
+        return [
+            UnitRow(row[0], row[2], row[3], row[4], row[6])
+            for row in listed
+            if row[2] != "not-found" and not PODMAN_CHECK.fullmatch(row[0])
+        ]
+
+    async def unit_files(self) -> dict[Path, str]:
+        """Lists the files of all installed services, with their state: `enabled`, `disabled`, …"""
+        (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], ["*.service"])
+        return {Path(path): state for path, state in listed}
+
+    async def load_unit(self, name: str) -> str:
+        """Object path of a unit, which is loaded if necessary. A unit that does not exist has a path too."""
+        (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
+        return str(path)
+
+    async def keep_loaded(self, name: str) -> None:
+        """Has systemd remember how a unit ended as long as this connection is open. Otherwise it forgets a unit that does
+        not run and that no other unit needs.
+        """
+        with contextlib.suppress(Refused):  # an ordinary user may not do this with the system's units
+            await self.call(ROOT, MANAGER, "RefUnit", "s", name)
+
+    async def get(self, path: str, interface: str, name: str) -> Any:
+        (value,) = await self.call(path, PROPERTIES, "Get", "ss", interface, name)
+        return value.value
+
+    async def get_all(self, path: str, *names: str) -> list[Any]:
+        """Reads several properties of a service at the same time. Their names begin with `Unit.` or `Service.`, for the
+        interface.
+        """
+        properties = (name.partition(".") for name in names)
+        return list(
+            await asyncio.gather(*(self.get(path, f"{NAME}.{of}", name) for of, _, name in properties))
+        )
+
+    async def subscribe(self, *rules: str) -> None:
+        """Subscribes to the manager's signals that match these rules."""
+        await self.call(ROOT, MANAGER, "Subscribe")
+        for rule in rules:
+            await self._change_match("AddMatch", rule)
+
+    async def remove_match(self, rule: str) -> None:
+        await self._change_match("RemoveMatch", rule)
+
+    async def add_match(self, rule: str) -> None:
+        await self._change_match("AddMatch", rule)
+
+    async def _change_match(self, member: str, rule: str) -> None:
+        bus = "org.freedesktop.DBus"
+        await self._ask(
+            bus, "/org/freedesktop/DBus", bus, member, "s", f"type='signal',sender='{NAME}',{rule}"
+        )
+
+    def handle_message(self, message: Any) -> None:
+        """Passes a signal to all signal handlers."""
+        from dbus_fast import MessageType
+
+        if message.message_type == MessageType.SIGNAL:
+            for handler in tuple(self.signal_handlers):
+                handler(message.path or "", message.interface or "", message.member or "", message.body)
+
+    async def wait_closed(self) -> None:
+        """Returns when the connection is lost."""
+        with contextlib.suppress(Exception):
+            await self._connection.wait_for_disconnect()
+
+    def close(self) -> None:
+        self._connection.disconnect()
+
+
+async def connect(bus: Bus) -> SystemdConnection:
+    """Opens a connection, which the caller closes. Unreachable if the bus does not answer."""
+    try:
+        message_bus = await asyncio.to_thread(_load_message_bus)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            connection = await message_bus(bus_address=bus.address).connect()
+    except ImportError as why:
+        raise Unreachable("systemd: the package dbus-fast is not installed here") from why
+    except (TimeoutError, EOFError, OSError, ValueError) as why:
+        raise Unreachable(f"systemd: no answer at {bus.address}") from why
+    except Exception as why:  # the library's own errors of authentication and of addresses
+        raise Unreachable(f"systemd: {bus.address}: {type(why).__name__}: {why}") from why
+    manager = SystemdConnection(bus, connection)
+    connection.add_message_handler(manager.handle_message)
+    return manager
+
+
+def _load_message_bus() -> Any:
+    """Loads the D-Bus library. It runs in a thread, because this takes a fifth of a second."""
+    from dbus_fast.aio import MessageBus
+
+    return MessageBus
+
+
+@contextlib.asynccontextmanager
+async def open_systemd(bus: Bus) -> AsyncIterator[SystemdConnection]:
+    """Connection for one request, closed at the end of the context."""
+    manager = await connect(bus)
+    try:
+        yield manager
+    finally:
+        manager.close()

@@ -1,0 +1,97 @@
+"""Recent crashes of services that systemd has restarted.
+
+systemd restarts a service after 0.1 s by default, and forgets the exit status then. A service that crashes every few seconds
+is therefore nearly always `running`, and only its journal has the crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from agent.core.spec.unit_names import SUFFIX
+from agent.daemons.log_query import LogQuery
+from agent.host.services.journalctl import LINES_READ, MESSAGE_TIMEOUT_S, failure_line, read_journal
+from agent.host.services.service import CRASH_SHOWN_MS, unit_reason
+from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused
+
+SYSTEM_RUNTIME_FOLDER = Path("/run")
+_FAILED = "Failed with result"
+_RESULT = re.compile(rf"{_FAILED} '([a-z-]+)'")
+_EXIT = re.compile(r"Main process exited, code=(exited|killed|dumped), status=(\d+)")
+_EXIT_CODES = {"exited": 1, "killed": 2, "dumped": 3}
+
+
+class UnitCrashes:
+    """Finds the crashes of one host's services. The journal is read once for each restart."""
+
+    def __init__(self) -> None:
+        self._reasons: dict[Bus, dict[tuple[str, int], str | None]] = {}
+        """Crash before each recent start, by the service and the time of that start. None if there was no crash."""
+
+    async def recent(self, manager: SystemdConnection) -> dict[str, str]:
+        """Returns the reason for each service that systemd restarted after a crash within the last minute."""
+        known = self._reasons.get(manager.bus, {})
+        found = {}
+        for start in recent_starts(manager.bus):
+            found[start] = known[start] if start in known else await _crash_before(manager, *start)
+        self._reasons[manager.bus] = found
+        return {name: reason for (name, _), reason in found.items() if reason is not None}
+
+
+def recent_starts(bus: Bus) -> list[tuple[str, int]]:
+    """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
+    at each start; reading these links is much cheaper than a D-Bus call for every service."""
+    folder = (runtime_folder() if bus.own else SYSTEM_RUNTIME_FOLDER) / "systemd/units"
+    now_ms, found = wall_ms(), []
+    with contextlib.suppress(OSError), os.scandir(folder) as links:
+        for link in links:
+            kind, _, name = link.name.partition(":")
+            if kind == "invocation" and name.endswith(SUFFIX):
+                with contextlib.suppress(FileNotFoundError):
+                    started_ms = link.stat(follow_symlinks=False).st_mtime_ns // 1_000_000
+                    if abs(now_ms - started_ms) < CRASH_SHOWN_MS:
+                        found.append((name, started_ms))
+    return found
+
+
+async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) -> str | None:
+    """Returns why a service crashed before this start; None if it had ended well, or if somebody started it."""
+    with contextlib.suppress(Refused):
+        (restarts,) = await manager.get_all(await manager.load_unit(name), "Service.NRestarts")
+        if restarts:
+            return await last_crash(name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own)
+    return None
+
+
+async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
+    """Returns the reason of a service's last crash since that time; None if its journal has none, or can't be read."""
+
+    async def read(query: LogQuery) -> list[dict[str, Any]]:
+        return [line async for line in read_journal(name, query, own=own)]
+
+    with contextlib.suppress(Refused, TimeoutError):
+        async with asyncio.timeout(MESSAGE_TIMEOUT_S):
+            for failure in await read(LogQuery(1, since_ms=since_ms, text=_FAILED)):
+                return crash_reason(await read(LogQuery(LINES_READ, until_ms=failure["at_ms"])))
+    return None
+
+
+def crash_reason(lines: list[dict[str, Any]]) -> str | None:
+    """Returns the exit status and the error line of the last crash in these journal lines; None if they have none."""
+    reason = status = code = None
+    for at, line in enumerate(lines):
+        if line["by"] != "systemd":
+            continue
+        if ended := _EXIT.search(line["line"]):
+            status, code = int(ended[2]), _EXIT_CODES[ended[1]]
+        elif result := _RESULT.search(line["line"]):
+            reason = ": ".join(filter(None, (unit_reason(result[1], status, code), failure_line(lines[:at]))))
+            status = code = None
+    return reason

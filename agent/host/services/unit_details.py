@@ -1,0 +1,174 @@
+"""Facts about a unit beyond its state: a condition that kept systemd from starting it, and what starts it again."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.host.services.service import unit_reason
+from agent.host.services.systemd_dbus import SystemdConnection
+from agent.host.services.timer_jobs import TimerJob
+from discovery.errors import Refused
+
+TRIGGER_TIMES = {
+    "socket": "at the next connection",
+    "timer": "when it is due",
+    "path": "when its path changes",
+}
+"""When a unit of each kind starts its service."""
+REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
+"""Times of a timer that start its service again and again. The others start it once, as a daemon with a delay."""
+UNSET_US = 2**63
+BY_OTHERS = frozenset({"static", "indirect", "generated"})
+"""States of unit files that are not enabled themselves, as systemctl(1) explains them. Other units may start the unit."""
+
+
+async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None:
+    """Returns True if a unit starts when its host boots; None for one without a file. What is linked, masked, transient or
+    enabled until the next boot doesn't start.
+    """
+    (file_state,) = await manager.get_all(path, "Unit.UnitFileState")
+    if file_state in BY_OTHERS:
+        return any(await manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy"))
+    return file_state == "enabled" if file_state else None
+
+
+class UnitOutput(NamedTuple):
+    """Place where a service writes its output, if that isn't the usual journal."""
+
+    namespace: str = ""
+    """Journal of its own, by `LogNamespace=`."""
+    note: str = ""
+    """Line for the reader of the journal, which has nothing that the service prints."""
+
+
+async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
+    """Finds where a service writes its output."""
+    to, pid, namespace = await manager.get_all(
+        await manager.load_unit(name), "Service.StandardOutput", "Service.MainPID", "Service.LogNamespace"
+    )
+    if to == "null":
+        return UnitOutput(namespace, f"… {name} discards its output, by StandardOutput=null in its unit")
+    if to not in ("file", "append", "truncate"):
+        return UnitOutput(namespace)
+    file = "the file that StandardOutput= in its unit names"
+    with contextlib.suppress(OSError):
+        file = str(Path(f"/proc/{pid}/fd/1").readlink())
+    return UnitOutput(namespace, f"… {name} writes its output to {file}, not to the journal")
+
+
+async def unmet_condition(manager: SystemdConnection, path: str) -> str:
+    """Returns the condition for which systemd did not start a service the last time, as its file has it. Empty if there
+    was none.
+    """
+    for kind in ("Condition", "Assert"):
+        tried_at, held, conditions = await manager.get_all(
+            path, f"Unit.{kind}TimestampMonotonic", f"Unit.{kind}Result", f"Unit.{kind}s"
+        )
+        if tried_at and not held and (text := condition_text(conditions)):
+            return text  # there is none if it was an ExecCondition=
+    result, commands = await manager.get_all(path, "Service.Result", "Service.ExecCondition")
+    if result == "exec-condition":
+        return " and ".join(f"ExecCondition={' '.join(command[1])}" for command in commands if command[-1])
+    return ""
+
+
+def condition_text(conditions: list[Any]) -> str:
+    """Returns the conditions that don't hold, from a unit's property `Conditions` or `Asserts`: (name, is one of several of
+    which one has to hold, is negated, value, result).
+    """
+    unmet = [row for row in conditions if row[4] < 0]
+    single = [row for row in unmet if not row[1]]
+    return " and ".join(
+        f"{name}={'|' if trigger else ''}{'!' if negated else ''}{value}"
+        for name, trigger, negated, value, _ in single or unmet
+    )
+
+
+async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
+    """Reads when a service runs by its timers; None if no timer starts it repeatedly."""
+    (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
+    timers: list[str] = []
+    is_scheduled, spread_us, due, triggered, active_us = False, 0, list[int](), list[int](), list[int]()
+    for name in triggers:
+        if not name.endswith(".timer"):
+            continue
+        with contextlib.suppress(Refused):
+            timer = await manager.load_unit(name)
+            (
+                state,
+                entered_us,
+                calendar,
+                monotonic,
+                delay_us,
+                at_us,
+                after_us,
+                last_us,
+            ) = await manager.get_all(
+                timer,
+                *("Unit.ActiveState", "Unit.ActiveEnterTimestamp"),
+                *("Timer.TimersCalendar", "Timer.TimersMonotonic"),
+                "Timer.RandomizedDelayUSec",
+                *("Timer.NextElapseUSecRealtime", "Timer.NextElapseUSecMonotonic", "Timer.LastTriggerUSec"),
+            )
+            if not calendar and not any(row[0] in REPEATING for row in monotonic):
+                continue
+            timers.append(str(name))
+            triggered.append(last_us)
+            spread_us = max(spread_us, delay_us)
+            if state == "active":
+                is_scheduled = True
+                active_us.append(entered_us)
+                due += _due_ms(at_us, after_us)
+    if not timers:
+        return None
+    pid, result, status, code, began_us = await manager.get_all(
+        path,
+        *("Service.MainPID", "Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode"),
+        "Service.ExecMainStartTimestamp",
+    )
+    began = max(began_us, *triggered)
+    return TimerJob(
+        tuple(timers),
+        is_scheduled,
+        pid != 0,
+        began // 1000 or None,
+        unit_reason(result, status, code) or "",
+        min(due, default=None),
+        spread_us // 1000,
+        min(active_us, default=0) // 1000 or None,
+    )
+
+
+def _due_ms(at_us: int, after_us: int) -> list[int]:
+    """Converts the next times of a timer, by the wall clock and by the monotonic one, to Unix milliseconds."""
+    found = [at_us] if 0 < at_us < UNSET_US else []
+    if 0 < after_us < UNSET_US:
+        found.append(after_us + (time.time_ns() - time.monotonic_ns()) // 1000)
+    return [each // 1000 for each in found]
+
+
+async def active_triggers(manager: SystemdConnection, name: str) -> list[str]:
+    """Returns the sockets, timers and paths that start a service again after it was stopped."""
+    found = []
+    (triggers,) = await manager.get_all(await manager.load_unit(name), "Unit.TriggeredBy")
+    for trigger in triggers:
+        with contextlib.suppress(Refused):
+            state, sub = await manager.get_all(
+                await manager.load_unit(trigger), "Unit.ActiveState", "Unit.SubState"
+            )
+            if state == "active" and sub != "elapsed":  # an elapsed timer is never due again
+                found.append(str(trigger))
+    return found
+
+
+async def trigger_note(manager: SystemdConnection, name: str, node: str) -> str:
+    """Returns what starts a service again after it was stopped, and how to stop both. Empty if nothing does."""
+    if not (triggers := await active_triggers(manager, name)):
+        return ""
+    when = TRIGGER_TIMES.get(triggers[0].rpartition(".")[2], "later")
+    systemctl = "systemctl --user" if manager.bus.own else "systemctl"
+    stop_all = f"`qd run {node} -- {systemctl} stop {' '.join(triggers)} {name}`"
+    return f"{triggers[0]} starts it again {when}; {stop_all} stops both"

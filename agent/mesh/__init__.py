@@ -1,0 +1,1 @@
+"""This node among others: links, admission, access rights, known hosts and other meshes."""

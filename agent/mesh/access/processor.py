@@ -1,0 +1,602 @@
+"""Processes the ops that operators send to this node: authorise, record, apply once, answer.
+
+Each check relies on the ones before it (refusal codes in brackets):
+
+ 1. size, shape [too_large, malformed], signature and namespace [bad_signature, wrong_namespace, …]
+ 2. the key: known, in time, from an address it may come from [unknown_key, key_expired, from_address,
+    certificate, principal], and for hardware keys touch and user check [not_touched, not_verified]
+ 3. only now the bytes are parsed [malformed, version, unknown_op, bad_state]
+ 4. mesh and target [wrong_mesh, wrong_target], role [role]
+ 5. op id: the same content gets the recorded answer, other content [op_id_reused]
+ 6. times, by this node's clock [too_long_lived, not_yet, expired], nonce [unknown_nonce]
+ 7. the node's own state [in_update, leaving]
+
+An accepted op is on disk before it is applied, in a task of its own. So a caller that disconnects doesn't
+interrupt it, and a second copy waits for the result of the first. The login that delivered an op doesn't
+matter, except for the option `from`, which is checked against its address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from agent.core.chain import Gated, OpEntry
+from agent.core.node_context import NodeContext
+from agent.core.ops.exec_args import CopyArgs, RunArgs
+from agent.core.ops.message import (
+    LIFETIME_MAX_MS,
+    MESSAGE_MAX_BYTES,
+    NAMESPACE,
+    VERBS,
+    Op,
+    decode_op,
+    peek_op,
+    role_suffices,
+)
+from agent.core.ops.operators_file import Operator
+from agent.mesh.access.nonces import Nonces, RefusalLimit
+from agent.process.system.boottime import boottime_s
+from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.identity import id_text
+from discovery.lifecycle import State
+from discovery.sshkey import blob_of
+
+FUTURE_ALLOWANCE_MS = 5_000
+SIGNATURE_MAX_BYTES = 16 * 1024
+UNVERIFIED_SIGNER_CODES = frozenset(
+    {"unknown_key", "bad_signature", "wrong_namespace", "malformed_signature"}
+)
+
+ENDING_VERBS = frozenset({"kill", "update"})
+"""Verbs that end this process. Their result is on disk before they take effect."""
+
+VERBS_WITH_OWN_EVENT = frozenset({"invite"})
+"""Verbs whose success has an event of its own, with operator and op id. No second event is emitted."""
+
+DISK_RELIEVING_VERBS = frozenset({"kill", "drain", "cordon", "maintenance_enter", "drop_replicas"})
+"""Verbs that relieve a node with a full disk, and are therefore accepted there."""
+
+DONE = "done"
+REFUSED = "refused"
+UNKNOWN = "unknown"
+
+
+class Signer(Protocol):
+    """The key behind a verified signature: OpenSSH line, blob and fingerprint."""
+
+    @property
+    def line(self) -> str: ...
+    @property
+    def blob(self) -> bytes: ...
+    @property
+    def fingerprint(self) -> str: ...
+
+
+class Carrier(Protocol):
+    """The login that delivered the op."""
+
+    @property
+    def kind(self) -> str: ...
+    @property
+    def fingerprint(self) -> str: ...
+
+
+class Authority(Protocol):
+    """Authorises keys: `agent.core.ops.operators_file.Operators` or `agent.mesh.access.authority.Authority`."""
+
+    def judge(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator: ...
+    def name_of(self, blob: bytes) -> str | None: ...
+
+
+class ApplyResult(NamedTuple):
+    """Result of an applied op: one of the four results, the name of the node's new state, and a message if
+    needed.
+
+    `after_answer`, if given, is called after the result is stored and the caller has the answer or has
+    disconnected.
+    """
+
+    result: str
+    state: str
+    reason: str | None = None
+    after_answer: Callable[[], None] | None = None
+
+
+class Applier(Protocol):
+    """Applies ops to the node."""
+
+    @property
+    def state(self) -> State: ...
+
+    def check(self, op: Op) -> None:
+        """Refused if the op can't be applied now. It is called again when the op is applied."""
+
+    async def look(self, op: Op) -> None:
+        """Refused as by `check`, after a slower look at the host."""
+
+    async def apply(self, op: Op, by: str) -> ApplyResult | tuple[str, str, str | None]:
+        """Applies the op for the operator `by`. Refused `bad_state`, `unsupported`, …."""
+
+
+class Ledger(Protocol):
+    """The mesh's admin chain: `agent.engine.node_chains.NodeChains`."""
+
+    async def commit(
+        self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
+    ) -> Any:
+        """Commits an op; `recorded` of the result says where it is stored. Refused if the chain does not accept
+        the op."""
+
+    async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:
+        """Commits the result of an op."""
+
+
+class AuthorizedOp(msgspec.Struct, frozen=True):
+    """An op that passed all checks. `recorded` is the earlier entry if the op id is known."""
+
+    op: Op
+    operator: Operator
+    content: bytes
+    recorded: OpEntry | None = None
+
+
+class AuthorizationContext(msgspec.Struct, frozen=True):
+    """State against which an op is checked."""
+
+    mesh: str
+    target: str
+    """This node's id as text."""
+    authority: Authority
+    recorded: Callable[[str], OpEntry | None]
+    nonce_known: Callable[[str], bool]
+    state: State
+
+
+def authorize(
+    message: bytes, signer: Signer, *, peer_addr: str | None, now_ms: int, context: AuthorizationContext
+) -> AuthorizedOp:
+    """Runs the checks 2 to 7 for a message with a valid signature. Refused at the first one that fails."""
+    operator = context.authority.judge(signer.blob, peer_addr, now_ms)
+    operator.check_presence(getattr(signer, "flags", None))
+    op = decode_op(message)
+    asked = op.message
+    if asked.mesh != context.mesh:
+        raise Refused("wrong_mesh", f"the command is for mesh {asked.mesh}, this is {context.mesh}")
+    if asked.target != context.target:
+        raise Refused("wrong_target", f"the command is for node {asked.target}, this is {context.target}")
+    needed = VERBS[op.verb].role
+    if not role_suffices(operator.role, needed):
+        raise Refused("role", f"{op.verb} needs role {needed}, {operator.comment} has {operator.role}")
+    content = hashlib.sha256(message).digest()
+    recorded = context.recorded(op.op_id)
+    if recorded is not None:
+        if recorded.content != content:
+            raise Refused("op_id_reused", f"command id {op.op_id} was already used for another command")
+        return AuthorizedOp(op, operator, content, recorded)
+    _check_times(asked.issued_at_ms, asked.expires_at_ms, now_ms)
+    if not context.nonce_known(asked.nonce):
+        raise Refused(
+            "unknown_nonce",
+            "this node did not issue the nonce in the last 120 s, or it was already used; send the "
+            "command again",
+        )
+    if context.state is State.UPDATING and op.verb != "kill":
+        raise Refused("in_update", "the node is updating; try again when it is back")
+    if context.state is State.LEAVING and op.verb != "kill":
+        raise Refused("leaving", "the node is leaving")
+    return AuthorizedOp(op, operator, content)
+
+
+def command_of(message: bytes) -> str | None:
+    """Returns the program or file path in a refused `run` or `copy`, or None."""
+    try:
+        args = decode_op(message).args
+    except Refused:
+        return None
+    return str(args) if isinstance(args, RunArgs | CopyArgs) else None
+
+
+def _check_times(issued_ms: int, expires_ms: int, now_ms: int) -> None:
+    if expires_ms - issued_ms > LIFETIME_MAX_MS:
+        raise Refused(
+            "too_long_lived",
+            f"the command would be valid for {(expires_ms - issued_ms) / 1000:.0f} s; at most 120 s "
+            f"are allowed",
+        )
+    if issued_ms > now_ms + FUTURE_ALLOWANCE_MS:
+        raise Refused(
+            "not_yet", f"the command is dated {(issued_ms - now_ms) / 1000:.0f} s ahead of this node's clock"
+        )
+    if expires_ms <= now_ms:
+        raise Refused(
+            "expired", f"the command expired {(now_ms - expires_ms) / 1000:.0f} s ago by this node's clock"
+        )
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+_Outcome = tuple[dict[str, Any], Callable[[], None] | None]
+"""An answer, and the function to call after it was sent."""
+
+
+def _run_after_answer(task: asyncio.Task[_Outcome]) -> None:
+    if not task.cancelled() and task.exception() is None and (then := task.result()[1]) is not None:
+        then()
+
+
+def _verify_sshsig(message: bytes, armored: str, namespace: str) -> Signer:
+    from discovery import sshsig
+
+    return sshsig.verify(message, armored, namespace)
+
+
+class OpProcessor:
+    """Processes the ops of one node. Each op also becomes an event."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        authority: Authority,
+        applier: Applier,
+        ledger: Ledger | None = None,
+        *,
+        verify_signature: Callable[[bytes, str, str], Signer] = _verify_sshsig,
+        wall_ms: Callable[[], int] = _wall_ms,
+        monotonic: Callable[[], float] = boottime_s,
+    ) -> None:
+        self.counters: Counter[str] = Counter()
+        """Number of ops by result (`done`, …) and by refusal code (`refused.role`, …), and
+        `refused.unrecorded`."""
+        self._target = id_text(context.id)
+        self._mesh = context.mesh
+        self._journal = context.journal
+        self._emit = context.events.emit
+        self._authority = authority
+        self._applier = applier
+        self._ledger = ledger
+        self._verify = verify_signature
+        self._wall_ms = wall_ms
+        self._nonces = Nonces(monotonic, os.urandom)
+        self._limit = RefusalLimit(monotonic)
+        self._applying: dict[str, tuple[bytes, asyncio.Task[_Outcome]]] = {}
+
+    @property
+    def applier(self) -> Applier:
+        """Applies ops that were authorised elsewhere, such as orders."""
+        return self._applier
+
+    def challenge(self, carrier: Carrier | None = None) -> dict[str, Any]:
+        """Returns a nonce for one op, and this node's wall clock, which the op has to use for its times."""
+        return {
+            "nonce": self._nonces.issue(carrier.fingerprint if carrier else ""),
+            "wall_ms": self._wall_ms(),
+        }
+
+    def spend_nonce(self, nonce: str) -> bool:
+        """Returns True if this node issued the nonce and it was unused. The nonce is then used."""
+        known = self._nonces.is_valid(nonce)
+        self._nonces.spend(nonce)
+        return known
+
+    async def submit(
+        self,
+        message: bytes,
+        signature: str | bytes,
+        carrier: Carrier | None = None,
+        peer_addr: str | None = None,
+        content: bytes | None = None,
+    ) -> dict[str, Any]:
+        """Returns the answer to a signed op: `{op_id, target, op, result, state, reason, code, recorded}`.
+        Never raises.
+
+        `reason` and `code` are None if there is nothing to report. `peer_addr` is the address that delivered
+        the op. `content` is the data that the op names by its hash. `recorded` is `replicated` if another node
+        has the op too, else `local`.
+        """
+        signer: Signer | None = None
+        try:
+            signer = self._check_signature(message, signature)
+            judged = self._judge(message, signer, peer_addr)
+            if judged.recorded is not None:
+                return await self._repeated_answer(judged, judged.recorded)
+            return await self._start_apply(judged, message, signature, carrier, content)
+        except Refused as why:
+            return self._refused_answer(why, message, signer, carrier)
+
+    def begin_attended(
+        self, message: bytes, signature: str, carrier: Carrier, peer_addr: str
+    ) -> AuthorizedOp:
+        """Authorises and records an op that runs while its caller waits; `finish_attended` records the result.
+        A refusal is recorded and raised. A repeated op is refused too, because no caller waits for the first
+        one any more."""
+        signer: Signer | None = None
+        try:
+            signer = self._check_signature(message, signature)
+            judged = self._judge(message, signer, peer_addr)
+            if judged.recorded or self._accept_op(judged, message, signature, carrier):
+                raise Refused("repeated", f"command {judged.op.op_id} was received before and runs only once")
+            return judged
+        except Refused as why:
+            self._refused_answer(why, message, signer, carrier)
+            raise
+
+    def finish_attended(
+        self, judged: AuthorizedOp, carrier: Carrier, result: str, reason: str | None, code: str | None = None
+    ) -> None:
+        """Records and emits the result of an op that was begun with `begin_attended`."""
+        op, operator = judged.op, judged.operator
+        told = self._result(op.op_id, op.verb, result, reason, code)
+        self._journal.finish_op(op.op_id, told, at_ms=self._wall_ms())
+        self._emit_result(told, operator.comment, carrier, operator.fingerprint)
+
+    def finish_command(
+        self, op_id: str, result: str, reason: str, code: str | None, *, by: str, fingerprint: str
+    ) -> None:
+        """Records and emits the end of a `run`, which may have begun under an earlier agent."""
+        told = self._result(op_id, "run", result, reason, code)
+        self._journal.finish_op(op_id, told, at_ms=self._wall_ms())
+        self._emit_result(told, by, None, fingerprint)
+
+    def _judge(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
+        state, known = self._applier.state, self._nonces.is_valid
+        context = AuthorizationContext(self._mesh, self._target, self._authority, self._find_op, known, state)
+        return authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
+
+    def _check_signature(self, message: bytes, signature: str | bytes) -> Signer:
+        if not isinstance(message, bytes) or not isinstance(signature, str | bytes):
+            raise Refused("malformed", "the command must be bytes, and its signature text")
+        if len(message) > MESSAGE_MAX_BYTES:
+            raise Refused(
+                "too_large", f"the command has {len(message)} bytes; at most {MESSAGE_MAX_BYTES} are allowed"
+            )
+        if len(signature) > SIGNATURE_MAX_BYTES:
+            raise Refused(
+                "too_large",
+                f"the signature has {len(signature)} bytes; at most {SIGNATURE_MAX_BYTES} are allowed",
+            )
+        try:
+            armored = signature.decode("ascii") if isinstance(signature, bytes) else signature
+            return self._verify(message, armored, NAMESPACE)
+        except Refused:
+            raise
+        except (RemoteError, ValueError) as why:
+            raise Refused("bad_signature", f"the signature can't be read: {why}") from why
+
+    def _find_op(self, op_id: str) -> OpEntry | None:
+        applying = self._applying.get(op_id)
+        if applying is not None:
+            return OpEntry(op_id, applying[0], "", "", "", 0, None, None)
+        return self._journal.find_op(op_id)
+
+    async def _repeated_answer(self, judged: AuthorizedOp, entry: OpEntry) -> dict[str, Any]:
+        self.counters["repeated"] += 1
+        applying = self._applying.get(entry.op_id)
+        if applying is not None:
+            return (await asyncio.shield(applying[1]))[0]
+        if entry.result is not None:
+            return entry.result
+        reason = "the node accepted it, but stopped before the result was known; check the node's state"
+        return self._result(judged.op.op_id, judged.op.verb, UNKNOWN, reason, "interrupted")
+
+    async def _start_apply(
+        self,
+        judged: AuthorizedOp,
+        message: bytes,
+        signature: str | bytes,
+        carrier: Carrier | None,
+        content: bytes | None,
+    ) -> dict[str, Any]:
+        op, operator = judged.op, judged.operator
+        if (entry := self._accept_op(judged, message, signature, carrier)) is not None:
+            return await self._repeated_answer(judged, entry)
+        armored = signature.decode("ascii") if isinstance(signature, bytes) else signature
+        task = asyncio.get_running_loop().create_task(
+            self._apply(op, operator, carrier, message, armored, content), name=f"command {op.verb}"
+        )
+        self._applying[op.op_id] = (judged.content, task)
+        task.add_done_callback(lambda _: self._applying.pop(op.op_id, None))
+        try:
+            return (await asyncio.shield(task))[0]
+        finally:
+            task.add_done_callback(_run_after_answer)
+
+    def _accept_op(
+        self, judged: AuthorizedOp, message: bytes, signature: str | bytes, carrier: Carrier | None
+    ) -> OpEntry | None:
+        """Records the op on disk and spends its nonce, or returns the earlier entry."""
+        op, operator = judged.op, judged.operator
+        body = {
+            "fingerprint": operator.fingerprint,
+            "role": operator.role,
+            "carrier": carrier.kind if carrier else None,
+            "message": message,
+            "signature": signature,
+        }
+        if isinstance(op.args, RunArgs | CopyArgs):
+            body["command"] = str(op.args)
+        entry = self._journal.accept_op(
+            op.op_id,
+            judged.content,
+            verb=op.verb,
+            target=self._target,
+            operator=operator.comment,
+            at_ms=self._wall_ms(),
+            body=body,
+            relieving=op.verb in DISK_RELIEVING_VERBS,
+        )
+        if entry is None:
+            self._nonces.spend(op.message.nonce)
+        return entry
+
+    async def _apply(
+        self,
+        op: Op,
+        operator: Operator,
+        carrier: Carrier | None,
+        message: bytes,
+        signature: str,
+        content: bytes | None,
+    ) -> _Outcome:
+        code: str | None = None
+        recorded: str | None = None
+        try:
+            if op.verb == "kill" and self._applier.state is State.LEAVING:
+                applied = ApplyResult(DONE, State.LEAVING.word, "it was already leaving")
+            else:
+                self._applier.check(op)
+                await self._applier.look(op)
+                if self._ledger is not None:
+                    by = operator.comment
+                    recorded = (await self._ledger.commit(op, message, signature, by, content)).recorded
+                applied = ApplyResult(*await self._applier.apply(op, operator.comment))
+        except Refused as why:
+            applied, code = ApplyResult(REFUSED, self._applier.state.word, why.sentence), why.code
+        except asyncio.CancelledError:
+            applied = ApplyResult(
+                UNKNOWN, self._applier.state.word, "the node stopped while it ran this command"
+            )
+            code = "interrupted"
+        except Exception as why:
+            text = str(why) if isinstance(why, QuarterdeckError) else f"{type(why).__name__}: {why}"
+            applied, code = (
+                ApplyResult(REFUSED, self._applier.state.word, (text.splitlines() or ["it failed"])[0][:300]),
+                "failed",
+            )
+        result = self._result(op.op_id, op.verb, applied.result, applied.reason or None, code, applied.state)
+        result["recorded"] = recorded
+        try:
+            self._journal.finish_op(op.op_id, result, at_ms=self._wall_ms(), durable=op.verb in ENDING_VERBS)
+        except Refused as why:
+            self.counters["result_not_durable"] += 1
+            result["reason"] = "; ".join(filter(None, (result["reason"], why.sentence)))
+        if self._ledger is not None and recorded is not None:
+            last = op.verb in ENDING_VERBS
+            await self._ledger.result(op.op_id, op.verb, result["result"], result["reason"], last=last)
+        explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
+        self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
+        return result, applied.after_answer
+
+    def record_refused_op(
+        self, why: Refused, message: bytes, signature: str, verb: str | None = None, target: str | None = None
+    ) -> None:
+        """Records and emits the refusal of an op by another part of the node, or of one that could not be sent
+        on to its target."""
+        try:
+            signer = self._check_signature(message, signature)
+        except Refused:
+            signer = None
+        self._refused_answer(why, message, signer, None, verb, target)
+
+    def _refused_answer(
+        self,
+        why: Refused,
+        message: object,
+        signer: Signer | None,
+        carrier: Carrier | None,
+        verb: str | None = None,
+        target: str | None = None,
+    ) -> dict[str, Any]:
+        op_id = None
+        if signer is not None and isinstance(message, bytes):
+            op_id, seen = peek_op(message)
+            verb = verb or seen
+        result = self._result(op_id, verb, REFUSED, why.sentence, why.code)
+        result["target"] = target or self._target
+        proven = signer is not None and why.code not in UNVERIFIED_SIGNER_CODES
+        key = signer.fingerprint if signer else f"by {carrier.fingerprint if carrier else ''}"
+        by = self._name(signer) if signer else None
+        self._record_refusal(
+            *(result, by, signer.fingerprint if signer else None, carrier, None if proven else key),
+            command=command_of(message) if proven and isinstance(message, bytes) else None,
+        )
+        return result
+
+    def record_refused_login(self, why: Refused, what: str, target: str, login: Carrier, by: str) -> None:
+        """Records and emits that a login was refused `what`, which needs no signature, at the node `target`."""
+        result = self._result(None, what, REFUSED, why.sentence, why.code) | {"target": target}
+        limited = None if login.kind == "op" else f"by {login.fingerprint}"
+        self._record_refusal(result, by, login.fingerprint, login, limited)
+
+    def _record_refusal(
+        self,
+        result: dict[str, Any],
+        by: str | None,
+        fingerprint: str | None,
+        carrier: Carrier | None,
+        limited: str | None,
+        command: str | None = None,
+    ) -> None:
+        """Records a refusal. `limited` is the key whose refusals are limited, or None."""
+        if limited is not None and not self._limit.allows(limited):
+            self.counters["refused"] += 1
+            self.counters[f"refused.{result['code']}"] += 1
+            self.counters["refused.unrecorded"] += 1
+            return
+        body = {**result, "by": by, "fingerprint": fingerprint, "carrier": carrier.kind if carrier else None}
+        if command is not None:
+            body["command"] = command
+        reason = Gated(str(result["reason"])[:4096])
+        self._journal.append("control.refused", body, reason, at_ms=self._wall_ms())
+        self._emit_result(result, by, carrier, fingerprint)
+
+    def name_of(self, key_line: str) -> str | None:
+        """Returns the operator's name for a key, or None if the key is not listed."""
+        return self._authority.name_of(blob_of(key_line)) if key_line else None
+
+    def _name(self, signer: Signer) -> str:
+        return self._authority.name_of(signer.blob) or signer.fingerprint
+
+    def _emit_result(
+        self, result: Mapping[str, Any], by: str | None, carrier: Carrier | None, fingerprint: str | None
+    ) -> None:
+        self.counters[result["result"]] += 1
+        if result["code"]:
+            self.counters[f"{result['result']}.{result['code']}"] += 1
+        if result["result"] == DONE and result["op"] in VERBS_WITH_OWN_EVENT:
+            return
+        try:
+            self._emit(
+                "control.received",
+                op_id=result["op_id"],
+                by=by,
+                reason=result["reason"],
+                source=result["code"],
+                op=result["op"],
+                result=result["result"],
+                state=result["state"],
+                code=result["code"],
+                carrier=carrier.kind if carrier else None,
+                fingerprint=fingerprint,
+            )
+        except Exception:
+            self.counters["emit_failed"] += 1
+
+    def _result(
+        self,
+        op_id: str | None,
+        verb: str | None,
+        result: str,
+        reason: str | None,
+        code: str | None,
+        state: str | None = None,
+    ) -> dict[str, Any]:
+        return {
+            "op_id": op_id,
+            "target": self._target,
+            "op": verb,
+            "result": result,
+            "state": state or self._applier.state.word,
+            "reason": reason,
+            "code": code,
+            "recorded": None,
+        }

@@ -1,0 +1,397 @@
+"""Follows other meshes over SSH: at the publisher of each mesh, or at one candidate of this node's own mesh.
+
+A candidate for the lease (gateway, console) follows every publisher itself, so that it can take over without help. Any
+other node asks one candidate of its mesh, and only while a reader needs the data. When a stream breaks, the directory
+keeps its rows and lets them age; the next full frame replaces them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import random
+import time
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from agent.core.node_context import NodeContext
+from agent.mesh.network.router import Router
+from agent.process.home import RunEntry
+from agent.process.system.addresses import host_fingerprint
+from agent.process.tasks import Tasks
+from discovery.directory import NodeEntry, decode_entries
+from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.identity import id_text
+from discovery.links import Link
+from discovery.member import Member, placeholder_member
+from discovery.summary import Summary, unpack_summary
+
+if TYPE_CHECKING:
+    from agent.mesh.federation.federation import Federation
+
+RETRY_FIRST_S = 0.3
+RETRY_MAX_S = 10.0
+UNLISTED_RETRY_S = 30.0
+HOME_CHECK_S = 1.0
+RTT_EVERY_S = 15.0
+HELLO_TIMEOUT_S = 3.0
+FRAME_TIMEOUT_S = 5.0
+"""A publisher sends a frame every 2 s. One that is silent for this long hangs or can't send to this node, and is
+dialled again. The limit is short enough that the publisher can then send its summary by gossip, as it does to nodes
+without a stream, before the old one expires."""
+SOURCE_TIMEOUT_S = 3.0
+"""A candidate that is asked sends a frame every second. Another one is asked before its data expires."""
+VERIFY_BATCH = 32
+"""Records that are verified before other tasks run: 4 ms. Of the streams with more records than this, one at a time is
+verified."""
+LINGER_S = 60.0
+"""Time for which the source is followed after the last reader."""
+READY_TIMEOUT_S = 1.0
+"""Time for which a reader waits for the first frames."""
+ROWS_MAX = 20_000
+
+_last_seen_decoder = msgspec.msgpack.Decoder(list[tuple[int, int]])
+
+
+class PublisherSilent(RemoteError):
+    """A stream that sent nothing in time."""
+
+
+class PartialUpdate(msgspec.Struct):
+    """Frames of one update that is not complete yet."""
+
+    full: bool = False
+    """True if the update replaces all rows of the mesh."""
+    entries: list[NodeEntry] = msgspec.field(default_factory=list)
+    gone: dict[int, str] = msgspec.field(default_factory=dict)
+
+
+class Subscription(msgspec.Struct):
+    """The state in which one mesh is followed."""
+
+    mesh: str
+    publisher: bytes
+    task: asyncio.Task[None] | None = None
+    route: str | None = None
+    rtt_s: float | None = None
+    listed: bool | None = None
+    """True if the followed node lets this mesh log in; None while none has answered."""
+    refused: bool = False
+    """True if the publisher doesn't let this mesh log in. A node of this home in that mesh is then followed instead."""
+    problem: str = ""
+
+
+class DirectoryClient:
+    """The streams of one node, in `subscriptions` by mesh."""
+
+    def __init__(self, context: NodeContext, tasks: Tasks, router: Router, federation: Federation) -> None:
+        self._context = context
+        self._tasks = tasks
+        self._router = router
+        self._federation = federation
+        self.subscriptions: dict[str, Subscription] = {}
+        self.mesh_rows: dict[str, tuple[float, dict[str, Any]]] = {}
+        """Rows of `qd meshes` from the candidate that this node follows, with the time when they came."""
+        self._source: asyncio.Task[None] | None = None
+        self._complete = asyncio.Event()
+        self._last_read_at = 0.0
+        self._readers = 0
+        self._verify_lock = asyncio.Lock()
+        self._closing = False
+
+    # --- candidates follow every publisher
+
+    def follow_publisher(self, summary: Summary) -> None:
+        """Follows the publisher in this summary, unless it is followed already."""
+        subscription = self.subscriptions.get(summary.mesh)
+        if self._closing or (
+            subscription is not None
+            and subscription.publisher == summary.publisher
+            and subscription.task is not None
+        ):
+            return
+        if subscription is None:
+            subscription = self.subscriptions[summary.mesh] = Subscription(summary.mesh, summary.publisher)
+        elif subscription.task is not None:
+            subscription.task.cancel()
+        subscription.publisher, subscription.refused = summary.publisher, False
+        subscription.task = self._tasks.spawn(self._run_subscription(subscription))
+
+    def unfollow(self, mesh: str) -> None:
+        """Stops following a mesh that has expired. The next summary of it starts a new stream."""
+        subscription = self.subscriptions.get(mesh)
+        if subscription is not None and subscription.task is not None:
+            subscription.task.cancel()
+            subscription.task = subscription.route = subscription.rtt_s = None
+
+    def unfollow_all(self) -> None:
+        """Stops following all publishers, because another node of this mesh follows them and can be asked."""
+        for mesh in self.subscriptions:
+            self.unfollow(mesh)
+
+    async def _run_subscription(self, subscription: Subscription) -> None:
+        retry_s = RETRY_FIRST_S
+        while True:
+            started_at = time.monotonic()
+            try:
+                await self._read_stream(subscription)
+                subscription.problem = "the stream has ended"
+            except Refused as why:
+                subscription.problem = why.sentence
+                if why.code == "login":
+                    subscription.listed, subscription.refused = False, True
+            except QuarterdeckError as why:
+                subscription.problem = str(why)
+            subscription.route = subscription.rtt_s = None
+            self._federation.mark_changed()
+            if time.monotonic() - started_at > RETRY_MAX_S:
+                retry_s = RETRY_FIRST_S
+            await self._pause(subscription, retry_s * random.uniform(0.75, 1.25))
+            retry_s = min(UNLISTED_RETRY_S if subscription.listed is False else RETRY_MAX_S, retry_s * 2)
+
+    async def _pause(self, subscription: Subscription, pause_s: float) -> None:
+        """Waits before the next try. While the publisher refuses this mesh, that ends as soon as a node of the other mesh
+        runs in this home."""
+        until = time.monotonic() + pause_s
+        while (left_s := until - time.monotonic()) > 0:
+            if not subscription.refused:
+                await asyncio.sleep(left_s)
+                return
+            before = self._home_member(subscription.mesh)
+            await asyncio.sleep(min(left_s, HOME_CHECK_S))
+            if before is None and self._home_member(subscription.mesh) is not None:
+                return
+
+    async def _read_stream(self, subscription: Subscription) -> None:
+        listing = self._federation.directory.meshes.get(subscription.mesh)
+        if listing is None:
+            raise RemoteError(f"{subscription.mesh}: no node publishes it")
+        member = publisher_member(listing.summary)
+        if subscription.refused:
+            member = self._home_member(subscription.mesh) or member
+        await self._router.link_to(member)
+        sent_at = time.monotonic()
+        _, route = await self._router.call(member, "hello", {}, HELLO_TIMEOUT_S)
+        link, _ = await self._router.link_to(member)
+        subscription.route, subscription.rtt_s, subscription.listed = route, time.monotonic() - sent_at, True
+        self._federation.mark_changed()
+        rtt_task = asyncio.create_task(self._measure_rtt(subscription, link))
+        update = PartialUpdate()
+        try:
+            params = {"scope": "mesh", "node": id_text(self._context.id)}
+            async for frame in _frames(link.stream("directory", params)):
+                subscription.problem = ""
+                await self._apply_frame(frame, update, mesh=subscription.mesh)
+        except PublisherSilent:
+            self._router.mark_unresponsive(link)
+            raise
+        finally:
+            rtt_task.cancel()
+            if link.closed:
+                self._federation.backbone.check_member(member.id)
+
+    def _home_member(self, mesh: str) -> Member | None:
+        """Returns a node of `mesh` that runs in this home, which lets all meshes of the home log in; None without one."""
+        running = self._context.home.running()
+        return next((running_member(entry) for entry in running if entry.mesh == mesh), None)
+
+    async def _measure_rtt(self, subscription: Subscription, link: Link) -> None:
+        """Measures the round-trip time to the publisher every RTT_EVERY_S."""
+        while not link.closed:
+            await asyncio.sleep(RTT_EVERY_S)
+            sent_at = time.monotonic()
+            with contextlib.suppress(QuarterdeckError):
+                await link.call("hello", {}, HELLO_TIMEOUT_S)
+                subscription.rtt_s = time.monotonic() - sent_at
+
+    # --- other nodes follow one candidate of this mesh
+
+    @contextlib.contextmanager
+    def reading(self) -> Any:
+        """Returns a context for a reader. Within it, and for LINGER_S after it, this node follows a candidate."""
+        self._readers += 1
+        self._ensure_source()
+        try:
+            yield
+        finally:
+            self._readers -= 1
+            self._last_read_at = time.monotonic()
+
+    async def ready(self) -> None:
+        """Waits until the directory is complete, for READY_TIMEOUT_S at most."""
+        if self._federation.candidate:
+            return
+        self._ensure_source()
+        if not self._complete.is_set() and self._federation.candidates.sources():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READY_TIMEOUT_S):
+                    await self._complete.wait()
+
+    def _ensure_source(self) -> None:
+        self._last_read_at = time.monotonic()
+        if self._federation.candidate or self._closing:
+            return
+        if self._source is None or self._source.done():
+            self._complete.clear()
+            self._source = self._tasks.spawn(self._run_source())
+
+    async def _run_source(self) -> None:
+        """Follows one candidate after the other while there are readers, the lease holder first."""
+        tried: set[int] = set()
+        while self._readers or time.monotonic() - self._last_read_at < LINGER_S:
+            sources = self._federation.candidates.sources()
+            member = next((m for m in sources if m.id not in tried), None)
+            if member is None:
+                tried.clear()
+                await asyncio.sleep(0.5)
+                continue
+            try:
+                async with asyncio.timeout(READY_TIMEOUT_S):
+                    link, _ = await self._router.link_to(member)
+                updates: dict[str, PartialUpdate] = {}
+                async for frame in _frames(link.stream("directory", {"scope": "all"}), SOURCE_TIMEOUT_S):
+                    tried.clear()
+                    if frame.get("mesh") is not None:
+                        await self._apply_frame(
+                            frame, updates.setdefault(str(frame["mesh"]), PartialUpdate())
+                        )
+                    self._take_mesh_rows(frame.get("rows"))
+                    self._take_summaries(frame.get("summaries"))
+                    if frame.get("whole"):
+                        self._complete.set()
+                    if not self._readers and time.monotonic() - self._last_read_at >= LINGER_S:
+                        break
+            except (QuarterdeckError, TimeoutError):
+                pass
+            tried.add(member.id)
+        self._complete.clear()
+
+    def _take_mesh_rows(self, rows: Any) -> None:
+        if not isinstance(rows, list):
+            return
+        now = time.monotonic()
+        found = {str(row["mesh"]): (now, row) for row in rows if isinstance(row, dict) and "mesh" in row}
+        if found:
+            self.mesh_rows = found
+            self._context.topics.view_changed.publish(())
+
+    def _take_summaries(self, summaries: Any) -> None:
+        for item in summaries if isinstance(summaries, list) else ():
+            if isinstance(item, dict):
+                self._take_summary(item, of_member=True)
+
+    # --- frames
+
+    def _take_summary(self, frame: Mapping[str, Any], *, of_member: bool) -> None:
+        body, age_ms = frame.get("summary"), frame.get("age_ms", 0)
+        if isinstance(body, bytes) and isinstance(age_ms, int) and age_ms >= 0:
+            self._federation.receive_summary(unpack_summary(body), age_ms / 1000, None, of_member=of_member)
+
+    async def _apply_frame(
+        self, frame: Mapping[str, Any], update: PartialUpdate, mesh: str | None = None
+    ) -> None:
+        """Puts one frame into the directory. Raises RemoteError when it is malformed."""
+        meshes = self._federation
+        frame_mesh = frame.get("mesh")
+        if not isinstance(frame_mesh, str) or (mesh is not None and frame_mesh != mesh):
+            raise RemoteError(f"a directory of {str(frame_mesh)[:64]!r}, not of {mesh}")
+        self._take_summary(frame, of_member=mesh is None)
+        body = frame.get("entries")
+        now = time.monotonic()
+        if isinstance(body, bytes):
+            entries = decode_entries(body)
+            if len(entries) > VERIFY_BATCH:
+                await self._verify_entries(entries)
+            if frame.get("full"):
+                update.full, update.entries, update.gone = True, [], {}
+            update.entries += entries
+            update.gone |= _parse_gone(frame.get("gone"))
+            if len(update.entries) > ROWS_MAX:
+                raise RemoteError("a directory without end")
+            if not frame.get("more"):
+                meshes.feed(frame_mesh, update.entries, update.gone, now, full=update.full)
+                update.full, update.entries, update.gone = False, [], {}
+        meshes.refresh(frame_mesh, now)
+        if isinstance(missing := frame.get("away"), bytes):
+            entries = decode_entries(missing)
+            await self._verify_entries(entries)
+            if meshes.missing_nodes.update(frame_mesh, entries):
+                meshes.mark_changed()
+                meshes.flush_soon()
+        seen = frame.get("seen")
+        if isinstance(seen, bytes) and len(seen) <= 1 << 20:
+            try:
+                meshes.update_last_seen(frame_mesh, _last_seen_decoder.decode(seen)[:ROWS_MAX], now)
+            except (msgspec.MsgspecError, ValueError) as why:
+                raise RemoteError("a list of known entries that can't be decoded") from why
+
+    async def _verify_entries(self, entries: list[NodeEntry]) -> None:
+        """Verifies records in batches, so that the following feed takes little time."""
+        async with self._verify_lock:
+            for start in range(0, len(entries), VERIFY_BATCH):
+                for entry in entries[start : start + VERIFY_BATCH]:
+                    self._federation.directory.verified_record(entry.record)
+                await asyncio.sleep(0)
+
+    def close(self) -> None:
+        self._closing = True
+
+
+async def _frames(
+    stream: AsyncIterator[Any], timeout_s: float = FRAME_TIMEOUT_S
+) -> AsyncIterator[dict[str, Any]]:
+    """Yields the items of a stream, which must be maps. Raises RemoteError for anything else, and PublisherSilent when
+    nothing comes for `timeout_s`."""
+    items: Any = stream
+    async with contextlib.aclosing(items):
+        while True:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    item = await anext(items)
+            except StopAsyncIteration:
+                return
+            except TimeoutError as why:
+                raise PublisherSilent(f"no message for {timeout_s:g} s") from why
+            if not isinstance(item, dict):
+                raise RemoteError("a frame that is not a map")
+            yield item
+
+
+def _parse_gone(value: Any) -> dict[int, str]:
+    """Returns the departed nodes in a frame, as id → evidence."""
+    found: dict[int, str] = {}
+    for item in value if isinstance(value, list) else ():
+        if isinstance(item, list) and len(item) == 2 and isinstance(item[0], int):
+            found[item[0]] = str(item[1])
+    return found
+
+
+def publisher_member(summary: Summary) -> Member:
+    """Returns a Member for the publisher in a summary. Its row may have old addresses, the summary has the present
+    ones."""
+    addrs = [(host, port) for host, port in summary.addrs]
+    return placeholder_member(
+        summary.publisher,
+        summary.mesh,
+        summary.publisher_name,
+        "gateway",
+        addrs,
+        summary.host,
+        time.monotonic(),
+    )
+
+
+def running_member(entry: RunEntry) -> Member:
+    """Returns a Member for a running node of this home, which gossip may not know."""
+    return placeholder_member(
+        base64.b64decode(entry.pub),
+        entry.mesh,
+        entry.name,
+        entry.kind,
+        [entry.host_port],
+        host_fingerprint(),
+        time.monotonic(),
+    )

@@ -1,0 +1,63 @@
+"""Meshes that a node knows: its own by its key, the others by the directory."""
+
+from __future__ import annotations
+
+from agent.core.chain.journal.journal import Journal
+from agent.core.node_context import NodeContext
+from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
+from agent.mesh.federation.directory_client import publisher_member
+from agent.mesh.network.router import relays_among
+from discovery.directory import Directory
+from discovery.errors import LocalError
+from discovery.identity import Identity, verify
+from discovery.member import Member
+from discovery.swim import Swim
+
+PINS_KEY = "mesh_pins"
+
+
+class KnownMeshes:
+    """Directory of other meshes, and the key by which this node's mesh shows itself to them."""
+
+    def __init__(self, context: NodeContext, swim: Swim) -> None:
+        self._mesh = context.mesh
+        self._swim = swim
+        self.identity = _mesh_identity(context)
+        """Key of this node's mesh; None if this home doesn't hold it."""
+        self.authorized = AuthorizedMeshes(context.home)
+        self.directory = Directory(
+            home=context.mesh,
+            home_pub=self.identity.pub if self.identity else None,
+            verify=verify,
+            pins={name: pub for pub, name in self.authorized.home_meshes().items()},
+            remembered=_read_pins(context.journal),
+        )
+
+    def name_of(self, node: int) -> str | None:
+        """Name of a node of another mesh, even if its mesh is silent."""
+        member = self.directory.find(node)
+        return None if member is None else member.record.name
+
+    def relays(self, mesh: str) -> list[Member]:
+        """Returns the members that may relay to that mesh, best first."""
+        if mesh == self._mesh:
+            return relays_among(self._swim.members.values())
+        listing = self.directory.meshes.get(mesh)
+        if listing is None or listing.expired:
+            return []
+        first = listing.summary.publisher_id
+        others = (m for m in listing.members.values() if m.id != first)
+        return [publisher_member(listing.summary), *relays_among(others)]
+
+
+def _mesh_identity(context: NodeContext) -> Identity | None:
+    try:
+        return context.mesh_identity()
+    except LocalError as why:
+        context.events.emit("backbone.changed", to="none", reason=str(why))
+        return None
+
+
+def _read_pins(journal: Journal) -> dict[str, bytes]:
+    """Returns the key that was first seen for each mesh name, at earlier starts too."""
+    return {str(name): bytes.fromhex(pub) for name, pub in dict(journal.get(PINS_KEY, {})).items()}

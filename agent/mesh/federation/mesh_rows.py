@@ -1,0 +1,160 @@
+"""Rows of `qd meshes`: one for each mesh as a whole, as this node knows it."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from agent.core.node_context import NodeContext
+from discovery.directory import MeshEntry
+from discovery.identity import id_text
+from discovery.lifecycle import State
+from discovery.member import Member, addr_text
+from discovery.sshkey import pub_fingerprint
+from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.mesh.federation.federation import Federation
+
+Row = dict[str, Any]
+
+
+class MeshRows:
+    """Builds the rows when it is called."""
+
+    def __init__(
+        self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Federation
+    ) -> None:
+        self._context = context
+        self._swim = swim
+        self._name_of = name_of
+        self._federation = federation
+
+    def __call__(self) -> list[Row]:
+        """Returns the rows of `qd meshes`: this node's own mesh first, then the others by name."""
+        source_rows = self._federation.directory_client.mesh_rows if not self._federation.candidate else {}
+        own = self._own_row()
+        if own["mesh"] in source_rows:
+            own |= _complete_own_row(own, *source_rows[own["mesh"]])
+        rows = [own]
+        for mesh in sorted(self._federation.directory.meshes):
+            rows.append(self._row(self._federation.directory.meshes[mesh], source_rows.get(mesh)))
+        return rows
+
+    def _own_row(self) -> Row:
+        swim = self._swim
+        members = [swim.local, *swim.members.values()]
+        holder = self._federation.lease.holder
+        member = next((m for m in members if m.id == holder), None)
+        expires_s = self._federation.lease.expires_in_s(time.monotonic())
+        addr = (member.addr or (member.record.addrs[0] if member.record.addrs else None)) if member else None
+        cpu, mem = summary_load(members)
+        return {
+            "mesh": self._context.mesh,
+            "publisher": {
+                "id": id_text(holder) if holder is not None else None,
+                "name": self._name_of(holder) if holder is not None else None,
+                "addr": addr_text(addr) if addr else None,
+            },
+            "epoch": self._federation.lease.epoch or None,
+            "version": self._federation.directory_server.version
+            if self._federation.lease.is_holder
+            else None,
+            "expires_in_ms": None if expires_s is None else _ms(expires_s),
+            "expired": False,
+            "nodes": _counts(Counter(m.state for m in members)),
+            "cpu": _share(cpu),
+            "mem": _share(mem),
+            "age_ms": 0,
+            "home": True,
+            "pub": pub_fingerprint(self._federation.identity.pub) if self._federation.identity else None,
+            "impostors": self._impostors(self._context.mesh),
+            "backbone": self._federation.backbone.mode,
+            "route": None,
+            "rtt_ms": None,
+            "listed": None,
+            "reason": None,
+        }
+
+    def _row(self, listing: MeshEntry, source_rows: tuple[float, Row] | None) -> Row:
+        """Returns the row of another mesh. `source_rows` has the same row from the candidate that this node follows."""
+        now, summary = time.monotonic(), listing.summary
+        subscription = self._federation.directory_client.subscriptions.get(listing.mesh)
+        source_row = source_rows[1] if source_rows else {}
+        if listing.has_rows:
+            counts = Counter(m.state for m in listing.members.values())
+        else:
+            counts = Counter(dict(summary.counts))
+        expired = self._federation.is_expired(listing)
+        left_s = self._federation.directory.expires_in_s(listing.mesh, now)
+        addr = summary.addrs[0] if summary.addrs else None
+        rtt_s = subscription.rtt_s if subscription else None
+        return {
+            "mesh": listing.mesh,
+            "publisher": {
+                "id": id_text(summary.publisher_id),
+                "name": summary.publisher_name,
+                "addr": addr_text((addr[0], addr[1])) if addr else None,
+            },
+            "epoch": summary.epoch,
+            "version": summary.version,
+            "expires_in_ms": _ms(left_s) if left_s is not None else None,
+            "expired": expired,
+            "nodes": _counts(counts, known=not listing.expired),
+            "cpu": _share(None if listing.expired else summary.cpu),
+            "mem": _share(None if listing.expired else summary.mem),
+            "age_ms": _ms(listing.silent_s(now)),
+            "home": listing.pub in self._federation.authorized_meshes.home_meshes(),
+            "pub": pub_fingerprint(listing.pub),
+            "impostors": self._impostors(listing.mesh) or source_row.get("impostors") or [],
+            "backbone": self._federation.backbone.mode or source_row.get("backbone"),
+            "route": subscription.route if subscription else source_row.get("route"),
+            "rtt_ms": round(rtt_s * 1000, 3) if rtt_s is not None else source_row.get("rtt_ms"),
+            "listed": subscription.listed if subscription else source_row.get("listed"),
+            "reason": (subscription.problem if subscription else source_row.get("reason")) or None,
+        }
+
+    def _impostors(self, mesh: str) -> list[Row]:
+        now = time.monotonic()
+        return [
+            {
+                "pub": pub_fingerprint(pub),
+                "publisher": impostor.publisher,
+                "addr": addr_text(impostor.addr) if impostor.addr else None,
+                "age_ms": _ms(now - impostor.last_at),
+            }
+            for pub, impostor in self._federation.directory.impostors.get(mesh, {}).items()
+        ]
+
+
+def summary_load(members: Iterable[Member]) -> tuple[int | None, int | None]:
+    """Returns the mean CPU and memory use of the present members, in thousandths; None where no member has reported
+    any."""
+    loads = [m.vitals for m in members if m.present and m.vitals]
+    cpu = [vitals.cpu for vitals in loads if vitals.cpu is not None]
+    mem = [vitals.mem for vitals in loads if vitals.mem is not None]
+    return round(sum(cpu) / len(cpu)) if cpu else None, round(sum(mem) / len(mem)) if mem else None
+
+
+def _complete_own_row(own: Row, at: float, row: Row) -> Row:
+    """Returns values of this mesh's row that only candidates know, from the `row` that one sent at `at`."""
+    known = {key: row.get(key) for key in ("version", "backbone") if own[key] is None}
+    left_ms = row.get("expires_in_ms")
+    if own["publisher"]["id"] is not None and isinstance(left_ms, int):
+        known["expires_in_ms"] = max(0, left_ms - _ms(time.monotonic() - at))
+    return known
+
+
+def _counts(states: Mapping[State, int], *, known: bool = True) -> dict[str, int]:
+    """Returns the number of nodes, in total and by state. For an expired mesh (`known` is False) the states are 0."""
+    return {"total": sum(states.values()), **{s.word: states.get(s, 0) if known else 0 for s in State}}
+
+
+def _share(permille: int | None) -> float | None:
+    return None if permille is None else permille / 1000
+
+
+def _ms(seconds: float) -> int:
+    return max(0, round(seconds * 1000))

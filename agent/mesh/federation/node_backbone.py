@@ -1,0 +1,391 @@
+"""The backbone, on which meshes find each other: a gossip pool of every mesh's candidates, or a NATS cluster.
+
+With NATS, the pool takes over while the cluster is away, and every view says so. Callers don't see which of the two
+carries a summary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from math import inf
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.core.node_context import NodeContext
+from agent.core.settings.option_parsers import host_port
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.peer_cache import PeerCache
+from agent.process.home import RunEntry, read_private, read_secret
+from agent.process.system import addresses
+from agent.process.tasks import Tasks
+from agent.process.ticker import tick
+from discovery.errors import LocalError, QuarterdeckError
+from discovery.gossip_pool import GossipPool
+from discovery.identity import id_text
+from discovery.lease_claim import TIERS
+from discovery.lifecycle import Evidence, State
+from discovery.links import Link
+from discovery.member import Addr, Member
+from discovery.summary import SignedSummary
+from discovery.swim.effects import Effect, Evicted, Joined, PushPull
+
+if TYPE_CHECKING:
+    from agent.mesh.federation.federation import Federation
+    from discovery.backbone.gossip_backbone import GossipBackbone
+    from discovery.backbone.nats_backbone import NatsBackbone
+    from discovery.backbone.nats_login import NatsLogin
+
+POLL_S = 1.0
+GREET_EVERY_S = 20.0
+OLD_PEERS_KEY = "backbone_remembered"
+LEAVE_MAX_S = 0.3
+
+
+class NodeBackbone:
+    """This node's connection to the other meshes, if it is a candidate. `members` are the links to this node's own
+    mesh."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        pool: GossipPool,
+        tasks: Tasks,
+        mesh_connections: ConnectionPool,
+        federation: Federation,
+    ) -> None:
+        me = self._context = context
+        self._port = pool.port
+        self._swim = pool.swim
+        self._node_tasks = tasks
+        """Tasks without which the node can't go on. Single exchanges are in `_tasks`."""
+        self._mesh_connections = mesh_connections
+        self._federation = federation
+        self._peer_cache = PeerCache(me.journal, "backbone_met", OLD_PEERS_KEY)
+        self._hosts = [host_port(text) for text in me.settings.backbone if "://" not in text]
+        self._urls = [text for text in me.settings.backbone if "://" in text]
+        self._key: bytes | None = None
+        self._pool: GossipBackbone | None = None
+        self._pool_connections: ConnectionPool | None = None
+        self._nats: NatsBackbone | None = None
+        self._nats_up = False
+        self._starts = 0
+        self._problem = ""
+        self._counters: Counter[str] = Counter()
+        self._greet_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
+        self._run_files_stamp: tuple[int, ...] = ()
+        self._run_read_at = -inf
+        self._run_entries: list[RunEntry] = []
+
+    @property
+    def mode(self) -> str | None:
+        """`pool`, `nats` or `pool (nats away)`; None if this node takes no part, or can't."""
+        if self._nats is not None and self._nats_up:
+            return "nats"
+        if self._pool is None:
+            return None
+        return "pool (nats away)" if self._urls else "pool"
+
+    @property
+    def healthy(self) -> bool:
+        """True if the backbone works as configured."""
+        return self.mode is not None and not (self._urls and not self._nats_up)
+
+    @property
+    def status_text(self) -> str:
+        """The state of the backbone, for `qd doctor`."""
+        if self.mode is None:
+            return (
+                self._problem or "not used by this node: only gateways and consoles connect to the backbone"
+            )
+        present = sum(m.present for m in self._pool.members.values()) if self._pool is not None else None
+        members = "" if present is None else f", {present} other members"
+        return f"{self.mode}{members}" + (f": {self._problem}" if self._problem else "")
+
+    def start(self) -> None:
+        """Starts to look for other meshes. Emits an event if this home lacks the backbone key."""
+        try:
+            self._key = read_secret(self._context.home.backbone_key_file, "backbone key")
+            if self._urls:
+                self._start_nats()
+        except LocalError as why:
+            self._problem = str(why)
+            self._context.events.emit("backbone.changed", to="none", reason=str(why))
+            if self._key is None:
+                return
+        if self._nats is None:
+            self._start_pool()
+
+    # --- the gossip pool
+
+    def _start_pool(self) -> None:
+        from discovery.backbone.gossip_backbone import GossipBackbone
+
+        record = self._swim.local.record
+        if self._pool is not None or self._key is None:
+            return
+        self._starts += 1
+        self._pool = GossipBackbone(
+            self._port,
+            self._key,
+            self._context.identity,
+            msgspec.structs.replace(record, incarnation=record.incarnation * 1000 + self._starts),
+            self._context.start_ms + self._starts,
+            self,
+        )
+        self._pool_connections = self._mesh_connections.for_pool(self._pool.pool, "backbone")
+        self._pool.start()
+        self._greet_task = self._node_tasks.spawn(self._greet_possible_members())
+
+    async def _stop_pool(self) -> None:
+        """Closes the pool, because NATS carries the summaries again. No goodbye is sent: the other members would take
+        it for the end of this node."""
+        pool, self._pool = self._pool, None
+        contacts, self._pool_connections = self._pool_connections, None
+        if self._greet_task is not None:
+            self._greet_task.cancel()
+        if pool is not None:
+            pool.close()
+        if contacts is not None:
+            await contacts.close()
+
+    def receive_summary(self, signed: SignedSummary, age_s: float, now: float, addr: Addr | None) -> bool:
+        """Takes a summary from the gossip pool; returns True if it was news."""
+        return self._federation.receive_summary(signed, age_s, addr)
+
+    def live_summaries(self, now: float) -> list[tuple[SignedSummary, float]]:
+        mine = self._federation.summary_publisher.newest
+        return [*([mine] if mine else []), *self._federation.directory.live_summaries(now)]
+
+    def on_effect(self, effect: Effect) -> None:
+        match effect:
+            case PushPull(node=node):
+                self._tasks.spawn(self._push_pull(node))
+            case Joined() if self._pool is not None:
+                self._peer_cache.schedule_write(self._pool.swim)
+            case Evicted(id=node, evidence=Evidence.LEFT):
+                self._federation.remove_departed(node)
+
+    async def _push_pull(self, member_id: int) -> None:
+        pool, contacts = self._pool, self._pool_connections
+        member = pool.members.get(member_id) if pool is not None else None
+        if pool is None or contacts is None or member is None:
+            return
+        try:
+            request = pool.push_pull_request()
+            answer = await contacts.call(member, "backbone_push_pull", {"body": request}, 5.0)
+            pool.push_pull_merge(answer["body"], member_id)
+        except (QuarterdeckError, KeyError, TypeError):
+            self._counters["push_pull_failed"] += 1
+
+    def answer_push_pull(self, link: Link, body: bytes) -> bytes:
+        """Returns the answer to the push/pull of another backbone member."""
+        if self._pool is None or link.login.node is None:
+            return b"\x90"
+        return self._pool.push_pull_answer(body, link.login.node)
+
+    def member(self, node: int) -> Member | None:
+        """Returns a current member of the backbone pool, or None."""
+        return self._pool.members.get(node) if self._pool is not None else None
+
+    def add_link(self, link: Link) -> None:
+        """Adds a link that a backbone member has opened."""
+        if self._pool_connections is not None:
+            self._pool_connections.add_link(link)
+
+    def update_addrs(self, addrs: list[Addr]) -> None:
+        """Tells the pool the new addresses of this node."""
+        if self._pool is not None:
+            self._pool.update_self(addrs=addrs)
+
+    def greet(self, addrs: list[Addr]) -> None:
+        """Greets possible candidates of any mesh at these addresses. Each proves its identity in its answer."""
+        if self._pool is not None:
+            own_addrs = set(self._swim.local.record.addrs) | {self._context.local_addr}
+            others = [a for a in dict.fromkeys(addrs) if a not in own_addrs]
+            if others:
+                self._pool.join(others)
+
+    async def _greet_possible_members(self) -> None:
+        """Greets possible backbone members again and again, and less often once one is present."""
+        loop = asyncio.get_running_loop()
+        saved_addrs = self._peer_cache.addrs()
+        while self._pool is not None:
+            addrs = [*self._nearby_addrs(), *saved_addrs]
+            for addr in self._hosts:
+                addrs += await loop.run_in_executor(None, addresses.resolve, addr)
+            member_addrs = {a for m in self._pool.members.values() if m.present for a in m.record.addrs}
+            self.greet([a for a in addrs if a not in member_addrs])
+            greeted_at = time.monotonic()
+            while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
+                await tick(POLL_S)
+                if not any(m.present for m in self._pool.members.values()) or self._has_new_candidate():
+                    break
+
+    def _nearby_addrs(self) -> list[Addr]:
+        """Returns the addresses of candidates: those of this home's meshes on this host, those of this mesh on any
+        host, and known publishers."""
+        addrs = [e.host_port for e in (*self._local_candidates(), *self._local_stand_ins())]
+        for member in self._swim.members.values():
+            if member.record.kind in TIERS and member.present:
+                addrs += self._mesh_connections.usable_addrs(member)
+        for listing in self._federation.directory.meshes.values():
+            addrs += [(host, port) for host, port in listing.summary.addrs]
+        return addrs
+
+    def _local_candidates(self) -> list[RunEntry]:
+        own_id = id_text(self._context.id)
+        return [e for e in self._local_nodes() if e.kind in TIERS and e.id != own_id]
+
+    def _local_stand_ins(self) -> list[RunEntry]:
+        """Returns nodes of this home whose mesh has no candidate here: one of them may be its stand-in."""
+        led_meshes = {e.mesh for e in self._local_candidates()} | {self._context.mesh}
+        return [e for e in self._local_nodes() if e.mesh not in led_meshes]
+
+    def _has_new_candidate(self) -> bool:
+        """Returns True if a candidate of this home runs that isn't in the pool yet."""
+        assert self._pool is not None
+        member_ids = {id_text(m.id) for m in self._pool.members.values() if m.present}
+        return any(e.id not in member_ids for e in self._local_candidates())
+
+    def _local_nodes(self) -> list[RunEntry]:
+        """Returns the running nodes of this home. Their run files are read again when one may have come or gone, and
+        every GREET_EVERY_S."""
+        now, stamp = time.monotonic(), self._context.home.run_mtimes()
+        if stamp != self._run_files_stamp or now - self._run_read_at >= GREET_EVERY_S:
+            self._run_files_stamp, self._run_read_at = stamp, now
+            self._run_entries = self._context.home.running()
+        return self._run_entries
+
+    # --- NATS
+
+    def _start_nats(self) -> None:
+        from discovery.backbone.nats_backbone import NatsBackbone
+
+        assert self._key is not None and self._federation.identity is not None
+        self._nats = NatsBackbone(
+            urls=self._urls,
+            key=self._key,
+            mesh=self._context.mesh,
+            mesh_pub=self._federation.identity.pub,
+            me=self._context.id,
+            on_summary=self._on_summary,
+            on_status=self._on_status,
+            may_take=self._federation.summary_publisher.may_take_over,
+            read_login=self._read_nats_login,
+        )
+        self._tasks.spawn(self._nats.start())
+
+    def _read_nats_login(self) -> NatsLogin | None:
+        """Returns the login in the file of the settings; None if they name none."""
+        from discovery.backbone.nats_login import parse_login
+
+        path = self._context.settings.nats_credentials
+        if path is None:
+            return None
+        what = f"NATS credentials {path}"
+        if not path.exists():
+            raise LocalError(f"{what}: missing; name another file with --nats-credentials")
+        try:
+            return parse_login(read_private(path, "NATS credentials").decode("ascii", "replace"))
+        except LocalError as why:
+            text = str(why)
+            raise LocalError(text if text.startswith(what) else f"{what}: {text}") from why
+
+    def _on_summary(self, signed: SignedSummary, age_s: float) -> None:
+        self._federation.receive_summary(signed, age_s, None)
+
+    def _on_status(self, up: bool, reason: str) -> None:
+        before = self.mode
+        self._nats_up = up
+        self._problem = "" if up else reason
+        if up:
+            self._tasks.spawn(self._stop_pool())
+        else:
+            self._start_pool()
+        now = "nats" if up else "pool (nats away)"
+        if now != before:
+            self._context.events.emit("backbone.changed", from_=before, to=now, reason=reason or None)
+            self._federation.backbone_changed()
+
+    # --- the lease and its summaries
+
+    async def confirm_lease(self, epoch: int) -> bool:
+        """Returns True if this node may publish. With NATS, the lease's entry there must be its own."""
+        if self._nats is not None and self._nats_up:
+            return await self._nats.hold(epoch)
+        return True
+
+    def check_member(self, node: int) -> None:
+        """Has the pool check whether a member is alive, after a link to it broke."""
+        if self._pool is not None and node in self._pool.members:
+            self._pool.link_closed(node)
+
+    def announce_update(self, deadline_ms: int) -> None:
+        """Tells the other meshes that this process is being replaced, so that they don't take that for its end."""
+        if self._pool is not None:
+            self._pool.update_self(state=State.UPDATING, deadline_ms=deadline_ms)
+
+    def withdraw(self) -> None:
+        """Stops publishing, because another node now publishes this mesh."""
+        if self._pool is not None:
+            self._pool.withdraw()
+
+    def send_newer_summary(self, node: int, signed: SignedSummary, age_s: float) -> None:
+        """Sends a member a newer summary of its own mesh than the one that it seems to have."""
+        if self._pool is not None:
+            self._pool.send_summary(node, signed, age_s)
+
+    def publish(self, signed: SignedSummary, *, urgent: bool) -> None:
+        """Sends a summary to the other meshes: to all members if it is urgent, else only to those that don't follow
+        this mesh over a link."""
+        if self._nats is not None and self._nats_up:
+            self._tasks.spawn(self._nats.publish(signed, urgent))
+        elif self._pool is not None:
+            if urgent:
+                self._pool.publish(signed)
+            else:
+                following = self._federation.directory_server.backbone_followers
+                others = [
+                    m.id for m in self._pool.members.values() if m.present and id_text(m.id) not in following
+                ]
+                self._pool.renew(signed, others)
+
+    async def leave(self) -> None:
+        """Says goodbye on the backbone, and releases the lease's entry in NATS."""
+        if self._nats is not None and self._nats_up:
+            with contextlib.suppress(QuarterdeckError, TimeoutError):
+                async with asyncio.timeout(LEAVE_MAX_S):
+                    await self._nats.release()
+        if self._pool is not None:
+            self._peer_cache.write(self._pool.swim)
+            self._pool.leave()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEAVE_MAX_S):
+                    await self._pool.left.wait()
+
+    def counters(self) -> Counter[str]:
+        totals = Counter({f"backbone_{code}": n for code, n in self._counters.items()})
+        for carrier in (self._pool, self._nats):
+            if carrier is not None:
+                totals.update({f"backbone_{code}": n for code, n in carrier.counters.items()})
+        return totals
+
+    async def close(self) -> None:
+        if self._greet_task is not None:
+            self._greet_task.cancel()
+        await self._tasks.close()
+        if self._nats is not None:
+            await self._nats.close()
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            pool.close()
+        if self._pool_connections is not None:
+            await self._pool_connections.close()
+
+
+__all__ = ["NodeBackbone"]

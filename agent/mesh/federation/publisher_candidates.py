@@ -1,0 +1,142 @@
+"""Members that may publish this mesh: gateways and consoles, and a few other nodes (stand-ins) while none of those is
+alive.
+
+Gateways and consoles take part in the backbone and follow the other meshes. A stand-in does so while it publishes. When
+a gateway is back, the stand-in stops following, but stays in the backbone until its process ends: other members there
+would take a goodbye for the end of the node.
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from agent.core.node_context import NodeContext
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.router import relays_among
+from agent.process.shutdown import Shutdown
+from discovery.lease_claim import STAND_INS, TIERS
+from discovery.lifecycle import State
+from discovery.member import Member
+from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.mesh.federation.federation import Federation
+
+
+class PublisherCandidates:
+    """The candidates for the lease, and this node's own part."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        swim: Swim,
+        shutdown: Shutdown,
+        connections: ConnectionPool,
+        federation: Federation,
+    ) -> None:
+        self._kind = context.settings.kind
+        self._swim = swim
+        self._shutdown = shutdown
+        self._connections = connections
+        self._federation = federation
+        self._is_regular = self._kind in TIERS
+        self._is_stand_in = False
+        self._joined_backbone = False
+        self._changed = swim.watch_changes()
+        self._regulars: dict[int, Member] = {}
+        """Present gateways and consoles, with this node if it is one."""
+        self._holder: int | None = None
+        """Holder of the lease when the candidates were last chosen."""
+
+    @property
+    def active(self) -> bool:
+        """True if this node follows the other meshes itself."""
+        return self._is_regular or self._is_stand_in
+
+    def start(self) -> None:
+        """Joins the backbone if this node is a gateway or console."""
+        if self._is_regular:
+            self._join_backbone()
+
+    def update_if_holder_changed(self) -> None:
+        """Updates the candidates if another node has claimed the lease, because a stand-in that holds it is one of them."""
+        if self._federation.lease.last_holder != self._holder:
+            self.update()
+
+    def update(self) -> None:
+        """Updates the lease's candidates, and the gateways that relay to this node, after members have changed."""
+        swim, self._holder = self._swim, self._federation.lease.last_holder
+        for node in (swim.local.id, *self._changed):
+            member = swim.local if node == swim.local.id else swim.present.get(node)
+            if member is not None and member.present and member.record.kind in TIERS:
+                self._regulars[node] = member
+            else:
+                self._regulars.pop(node, None)
+        self._changed.clear()
+        candidates = {
+            node: member.record.kind for node, member in self._regulars.items() if self._may_hold(member)
+        }
+        if not candidates:
+            candidates = self._stand_ins()
+        self._federation.lease.set_candidates(candidates, time.monotonic())
+        if self._kind != "gateway":
+            self._connections.keep_gateway_link(tuple(m.id for m in self.relays()))
+
+    def relays(self) -> list[Member]:
+        """Returns the other members that relay, best first."""
+        return relays_among(member for node, member in self._regulars.items() if node != self._swim.local.id)
+
+    def _stand_ins(self) -> dict[int, str]:
+        """Returns the first few nodes by id, and the lease holder. No more than these ever stand in."""
+        swim, holder = self._swim, self._holder
+        candidates = [swim.local] if self._may_hold(swim.local) else []
+        others = (swim.present[node] for node in swim.ring)
+        candidates += islice((member for member in others if self._may_hold(member)), STAND_INS)
+        publisher = None if holder is None else swim.present.get(holder)
+        if publisher is not None and self._may_hold(publisher):
+            candidates.append(publisher)
+        return {member.id: member.record.kind for member in candidates}
+
+    def _may_hold(self, member: Member) -> bool:
+        """Returns True if this member may hold the lease. A plain node must say in its record whether its code is
+        fresh: older builds don't, and can't stand in."""
+        if not member.present or member.state is State.UPDATING:
+            return False
+        if member is self._swim.local:
+            return not self._shutdown.stopping and self._federation.identity is not None
+        return member.record.kind in TIERS or member.record.fresh is not None
+
+    def set_publishing(self, mine: bool) -> None:
+        """Starts or stops following the other meshes, when a stand-in gets or loses the lease."""
+        if self._is_regular or mine is self._is_stand_in:
+            return
+        self._is_stand_in = mine
+        if mine:
+            self._join_backbone()
+            self._federation.follow_all()
+        else:
+            self._federation.directory_client.unfollow_all()
+
+    def _join_backbone(self) -> None:
+        if not self._joined_backbone and self._federation.identity is not None:
+            self._joined_backbone = True
+            self._federation.backbone.start()
+
+    def sources(self) -> list[Member]:
+        """Returns the members that know the other meshes and can be asked for them: the lease holder first, suspects
+        last."""
+        lease = self._federation.lease
+        members = dict(self._regulars)
+        if lease.holder is not None and (holder := self._swim.present.get(lease.holder)) is not None:
+            members[lease.holder] = holder
+        candidates = [member for node, member in members.items() if node != self._swim.local.id]
+        return sorted(
+            candidates,
+            key=lambda m: (
+                m.suspect_since is not None,
+                m.id != lease.holder,
+                m.record.kind != "gateway",
+            ),
+        )

@@ -1,0 +1,227 @@
+"""Exchanges host facts and absent nodes between members, over links.
+
+When two members meet, one asks the other for its host card and sends its own. Everything else is compared by a
+checksum in every push/pull. If the checksums differ, one call exchanges what each side lacks. Builds without
+this feature send nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from bisect import bisect_left, bisect_right
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory_entry import EntryVersion, KnownNode, SignedHostCard
+from agent.mesh.network.call_params import MEMBER, calls
+from agent.process.event_log import wall_ms
+from agent.process.tasks import Tasks
+from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.lifecycle import State
+from discovery.links import Handler, Link
+from discovery.member import Member
+from discovery.swim import Swim
+
+CALL_TIMEOUT_S = 5.0
+GREETING_DELAY_S = 0.2
+"""Random delay before a greeting, so that members that arrive together are not all called at the same moment."""
+RETRY_PAUSES_S = (1.0, 4.0, 15.0)
+"""Pauses after a member could not be reached; then push/pull takes over."""
+SMALL_MESH, ASKED_MEMBERS = 16, 3
+"""In a mesh with more members than the first number, a node greets only the next few in the order of ids (the
+second number). It has links to those anyway, and links to all would take longer than everything else if all
+nodes start at once. Push/pull brings the other cards."""
+ENTRIES_PER_CALL = 100
+"""Entries per call: so many signatures are verified in 20 ms."""
+ROUNDS_MAX = 16
+KNOWN_MAX = 20_000
+AGES_FROM_MEMBERS = 3
+
+Age = Annotated[int, Meta(ge=0, le=2**48)]
+
+
+class _Greeting(msgspec.Struct, array_like=True):
+    card: SignedHostCard
+    age_ms: Age
+
+
+class _InventoryMessage(msgspec.Struct, array_like=True):
+    """Entries with the age of each host card, and the clock of the sender."""
+
+    now_ms: int
+    entries: Annotated[list[tuple[KnownNode, Age | None]], Meta(max_length=ENTRIES_PER_CALL)] = []
+    have: Annotated[list[tuple[int, EntryVersion]], Meta(max_length=KNOWN_MAX)] | None = None
+    """Versions of the sender's entries, if it wants to get those that it lacks."""
+
+
+_Ages = Annotated[list[tuple[int, State, Age]], Meta(max_length=KNOWN_MAX)]
+"""Nodes, their states, and the time since each state began."""
+
+
+class InventorySync:
+    """Keeps the inventory of a node equal to that of other members. `call(member, method, params, timeout_s)`
+    calls a member."""
+
+    def __init__(
+        self, inventory: Inventory, swim: Swim, call: Callable[[Member, str, Any, float], Awaitable[Any]]
+    ) -> None:
+        self._inventory = inventory
+        self._swim = swim
+        self._call = call
+        self._comparing: set[int] = set()
+        self._ages_asked = 0
+        """Number of members that were asked for the ages of states. A new node did not see those states begin."""
+        self._tasks = Tasks()
+
+    def methods(self) -> dict[str, Handler]:
+        """Returns the methods that only members may call."""
+        mine = {"machine": self.machine, "inventory": self.inventory, "ages": self.ages}
+        return {name: calls({MEMBER}, method) for name, method in mine.items()}
+
+    def update_members(self) -> None:
+        """Handles members that came or left."""
+        for node in self._inventory.update_members():
+            if self._should_ask(node):
+                self._tasks.spawn(self._greet(node))
+
+    def _should_ask(self, node: int) -> bool:
+        """Returns True if this node greets the other one: of two nodes only one asks, and in a large mesh each
+        asks the next few."""
+        me, ring = self._swim.local.id, self._swim.ring
+        if len(ring) <= SMALL_MESH:
+            return me < node
+        return (bisect_left(ring, node) - bisect_right(ring, me)) % len(ring) < ASKED_MEMBERS
+
+    async def _greet(self, node: int) -> None:
+        await asyncio.sleep(random.uniform(0, GREETING_DELAY_S))
+        for pause_s in (*RETRY_PAUSES_S, None):
+            member = self._swim.members.get(node)
+            if member is None or not member.present:
+                return
+            try:
+                answer = await self._call(member, "machine", self._greeting(), CALL_TIMEOUT_S)
+                self._on_greeting(member, answer)
+                return
+            except Refused as why:
+                if why.code == "unknown_method":
+                    return
+            except QuarterdeckError:
+                pass
+            if pause_s is not None:
+                await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))
+
+    def _greeting(self) -> Any:
+        inventory = self._inventory
+        age_ms = inventory.card_age_ms(self._swim.local.id) or 0
+        return _Greeting(inventory.card, age_ms)
+
+    def _on_greeting(self, member: Member, said: Any) -> None:
+        greeting = _parse(said, _Greeting)
+        self._inventory.set_host_card(member, greeting.card, greeting.age_ms)
+        if self._ages_asked < AGES_FROM_MEMBERS:
+            self._ages_asked += 1
+            self._tasks.spawn(self._learn_ages(member))
+
+    async def _learn_ages(self, elder: Member) -> None:
+        with contextlib.suppress(QuarterdeckError):  # includes builds without this method
+            told = _parse(await self._call(elder, "ages", {}, CALL_TIMEOUT_S), _Ages)
+            now = time.monotonic()
+            for node, state, age_ms in told:
+                member = self._swim.members.get(node)
+                if member is not None and member.state is state:
+                    member.since = min(member.since, now - age_ms / 1000)
+
+    async def ages(self, link: Link, params: Any) -> Any:
+        """Returns the time since each known node entered its state."""
+        swim, now = self._swim, time.monotonic()
+        return [
+            (m.id, int(m.state), max(0, round((now - m.since) * 1000)))
+            for m in (swim.local, *swim.members.values())
+        ]
+
+    async def machine(self, link: Link, params: Any) -> Any:
+        """Takes the host card of a member and returns that of this node."""
+        if (member := self._swim.members.get(link.login.node or 0)) is not None:
+            self._on_greeting(member, params)
+        return self._greeting()
+
+    # --- push/pull
+
+    def note(self) -> Any:
+        """Returns the checksum of the inventory, for a push/pull."""
+        return self._inventory.checksum()
+
+    def heard(self, node: int, note: Any, *, act: bool = False) -> None:
+        """Handles the checksum of a member. Older builds send none."""
+        if (
+            act
+            and isinstance(note, bytes)
+            and note != self._inventory.checksum()
+            and node not in self._comparing
+        ):
+            self._comparing.add(node)
+            self._tasks.spawn(self._compare(node))
+
+    async def _compare(self, node: int) -> None:
+        """Fetches the entries that are missing here and sends those that the member lacks."""
+        inventory = self._inventory
+        try:
+            for _ in range(ROUNDS_MAX):
+                member = self._swim.members.get(node)
+                if member is None:
+                    return
+                asked = _InventoryMessage(wall_ms(), [], inventory.stamps())
+                answer = _parse(
+                    await self._call(member, "inventory", asked, CALL_TIMEOUT_S), _InventoryMessage
+                )
+                self._merge(answer)
+                theirs = dict(answer.have or ())
+                news = inventory.entries_lacking_at(theirs)[:ENTRIES_PER_CALL]
+                if news:
+                    await self._call(member, "inventory", self._message(news), CALL_TIMEOUT_S)
+                if max(len(news), len(answer.entries)) < ENTRIES_PER_CALL:
+                    return
+        except QuarterdeckError:
+            pass  # the next push/pull tries again
+        finally:
+            self._comparing.discard(node)
+
+    async def inventory(self, link: Link, params: Any) -> Any:
+        """Takes entries from a member and returns those that it lacks, if it sent its versions."""
+        told = _parse(params, _InventoryMessage)
+        self._merge(told)
+        if told.have is None:
+            return {}
+        inventory = self._inventory
+        answer = self._message(inventory.entries_lacking_at(dict(told.have))[:ENTRIES_PER_CALL])
+        answer.have = inventory.stamps()
+        return answer
+
+    def _message(self, entries: Any) -> _InventoryMessage:
+        ages = self._inventory.card_age_ms
+        return _InventoryMessage(wall_ms(), [(entry.known, ages(entry.id)) for entry in entries])
+
+    def _merge(self, told: _InventoryMessage) -> None:
+        ahead_ms = told.now_ms - wall_ms()
+        for known, card_age_ms in told.entries:
+            with contextlib.suppress(RemoteError):
+                self._inventory.merge_entry(known, ahead_ms, card_age_ms)
+        if told.entries:
+            self._inventory.prune()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+
+def _parse(said: Any, of: type[Any]) -> Any:
+    try:
+        return msgspec.convert(said, of)
+    except msgspec.ValidationError as why:
+        raise RemoteError("a member sent an invalid list of machines") from why

@@ -1,0 +1,67 @@
+"""Difference between this host's clock and those of other members, which tell theirs in each push/pull.
+
+Nothing depends on equal clocks, but people compare the times of logs and events. A node marks itself in its record, so that
+every node of every mesh knows it soon, also one of an older version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+from agent.process.event_log import wall_ms
+from agent.process.system.boottime import boottime_s
+
+SKEW_MIN_MS = 30_000
+"""Least difference that is reported. The answer to a push/pull may take 10 s."""
+SAME_MS = 10_000
+"""Change of a reported difference that is no news."""
+DIFFERENCE_MAX_MS = 100 * 366 * 86_400_000
+"""Difference above which a time is invalid."""
+
+
+class ClockSkew:
+    """Clocks of other members. `present()` returns the ids of those that are there; `on_change(text)` is called when
+    this host's clock gets wrong, with a text for people, and with an empty one when it is right again."""
+
+    def __init__(self, present: Callable[[], Collection[int]], on_change: Callable[[str], None]) -> None:
+        self._present = present
+        self._on_change = on_change
+        self._clocks: dict[int, int] = {}
+        """Wall clocks at the boot of this host, so that a change of this host's clock counts at once."""
+        self._told_ms = 0
+
+    def note(self) -> int:
+        """Returns the time of this host."""
+        return wall_ms()
+
+    def heard(self, node: int, note: Any, *, act: bool = False) -> None:
+        """Takes the time of a member from an answer. A question may have waited for a link, so its time is too old.
+        Builds up to 0.2.0 send none."""
+        if type(note) is not int or abs(note - wall_ms()) > DIFFERENCE_MAX_MS or not act:
+            return
+        present, boot_ms = self._present(), round(boottime_s() * 1000)
+        self._clocks = {other: ms for other, ms in self._clocks.items() if other in present}
+        self._clocks[node] = note - boot_ms
+        if len(self._clocks) < min(2, len(present)):
+            return  # of two clocks that differ nobody knows which one is wrong
+        own_ms = wall_ms() - boot_ms
+        clocks = sorted((own_ms, *self._clocks.values()))
+        # the lower one of two middle values: if there are only two nodes, the one ahead is marked
+        ahead_ms = own_ms - clocks[(len(clocks) - 1) // 2]
+        if self._told_ms and abs(ahead_ms - self._told_ms) < SAME_MS:
+            return
+        told_ms = ahead_ms if abs(ahead_ms) >= SKEW_MIN_MS else 0
+        if told_ms != self._told_ms:
+            self._told_ms = told_ms
+            self._on_change(skew_text(told_ms))
+
+
+def skew_text(ahead_ms: int) -> str:
+    """Returns `clock 1h ahead of the others`; empty for 0."""
+    from agent.core.views.formatting import age  # imported here because an idle agent needs no views
+
+    if not ahead_ms:
+        return ""
+    way = "ahead of" if ahead_ms > 0 else "behind"
+    return f"clock {age(round(abs(ahead_ms), -4))} {way} the others"

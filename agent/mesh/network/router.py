@@ -1,0 +1,508 @@
+"""Links and calls to any node in view, of this mesh or another: direct where possible, else through a relay.
+
+This node logs in to a member of its own mesh as `member`, with its own key, and to a node of another mesh as `mesh`,
+with the key of its mesh. The target's own key is checked on every route. So a relay can't connect this node to another
+one without being noticed, and can't read the bytes that pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from math import inf
+from typing import Any, Literal
+
+from agent.mesh.network.connections import ConnectionPool
+from agent.mesh.network.happy_eyeballs import (
+    AllFailed,
+    describe_failure,
+    dial_any,
+    first_success,
+    is_refusal,
+    shared_task,
+)
+from agent.mesh.network.open_links import OpenLinks
+from agent.mesh.network.relay import RELAYING_KINDS
+from agent.process.tasks import Tasks
+from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.identity import Identity, id_text
+from discovery.links import Link, SocketStream, Tunnel, dial, splice
+from discovery.member import Member
+
+Via = Literal["direct", "relay"]
+
+DIRECT_TIMEOUT_S = 2.0
+"""For all addresses of a node together."""
+DIRECT_RETRY_S = 30.0
+"""Time for which relays are tried first after a slow direct failure."""
+SLOW_FAILURE_S = 0.5
+"""A direct attempt that fails faster than this costs little, and is repeated for each new link."""
+NEW_LINK_HEAD_START_S = 1.0
+"""Time for which a new direct link is tried before an unresponsive one is probed again."""
+LATE_ANSWER_S = 4.0
+"""Time for an unresponsive link to answer where no other route exists."""
+ROUTE_HEAD_START_S = 0.7
+"""Time for which the preferred route is tried alone."""
+PROBE_AFTER_S = 0.5
+"""A call without an answer after this time has its link probed."""
+PROBE_TIMEOUT_S = 0.8
+"""Time for the link to answer that probe."""
+RELAY_HEAD_START_S = 0.4
+RELAY_TIMEOUT_S = 6.0
+HANDSHAKE_TIMEOUT_S = 5.0
+CONNECT_TIMEOUT_S = 12.0
+LOGIN_RETRY_S = (0.3, 0.7, 1.5)
+MAX_RELAYS = 4
+"""Number of relays of the target's mesh that are tried, and of this node's own mesh."""
+MAX_RELAYED_LINKS = 12
+"""Links through relays at the same time: a relay allows 16 tunnels for one key. A new link closes an idle one, or
+waits."""
+SLOT_POLL_S = 0.05
+SLOT_TIMEOUT_S = 5.0
+REASON_CHARS = 160
+KEEPALIVE_S = 45.0
+"""Interval at which a relayed link with a running call is probed. A relay closes tunnels that are silent for 120 s."""
+KEEPALIVE_TIMEOUT_S = 5.0
+
+
+def relays_among(members: Iterable[Member], publisher: int | None = None) -> list[Member]:
+    """Returns the members that relay, in the order in which they are tried: gateways by id, then consoles by id. The
+    mesh's publisher comes first of its kind."""
+    relays = [m for m in members if m.present and m.record.kind in RELAYING_KINDS]
+    return sorted(relays, key=lambda m: (m.record.kind != "gateway", m.id != publisher, m.id))
+
+
+class Router:
+    """Links to nodes of any mesh, and calls to them, with the route that they took.
+
+    `relays(mesh)` returns the members that may relay to that mesh, best first, without this node. `mesh_identity` is the
+    key of this node's mesh, or None when this node holds none; then it can't log in to other meshes.
+    """
+
+    def __init__(
+        self,
+        mesh: str,
+        identity: Identity,
+        connections: ConnectionPool,
+        *,
+        mesh_identity: Identity | None,
+        relays: Callable[[str], Sequence[Member]],
+    ) -> None:
+        self._mesh = mesh
+        self._identity = identity
+        self._connections = connections
+        self._mesh_identity = mesh_identity
+        self._relays = relays
+        self.direct_links = OpenLinks()
+        """Links to nodes of other meshes. Links to this node's own mesh are in the ConnectionPool."""
+        self.relayed_links = OpenLinks()
+        self._relay_dials = 0
+        self._outgoing_relayed: set[Link] = set()
+        """Links that this node opened through a relay."""
+        self._incoming_relayed: set[Link] = set()
+        """Links that members opened to this node through a relay."""
+        self._direct_retry_at: dict[int, float] = {}
+        self._dialling: dict[int, asyncio.Task[Link]] = {}
+        self._connecting: dict[int, asyncio.Task[tuple[Link, Via]]] = {}
+        self._keepalive_at = time.monotonic()
+        self._tasks = Tasks()
+
+    def mark_relayed(self, link: Link) -> None:
+        """Marks an incoming link as relayed, because the node at its other end says so. Here it looks like any
+        connection from the relay's host. Calls back over it then report the route `relay`."""
+        if not link.dialled and link not in self._incoming_relayed:
+            self._incoming_relayed.add(link)
+            link.on_close(lambda: self._incoming_relayed.discard(link))
+
+    async def link_to(self, target: Member) -> tuple[Link, Via]:
+        """Returns an open link to a node, or dials a new one, and its route.
+
+        Raises Unreachable with the routes that were tried, or Refused when the target refuses this node. Refused
+        `host_key` means that another node answered in its place.
+        """
+        if link := self._open_direct_link(target):
+            return link, "relay" if link in self._incoming_relayed else "direct"
+        if link := self.relayed_links.usable_link(target.id):
+            if self._direct_allowed(target):
+                self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
+                self._tasks.spawn(self._upgrade_to_direct(target))
+            return link, "relay"
+        task = self._connecting.get(target.id)
+        if task is None:
+            task = shared_task(self._connecting, target.id, self._connect(target))
+        return await asyncio.shield(task)
+
+    async def call(self, target: Member, method: str, params: Any, timeout_s: float) -> tuple[Any, Via]:
+        """Returns the answer of a node, and the route that it took. Raises as `link_to` and `Link.call` do.
+
+        The path of an open link may die without any error. When the link stops answering, the same request also goes
+        another way, and the first answer counts. So each method called here must allow a repeated request; an op does,
+        by its id.
+        """
+        link, via = await self.link_to(target)
+        first = asyncio.create_task(self._call_over(target, link, via, method, params, timeout_s))
+        again: asyncio.Task[tuple[Any, Via]] | None = None
+        try:
+            silent_since = await _silent_since(link, first)
+            if silent_since is None:
+                return await first
+            self.mark_unresponsive(link, silent_since)
+            again = asyncio.create_task(self._call_another_way(target, method, params, timeout_s))
+            await asyncio.wait({first, again}, return_when=asyncio.FIRST_COMPLETED)
+            if not first.done() and isinstance(again.exception(), Unreachable):
+                # no other route works; this link is only slow if many packets get lost
+                await asyncio.wait({first}, timeout=LATE_ANSWER_S)
+                if not first.done() and self._is_unresponsive(link):
+                    raise Unreachable(str(again.exception()), maybe_arrived=True)
+                return await first
+            if first.done() and not isinstance(first.exception(), Unreachable):
+                return first.result()
+            return await again
+        finally:
+            for task in (first, again):
+                if task is not None and not task.done():
+                    task.cancel()
+                elif task is not None and not task.cancelled():
+                    task.exception()
+
+    async def _call_another_way(
+        self, target: Member, method: str, params: Any, timeout_s: float
+    ) -> tuple[Any, Via]:
+        link, via = await self.link_to(target)
+        return await self._call_over(target, link, via, method, params, timeout_s)
+
+    async def _call_over(
+        self, target: Member, link: Link, via: Via, method: str, params: Any, timeout_s: float
+    ) -> tuple[Any, Via]:
+        own = target.record.mesh == self._mesh
+        if own and link not in self._outgoing_relayed:
+            return await self._connections.call_over(target.id, link, method, params, timeout_s), via
+        links = self.relayed_links if link in self._outgoing_relayed else self.direct_links
+        try:
+            answer = await links.call(link, method, params, timeout_s)
+        except Refused:
+            if own:
+                self._connections.mark_alive(target.id)
+            raise
+        if own:
+            self._connections.mark_alive(target.id)
+        return answer, via
+
+    def _all_links(self) -> tuple[OpenLinks, ...]:
+        return self._connections.links, self.direct_links, self.relayed_links
+
+    def answered_since(self, node: int, since: float) -> bool:
+        """Returns True if that node has answered since then over any open link, direct or relayed."""
+        return any(links.answered_since(node, since) for links in self._all_links())
+
+    def mark_unresponsive(self, link: Link, since: float = -inf) -> None:
+        """Marks a link that failed to answer, see `OpenLinks.mark_unresponsive`: the next call takes another link."""
+        for links in self._all_links():
+            links.mark_unresponsive(link, since)
+
+    def _is_unresponsive(self, link: Link) -> bool:
+        return any(links.is_unresponsive(link) for links in self._all_links())
+
+    def close_idle(self) -> None:
+        """Closes idle links, and keeps relays from closing those with a running call. Call it every few seconds."""
+        now = time.monotonic()
+        for links in (self.direct_links, self.relayed_links):
+            for _, link in links.idle_links(now):
+                self._tasks.spawn(link.close())
+        if now - self._keepalive_at > KEEPALIVE_S:
+            self._keepalive_at = now
+            for link in self.relayed_links.all:
+                if link.in_use:
+                    self._tasks.spawn(self._send_keepalive(link))
+        self._direct_retry_at = {node: at for node, at in self._direct_retry_at.items() if at > now}
+
+    async def close(self) -> None:
+        """Closes every link and ends every task."""
+        attempts = [*self._connecting.values(), *self._dialling.values()]
+        for task in attempts:
+            task.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1.0):
+                links = (*self.relayed_links.all, *self.direct_links.all)
+                await asyncio.gather(*(link.close() for link in links), return_exceptions=True)
+        await self._tasks.close()
+
+    # --- direct links
+
+    def _open_direct_link(self, target: Member) -> Link | None:
+        if target.record.mesh == self._mesh:
+            return self._connections.open_link(target.id)
+        return self.direct_links.usable_link(target.id)
+
+    async def _new_or_responsive_link(self, target: Member) -> Link:
+        """Returns a new direct link, or an unresponsive one that answers again."""
+        links = self._connections.links if target.record.mesh == self._mesh else self.direct_links
+        if not links.has_link(target.id):
+            return await self._direct_link(target)
+        try:
+            return await first_success(
+                [lambda: self._direct_link(target), lambda: links.wait_responsive(target.id, LATE_ANSWER_S)],
+                head_start_s=NEW_LINK_HEAD_START_S,
+                dispose=lambda made: None,  # the link stays open
+                final=is_refusal,
+            )
+        except AllFailed as none:
+            raise describe_failure(none.errors) from none
+
+    def _direct_allowed(self, target: Member) -> bool:
+        return self._direct_retry_at.get(target.id, 0.0) <= time.monotonic()
+
+    async def _direct_link(self, target: Member) -> Link:
+        """Returns a direct link within DIRECT_TIMEOUT_S. A slow failure is remembered for DIRECT_RETRY_S."""
+        if link := self._open_direct_link(target):
+            return link
+        started_at = time.monotonic()
+        try:
+            async with asyncio.timeout(DIRECT_TIMEOUT_S):
+                if target.record.mesh == self._mesh:
+                    return await self._connections.link_to(target)
+                return await self._dial_other_mesh(target)
+        except (QuarterdeckError, TimeoutError) as why:
+            if time.monotonic() - started_at > SLOW_FAILURE_S:
+                self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
+            if isinstance(why, TimeoutError):
+                raise Unreachable(f"{target.record.name}: no answer within {DIRECT_TIMEOUT_S:g} s") from why
+            raise
+
+    async def _dial_other_mesh(self, target: Member) -> Link:
+        task = self._dialling.get(target.id)
+        if task is None:
+            task = shared_task(self._dialling, target.id, self._dial_now(target))
+        return await asyncio.shield(task)
+
+    async def _dial_now(self, target: Member) -> Link:
+        link, _ = await dial_any(
+            self._connections.usable_addrs(target),
+            who=target.record.name,
+            identity=self._credentials(target)[0],
+            username="mesh",
+            expect_pub=target.record.pub,
+            methods={},
+            timeout_s=DIRECT_TIMEOUT_S,
+        )
+        self.direct_links.add(target.id, link)
+        return link
+
+    async def _upgrade_to_direct(self, target: Member) -> None:
+        """Opens a direct link, which later calls then use. The relayed link closes once it is idle."""
+        with contextlib.suppress(QuarterdeckError):
+            await self._direct_link(target)
+
+    def _credentials(self, target: Member) -> tuple[Identity, str]:
+        """Returns the key and the username with which this node logs in to the target."""
+        if target.record.mesh == self._mesh:
+            return self._identity, "member"
+        identity = self._mesh_identity
+        if identity is None:
+            raise Refused("login", f"this node has no key of {self._mesh} to log in to {target.record.mesh}")
+        return identity, "mesh"
+
+    # --- links through a relay
+
+    async def _connect(self, target: Member) -> tuple[Link, Via]:
+        """Connects by any route. A member of this mesh may refuse the login because it has not heard of this node yet:
+        then this waits and tries again."""
+        for pause_s in LOGIN_RETRY_S:
+            try:
+                return await self._connect_once(target)
+            except Refused as why:
+                if why.code != "login" or target.record.mesh != self._mesh:
+                    raise
+            await asyncio.sleep(pause_s)
+        return await self._connect_once(target)
+
+    async def _connect_once(self, target: Member) -> tuple[Link, Via]:
+        name = target.record.name
+        self._credentials(target)
+        tried: list[str] = []
+        errors: list[QuarterdeckError] = []
+        direct_first = self._direct_allowed(target)
+
+        async def direct() -> tuple[Link, Via]:
+            try:
+                return await self._new_or_responsive_link(target), "direct"
+            except QuarterdeckError as why:
+                if is_refusal(why):
+                    assert isinstance(why, Refused)
+                    raise _TargetRefused(why) from why
+                tried.append(f"direct: {str(why)[:REASON_CHARS]}")
+                raise
+
+        async def relayed() -> tuple[Link, Via]:
+            return await self._dial_by_relays(target, tried), "relay"
+
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                link, via = await first_success(
+                    [direct, relayed] if direct_first else [relayed, direct],
+                    head_start_s=ROUTE_HEAD_START_S,
+                    dispose=lambda made: None,  # the link stays open until it is idle
+                    final=lambda why: isinstance(why, _TargetRefused),
+                )
+                if via == "relay" and direct_first:
+                    self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
+                return link, via
+        except _TargetRefused as no:
+            raise no.why from no
+        except AllFailed as none:
+            errors = none.errors
+        except TimeoutError:
+            tried.append(f"given up after {CONNECT_TIMEOUT_S:g} s")
+        refusal = describe_failure(errors) if errors else None
+        if isinstance(refusal, Refused):
+            raise refusal
+        raise Unreachable(
+            f"{name}: can't be reached from here ({', '.join(tried)}); `qd nodes` shows its state"
+        )
+
+    async def _dial_by_relays(self, target: Member, tried: list[str]) -> Link:
+        """Returns a link through the first relay that reaches the target. Adds the reason of each failed relay to
+        `tried`."""
+        meshes = list(dict.fromkeys((target.record.mesh, self._mesh)))
+        relays = [
+            relay
+            for mesh in meshes
+            for relay in [r for r in self._relays(mesh) if r.id not in (self._identity.id, target.id)][
+                :MAX_RELAYS
+            ]
+        ]
+        relays.sort(key=lambda r: not self._direct_allowed(r) and self._open_direct_link(r) is None)
+        attempts: list[Callable[[], Coroutine[Any, Any, Link]]] = [
+            lambda relay=relay: self._dial_through(relay, target, tried)  # type: ignore[misc]
+            for relay in relays
+        ]
+        if not attempts:
+            tried.append("no other gateway to go through")
+            raise Unreachable("no relay")
+        await self._wait_relay_slot()
+        self._relay_dials += 1
+        try:
+            link = await first_success(
+                attempts,
+                head_start_s=RELAY_HEAD_START_S,
+                dispose=lambda made: made.abort(),
+                final=lambda why: isinstance(why, _TargetRefused),
+            )
+        except AllFailed as why:
+            raise describe_failure(why.errors) from why
+        finally:
+            self._relay_dials -= 1
+        self.relayed_links.add(target.id, link)
+        return link
+
+    async def _dial_through(self, relay: Member, target: Member, tried: list[str]) -> Link:
+        """Returns a link to the target through this relay. If the relay dialled a wrong host, it is asked for the link
+        that the target itself keeps to it."""
+        name = relay.record.name
+        request: dict[str, Any] = {"target": id_text(target.id)}
+        try:
+            carrier = await self._direct_link(relay)
+            tunnel = await carrier.tunnel("relay", request, RELAY_TIMEOUT_S)
+            try:
+                link = await self._handshake(tunnel, carrier, relay, target)
+            except (Refused, Unreachable) as why:
+                if not isinstance(tunnel.answer, dict) or tunnel.answer.get("way") != "dialled":
+                    raise
+                try:
+                    tunnel = await carrier.tunnel("relay", {**request, "held": True}, RELAY_TIMEOUT_S)
+                except QuarterdeckError:
+                    raise why from None
+                link = await self._handshake(tunnel, carrier, relay, target)
+        except (_TargetRefused, _WrongNode) as why:
+            tried.append(f"{name}: {why}")
+            raise
+        except QuarterdeckError as why:
+            tried.append(f"{name}: {str(why)[:REASON_CHARS]}")
+            raise Unreachable(f"{name}: {why}") from why
+        self._outgoing_relayed.add(link)
+        link.on_close(lambda: self._outgoing_relayed.discard(link))
+        if target.record.mesh == self._mesh:
+            self._tasks.spawn(self._announce_relayed(link))
+        return link
+
+    async def _announce_relayed(self, link: Link) -> None:
+        """Tells the target that this link goes through a relay, so that it can report the route of calls that it sends
+        back."""
+        with contextlib.suppress(QuarterdeckError):
+            await link.call("by_relay", {}, KEEPALIVE_TIMEOUT_S)
+
+    async def _handshake(self, tunnel: Tunnel, carrier: Link, relay: Member, target: Member) -> Link:
+        """Logs in to the target inside the tunnel. Raises _TargetRefused when the target itself refuses, and _WrongNode
+        when another node answers."""
+        identity, username = self._credentials(target)
+        ours, theirs = socket.socketpair()
+        self._tasks.spawn(splice(tunnel, SocketStream(theirs)))
+        try:
+            return await dial(
+                target.record.addrs[0] if target.record.addrs else carrier.addr,
+                identity=identity,
+                username=username,
+                expect_pub=target.record.pub,
+                methods=self._connections.methods if username == "member" else {},
+                timeout_s=HANDSHAKE_TIMEOUT_S,
+                sock=ours,
+            )
+        except Refused as why:
+            if is_refusal(why):
+                raise _TargetRefused(why) from why
+            raise _WrongNode(
+                "host_key", f"relay {relay.record.name} connected this node to a wrong host: {why.sentence}"
+            ) from why
+
+    async def _wait_relay_slot(self) -> None:
+        """Waits until one more relayed link is allowed. Closes the least recently used idle link for it. Raises Refused
+        `busy` when all links stay in use."""
+        deadline = time.monotonic() + SLOT_TIMEOUT_S
+        while len(self.relayed_links) + self._relay_dials >= MAX_RELAYED_LINKS:
+            if (idle := self.relayed_links.least_recently_used()) is not None:
+                await idle.close()
+            elif time.monotonic() < deadline:
+                await asyncio.sleep(SLOT_POLL_S)
+            else:
+                many = f"{MAX_RELAYED_LINKS} connections through gateways are in use"
+                raise Refused("busy", f"{many}; try again when one has ended")
+
+    async def _send_keepalive(self, link: Link) -> None:
+        with contextlib.suppress(QuarterdeckError):
+            await link.call("hello", {}, KEEPALIVE_TIMEOUT_S)
+
+
+async def _silent_since(link: Link, call: asyncio.Task[Any]) -> float | None:
+    """Waits for a call over this link. Returns None when the call is done, or the time since when the link is silent as
+    soon as it fails to answer a probe."""
+    wait_s = PROBE_AFTER_S
+    while True:
+        await asyncio.wait({call}, timeout=wait_s)
+        if call.done():
+            return None
+        probed_at = time.monotonic()
+        probe = asyncio.create_task(link.call("hello", {}, PROBE_TIMEOUT_S))
+        try:
+            await asyncio.wait({call, probe}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            probe.cancel()
+            await asyncio.gather(probe, return_exceptions=True)
+        if not call.done() and link.last_answer_at < probed_at:
+            return probed_at
+        wait_s *= 2
+
+
+class _TargetRefused(QuarterdeckError):
+    """The target itself refused this node, at the end of a relay."""
+
+    def __init__(self, why: Refused) -> None:
+        super().__init__(why.sentence)
+        self.why = why
+
+
+class _WrongNode(Refused):
+    """Another node answered at the end of a relay, with another key."""

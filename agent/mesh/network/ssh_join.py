@@ -1,0 +1,85 @@
+"""Joining over SSH where datagrams get lost, so that a node behind a firewall without UDP finds its mesh too.
+
+An SSH key is derived from the mesh's key. A login with that SSH key may do one thing only: introduce its node. A
+datagram sealed with the mesh's key could do the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import time
+from typing import Any
+
+from agent.core.node_context import NodeContext
+from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.network.call_params import mapping, octets
+from agent.process.tasks import Tasks
+from discovery.errors import QuarterdeckError
+from discovery.gossip_pool import GossipPool
+from discovery.identity import Identity
+from discovery.links import Link, dial
+from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
+from discovery.member import Addr
+from discovery.swim import SshHello
+
+KEY_CONTEXT = b"quarterdeck/knock/1\0"
+TIMEOUT_S = 3.0
+CONCURRENT_MAX = 8
+
+
+def derive_login_key(secret: bytes, mesh: str) -> Identity:
+    """Returns the SSH key that every holder of this mesh key can derive."""
+    return Identity.from_seed(hmac.digest(secret, KEY_CONTEXT + mesh.encode(), "sha256"))
+
+
+async def answer_join(pool: GossipPool, link: Link, params: Any) -> Any:
+    """Answers another node that introduces itself with `{node, body}`; the answer introduces this one."""
+    sender = int.from_bytes(octets(params, "node"), "big")
+    answer = pool.swim.answer_ssh_hello(octets(params, "body"), sender, link.addr, time.monotonic())
+    pool.flush()
+    return {"body": answer}
+
+
+class SshJoin:
+    """Introduces this node over SSH when `swim` asks for it, and checks the login of others that do."""
+
+    def __init__(self, context: NodeContext, pool: GossipPool, keys: KeyRotation, tasks: Tasks) -> None:
+        self._context = context
+        self._pool = pool
+        self._ring = keys
+        self._tasks = tasks
+        self._in_progress: set[Addr] = set()
+        pool.ssh_hellos.subscribe(self._start)
+
+    def _keys(self) -> list[Identity]:
+        return [derive_login_key(secret, self._context.mesh) for secret in self._ring.secrets()]
+
+    def accepts_key(self, pub: bytes) -> bool:
+        """Returns True if this public key is derived from a mesh key that this node accepts."""
+        return any(key.pub == pub for key in self._keys())
+
+    def _start(self, effect: SshHello) -> None:
+        if effect.addr not in self._in_progress and len(self._in_progress) < CONCURRENT_MAX:
+            self._in_progress.add(effect.addr)
+            self._tasks.spawn(self._introduce(effect))
+
+    async def _introduce(self, effect: SshHello) -> None:
+        params = {"node": self._context.id.to_bytes(8, "big"), "body": effect.body}
+        with contextlib.suppress(QuarterdeckError, TimeoutError):
+            async with asyncio.timeout(TIMEOUT_S):
+                link = await dial(
+                    effect.addr,
+                    identity=[ssh_key(key) for key in self._keys()],
+                    username="knock",
+                    expect_pub=None,
+                )
+                try:
+                    body = octets(mapping(await link.call("knock", params, TIMEOUT_S)), "body")
+                finally:
+                    link.abort()
+            assert link.login.node is not None
+            self._pool.swim.merge_ssh_hello_answer(body, link.login.node, effect.addr, time.monotonic())
+            self._pool.flush()
+        self._in_progress.discard(effect.addr)

@@ -1,0 +1,114 @@
+"""Nodes of a home whose process hangs: it runs, but answers nobody. Finds them and ends them."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import socket
+import subprocess
+from pathlib import Path
+
+import psutil
+
+from agent.process.home.home import Home, RunEntry
+from agent.process.home.other_agents import is_agent
+from agent.process.home.spawn import open_log
+from agent.process.process_id import stat_of
+from discovery.errors import LocalError, Unreachable
+
+ANSWER_LIMIT_S = 5.0
+"""An agent greets a new connection within this time, also on a busy host."""
+END_LIMIT_S = 5.0
+STOPPED = frozenset("Tt")
+"""States of a process that was stopped by a signal or a debugger."""
+
+
+class Hanging(Unreachable):
+    """Raised when a node of this home hangs, so that its user can be asked."""
+
+    def __init__(self, home: Home, entry: RunEntry) -> None:
+        super().__init__(hanging_text(entry))
+        self.home = home
+        self.entry = entry
+
+
+def hangs(entry: RunEntry, limit_s: float = ANSWER_LIMIT_S) -> bool:
+    """Returns True if the node's process runs, but doesn't greet a new connection. Waits up to `limit_s`."""
+    if is_stopped(entry) or not entry.alive():
+        return entry.alive()
+    try:
+        with socket.create_connection(entry.host_port, limit_s) as connection:
+            connection.recv(1)
+    except TimeoutError:
+        return True
+    except OSError:
+        return False
+    return False
+
+
+def is_stopped(entry: RunEntry) -> bool:
+    """Returns True if the node's process was stopped, as by SIGSTOP or Ctrl+Z."""
+    found = stat_of(entry.pid)
+    return found is not None and found.state in STOPPED
+
+
+def hanging_text(entry: RunEntry) -> str:
+    """Returns the error text for a node that hangs, with the command that helps."""
+    command = f"qd spawn --mesh {entry.mesh} --name {entry.name}"
+    return (
+        f"{entry.name}: its process {entry.pid} hangs: it runs, but doesn't answer; "
+        f"`{command}` ends it and starts it again"
+    )
+
+
+def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
+    """Ends the process of a node that hangs, and starts the same command again. Its programs keep running meanwhile.
+
+    Returns None where a service manager starts the agent again. LocalError if the process can't be ended.
+    """
+    try:
+        process = psutil.Process(entry.pid)
+        words, env, folder = process.cmdline(), process.environ(), process.cwd()
+        if not entry.alive() or not is_agent(words):
+            raise LocalError(f"{entry.name}: process {entry.pid} is no agent any more; try again")
+        managed = _is_managed(process, env)
+        process.kill()
+        process.wait(END_LIMIT_S)
+    except psutil.AccessDenied as why:
+        raise LocalError(
+            f"{entry.name}: process {entry.pid} belongs to another user; run `sudo kill -9 {entry.pid}`"
+        ) from why
+    except psutil.TimeoutExpired as why:
+        raise LocalError(
+            f"{entry.name}: process {entry.pid} can't be ended: it waits for a disk or for the network; "
+            "restart the host"
+        ) from why
+    except psutil.NoSuchProcess as why:
+        raise LocalError(f"{entry.name}: process {entry.pid} has ended; try again") from why
+    if managed:
+        return None
+    words = [word for word in words if word != "--stdin-goodbye"]
+    try:
+        with open_log(log) as out:
+            return subprocess.Popen(
+                words,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=out,
+                env=env,
+                cwd=folder,
+                start_new_session=True,
+            )
+    except OSError as why:
+        raise LocalError(
+            f"{entry.name}: ended, but not started again: {why.strerror}; start it with `{shlex.join(words)}`"
+        ) from why
+
+
+def _is_managed(process: psutil.Process, env: dict[str, str]) -> bool:
+    """Returns True if systemd or the loop that `qd deploy` installs starts the agent again when it ends."""
+    if "NOTIFY_SOCKET" in env:
+        return True
+    parent = process.parent()
+    words = parent.cmdline() if parent is not None else []
+    return words[:1] == ["/bin/sh"] and os.path.basename(words[-1]) == "keep"  # noqa: PTH119

@@ -1,0 +1,28 @@
+"""The agent that `qd deploy` has set up on a host, for the people who log in there: root, and the members of a group."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from agent.process.home.home import Home
+from agent.process.systemd_unit import HOME
+
+GROUP = "quarterdeck"
+"""The group whose members may look at the fleet."""
+USER_HOME = ".local/share/quarterdeck/home"
+"""The agent's home below that of a user whose service it is."""
+SOCKETS = Path("/run/quarterdeck")
+"""Folder with one socket for each agent of the host, which only root and the group can open."""
+
+
+def host_home(own: Home) -> Home | None:
+    """Returns the home of the agent that `qd deploy` has set up here for this user, or for the system if this is root. None
+    if there is no such agent, or if the user has keys in a home of their own."""
+    if own.root is not None or own.meshes() or own.operator_key_file.exists():
+        return None
+    found = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
+    try:
+        return found if found.meshes() else None
+    except OSError:
+        return None

@@ -1,0 +1,1 @@
+"""Thin helpers around the operating system: files, clocks, addresses and text encodings."""

@@ -1,0 +1,105 @@
+"""Changes of real files, found by a watch and by the next process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agent.host.changes.change import Change
+from agent.host.changes.host_watch import ALL, HostWatch
+
+NEVER_MS = 2**50
+
+
+class Host:
+    """A folder that is watched in the place of /etc."""
+
+    def __init__(self, folder: Path) -> None:
+        self.etc, self._state = folder / "etc", folder / "host.state"
+        self.etc.mkdir()
+        self.watch = self.start()
+
+    def start(self, agent: str = "1", started_ms: int = NEVER_MS) -> HostWatch:
+        return HostWatch(self._state, agent=agent, started_ms=started_ms, folders=(str(self.etc),))
+
+    def look(self, news: object = None, images: dict[str, str] | None = None) -> list[tuple[str, str]]:
+        """Returns kind and subject of each change since the last look."""
+        found = self.changes(news, images)
+        return sorted((change.kind, change.subject.removeprefix(f"{self.etc}/")) for change in found)
+
+    def changes(self, news: object = None, images: dict[str, str] | None = None) -> list[Change]:
+        found = self.watch.changes(ALL if news is ALL else self.watch.news(), images or {})
+        self.watch.save()
+        return [change for change in found if change.kind not in ("package", "boot", "address", "disk")]
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Host]:
+    made = Host(tmp_path)
+    yield made
+    made.watch.close()
+
+
+def test_changed_files_are_found_in_new_folders_too(host: Host) -> None:
+    (host.etc / "old.conf").write_text("1")
+    assert host.look(ALL) == []
+    assert host.watch.news().folders == set()
+    (host.etc / "a/b").mkdir(parents=True)
+    (host.etc / "a/b/new.conf").write_text("1")
+    assert host.look() == [("file", "a/b/new.conf")]
+    (host.etc / "a/b/new.conf").write_text("12")
+    (host.etc / "old.conf").chmod(0o600)
+    assert host.look() == [("file", "a/b/new.conf"), ("file", "old.conf")]
+    (host.etc / "a").rename(host.etc.parent / "elsewhere")
+    assert host.look() == [("file", "a/b/new.conf")]
+    assert host.look(ALL) == []
+
+
+def test_moved_folder_is_watched_at_its_new_place(host: Host) -> None:
+    (host.etc / "a").mkdir()
+    (host.etc / "a/x.conf").write_text("1")
+    host.look(ALL)
+    (host.etc / "a").rename(host.etc / "b")
+    assert host.look() == [("file", "a/x.conf"), ("file", "b/x.conf")]
+    (host.etc / "b/x.conf").write_text("12")
+    assert host.look() == [("file", "b/x.conf")]
+
+
+def test_next_process_finds_what_changed_meanwhile(host: Host) -> None:
+    (host.etc / "gone.conf").write_text("1")
+    host.look(ALL)
+    host.watch.close()
+    (host.etc / "gone.conf").unlink()
+    (host.etc / "new.conf").write_text("1")
+    host.watch = host.start(agent="2")
+    before_ms = time.time() * 1000
+    found = host.changes(ALL)
+    assert {(c.kind, c.subject.removeprefix(f"{host.etc}/")) for c in found} == {
+        ("file", "gone.conf"),
+        ("file", "new.conf"),
+        ("agent", "quarterdeck"),
+    }
+    assert all(change.at_ms <= before_ms for change in found if change.kind == "file")
+
+
+def test_first_look_lists_what_changed_since_the_start(host: Host) -> None:
+    (host.etc / "x.conf").write_text("1")
+    host.watch.close()
+    host.watch = host.start(started_ms=0)
+    assert host.look(ALL) == [("file", "x.conf")]
+
+
+def test_replaced_image_is_a_change_and_a_new_container_is_none(host: Host) -> None:
+    assert host.look(ALL, {"web": "nginx:1 (aa)"}) == []
+    assert host.look(None, {"web": "nginx:1 (bb)", "db": "pg (cc)"}) == [("image", "web")]
+    assert host.look(None, {}) == []
+    assert host.look(None, {"db": "pg (dd)"}) == [("image", "db")]
+
+
+def test_state_that_cant_be_read_is_as_none(host: Host) -> None:
+    host.look(ALL)
+    (host.etc.parent / "host.state").write_bytes(b"\xff")
+    assert host.look(ALL) == []

@@ -1,0 +1,196 @@
+"""Containers over the Docker API: list, log, start and stop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from agent.daemons.log_query import LogQuery
+from agent.host.services import containers as containers_module
+from agent.host.services import docker_api
+from agent.host.services.container_state import parse_time_ms
+from agent.host.services.containers import Containers, find_container_ids, parse_log_line
+from discovery.errors import Refused
+from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
+
+
+def run_scene(
+    place: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    scene: Callable[[FakeEngine, Containers], Awaitable[None]],
+    stopped_by: Callable[[str], str | None] = lambda name: None,
+) -> None:
+    async def main() -> None:
+        async with container_engine(place, monkeypatch) as there:
+            await scene(there, Containers(dict, stopped_by))
+
+    asyncio.run(main())
+
+
+def test_container_is_listed_stopped_started_and_log_is_read(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stopped: dict[str, str] = {}
+
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        rows, ids, notes, _ = await containers.rows()
+        assert [(r.name, r.state, r.pid, r.enabled) for r in rows] == [("box", "running", 77, False)]
+        assert ids == {ID: "box"} and notes == []
+        assert (await containers.control("stop", "box", "n1"))[:2] == ("done", "stopped")
+        row = (await containers.rows())[0][0]
+        assert (row.state, row.reason, row.bad) == ("stopped", "stopped by somebody on its host", False)
+        stopped["box"] = "ops1"
+        assert (await containers.rows())[0][0].reason == "stopped by ops1"
+        there.state["ExitCode"] = 1
+        row = (await containers.rows())[0][0]
+        assert (row.state, row.reason, row.bad) == ("stopped", "stopped by ops1 (exit status 1)", False)
+        assert (await containers.control("restart", "box", "n1"))[:2] == ("done", "running")
+        assert there.asked == ["stop", "restart"]
+        stopped.clear()
+        there.past_events.clear()
+        there.ends(3)
+        row = (await containers.rows())[0][0]
+        assert (row.state, row.reason, row.bad) == ("failed", "exit status 3", True)
+        lines = [line async for line in containers.read_log("box", 10, False)]
+        assert [line["line"] for line in lines] == ["ready", "\\x1b[31mbad"]
+        assert lines[0]["at_ms"] == parse_time_ms("2026-01-02T03:04:05.5Z")
+        assert "tail=10&" in there.targets[-1]
+        assert (
+            len([line async for line in containers.read_log("box", LogQuery(None).lines_to_read, False)]) == 2
+        )
+        assert "tail=all&" in there.targets[-1]
+        with pytest.raises(Refused, match="no such container"):
+            await containers.control("stop", "nosuch", "n1")
+
+    run_scene(socket_folder, monkeypatch, scene, stopped.get)
+
+
+def test_requests_name_the_version_of_the_engine(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        await containers.rows()
+        assert there.targets == ["/_ping", "/v1.41/containers/json?all=1", f"/v1.41/containers/{ID}/json"]
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@pytest.mark.parametrize(("verb", "state"), [("stop", "stopping"), ("restart", "restarting")])
+def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, verb: str, state: str
+) -> None:
+    monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(containers_module, "COMMAND_TIMEOUT_S", 1.2)
+
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        there.may_stop.clear()
+        result, shown, reason = await containers.control(verb, "box", "n1")
+        assert (result, shown, reason) == ("accepted", state, "box: podman is still working on it")
+        assert (await containers.control(verb, "box", "n1"))[0] == "accepted" and there.asked == [verb]
+        assert (await containers.rows()).rows[0].state == state
+        there.may_stop.set()
+        while there.state["Status"] == "running" and there.state["Pid"] == 77:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert there.state["Status"] == ("exited" if verb == "stop" else "running")
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+def test_log_of_quiet_container_is_followed_without_time_limit(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
+
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        line, there.log = there.log[0], []
+        following = asyncio.ensure_future(anext(containers.read_log("box", 0, True)))
+        assert not (await asyncio.wait({following}, timeout=1.5))[0]
+        there.log = [line]
+        assert (await following)["line"] == "ready"
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@pytest.mark.parametrize(
+    ("verb", "asked"),
+    [("start", ["unpause"]), ("stop", ["unpause", "stop"]), ("restart", ["unpause", "restart"])],
+)
+def test_paused_container_runs_and_can_be_started_and_stopped(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, verb: str, asked: list[str]
+) -> None:
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        there.state["Status"] = "paused"
+        row = (await containers.rows())[0][0]
+        assert (row.state, row.reason, row.health) == ("running", "paused on its host", "degraded")
+        result, state, _ = await containers.control(verb, "box", "n1")
+        assert (result, state) == ("done", "stopped" if verb == "stop" else "running")
+        assert there.asked == asked
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+def test_unhealthy_container_counts_as_trouble(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        there.state["Health"] = {"Status": "unhealthy", "Log": [{"Output": "no answer\n"}]}
+        row = (await containers.rows())[0][0]
+        assert (row.state, row.health, row.bad) == ("running", "unhealthy", True)
+        assert row.reason == "its health check fails: no answer"
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+OTHER = "cd" * 32
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "mountinfo"),
+    [
+        (f"4:memory:/docker/{ID}\n", ""),
+        (
+            "0::/\n",
+            f"653 1 8:1 /var/lib/docker/containers/{ID}/hostname /etc/hostname rw - ext4 /dev/sda1 rw\n",
+        ),
+        (
+            "0::/\n",
+            f"60 5 0:24 /containers/storage/overlay-containers/{ID}/userdata/.containerenv /run/.containerenv rw\n"
+            f"61 5 0:24 / /var/lib/containers/storage/overlay-containers/{OTHER}/userdata/shm rw - tmpfs shm rw\n",
+        ),
+    ],
+)
+def test_own_container_is_found_with_both_versions_of_cgroups(cgroup: str, mountinfo: str) -> None:
+    assert find_container_ids(cgroup, mountinfo) == {ID}
+
+
+def test_own_container_is_not_stopped(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(containers_module, "own_containers", lambda: frozenset({ID}))
+
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        with pytest.raises(Refused, match="box is the container in which the agent itself runs"):
+            await containers.control("stop", "box", "n1")
+        assert there.asked == []
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+def test_log_line_without_time_is_returned_unchanged() -> None:
+    assert parse_log_line(b"no time at all") == {"at_ms": None, "line": "no time at all"}
+    assert parse_time_ms("0001-01-01T00:00:00Z") is None
+
+
+@pytest.mark.parametrize(("code", "reason"), [(3, "restarted after a crash: exit status 3"), (0, None)])
+def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crashed(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, code: int, reason: str | None
+) -> None:
+    async def scene(there: FakeEngine, containers: Containers) -> None:
+        there.ends(code)
+        there.starts()
+        there.restarts = 1
+        (row,) = (await containers.rows()).rows
+        assert (row.state, row.reason, row.bad) == ("running", reason, reason is not None)
+        there.state["StartedAt"] = "2026-01-02T03:04:05Z"
+        assert await containers.failed() == []
+
+    run_scene(socket_folder, monkeypatch, scene)

@@ -1,0 +1,100 @@
+"""Names of services of one host, and what is said where its containers can't be read."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.ops.message import Service
+from agent.daemons.log_query import LogQuery
+from agent.host.services.host_services import HostServices, ProcessOwners
+from agent.host.services.process_table import Process, ProcessScan
+from agent.host.services.service import Service as ServiceRow
+from discovery.errors import Refused
+from tests.agent.host.services.fake_systemd import FakeSystemd
+from tests.agent.host.services.test_adoption import run_scene
+from tests.needs import needs
+
+
+def test_unknown_name_is_refused_with_the_engine_that_can_not_be_read(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", "tcp://10.0.0.9:2375")
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
+    services = HostServices({"node": "web-1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    with pytest.raises(Refused, match=r"web-1/db: no such .*; DOCKER_HOST is tcp://10\.0\.0\.9:2375"):
+        asyncio.run(services.find(Service("db")))
+    with pytest.raises(Refused) as why:
+        asyncio.run(services.find(Service("unit:db")))
+    assert "DOCKER_HOST" not in why.value.sentence
+
+
+@needs("dbus-daemon")
+def test_adopted_unit_that_does_not_run_has_the_reason_of_its_daemon(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        there.add("nginx.service", "inactive")
+        daemon = {"name": "web", "state": "stopped", "held_back": "stopped by ops1"}
+        adopted = {("unit", "nginx.service"): "web"}
+        services = HostServices(
+            {"node": "n1"}, daemons=lambda: [daemon], adopted=lambda: adopted, stopped_by=lambda name: None
+        )
+        rows = {row["kind"]: row["reason"] for row in (await services.services(False)).rows}
+        assert rows == {"daemon": "stopped by ops1", "unit": "stopped by ops1"}
+
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@needs("dbus-daemon")
+def test_failed_mount_is_listed_and_found_but_not_restarted(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        there.add("data.mount", "failed", Result="timeout")
+        there.add("home.mount")
+        services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+        for rows in ((await services.services(False)).rows, (await services.services(True)).rows):
+            assert [(row["name"], row["state"]) for row in rows] == [("data.mount", "failed")]
+        assert [row.name for row in await services.failed_units()] == ["data.mount"]
+        found = await services.find(Service("data.mount"))
+        with pytest.raises(Refused, match="systemctl restart"):
+            await services.check(found)
+
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@needs("dbus-daemon")
+def test_log_of_a_service_that_writes_to_a_file_says_so(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        there.add("web.service", "inactive", StandardOutput="append")
+        services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+        found = await services.find(Service("web"))
+        lines = services.read_log(found, LogQuery(10))
+        assert "not to the journal" in (await anext(lines))["line"]
+        await lines.aclose()
+
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@pytest.mark.parametrize(("uid", "own"), [(0, 1), (1000, 2)])
+def test_services_of_a_user_do_not_count_as_those_of_the_system(
+    uid: int, own: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def process(pid: int, unit: str) -> Process:
+        return Process(pid, 1, 1, 1, 0.0, 100 * pid, 0, 0, unit, None)
+
+    monkeypatch.setattr("os.geteuid", lambda: uid)
+    processes = [process(1, "dbus.service"), process(2, "user@1000.service/dbus.service")]
+    owners = ProcessOwners(ProcessScan(0.0, {each.pid: each for each in processes}, {}), {}, [])
+    row = ServiceRow(name="dbus.service", kind="unit", state="running")
+    assert owners.with_usage(row).mem_bytes == 100 * own
+    assert owners.service_of(processes[1]) == "dbus.service"

@@ -1,0 +1,96 @@
+"""Crashes of services that systemd has restarted. The journal lines are those of systemd 252."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.daemons.log_query import LogQuery
+from agent.host.services import unit_crashes
+from agent.host.services.systemd_services import SystemdServices
+from agent.host.services.unit_crashes import crash_reason
+from agent.process.event_log import wall_ms
+from tests.agent.host.services.fake_systemd import FakeSystemd
+from tests.agent.host.services.test_adoption import run_scene
+from tests.needs import needs
+
+
+def journal_of_run(end: str, result: str) -> list[dict[str, Any]]:
+    """Returns the lines of one run that failed, and of the restart after it."""
+    lines = [
+        ("systemd", "Started web.service."),
+        ("web", "ERROR no database"),
+        ("systemd", f"web.service: Main process exited, {end}"),
+        ("systemd", f"web.service: Failed with result '{result}'."),
+        ("systemd", "web.service: Scheduled restart job, restart counter is at 2."),
+        ("systemd", "Stopped web.service."),
+        ("systemd", "Started web.service."),
+        ("web", "listening"),
+    ]
+    return [{"at_ms": wall_ms(), "by": by, "line": text} for by, text in lines]
+
+
+@pytest.mark.parametrize(
+    ("end", "result", "reason"),
+    [
+        ("code=exited, status=3/NOTIMPLEMENTED", "exit-code", "exit status 3"),
+        ("code=killed, status=11/SEGV", "signal", "killed by SIGSEGV"),
+        ("code=killed, status=9/KILL", "oom-kill", "killed: out of memory"),
+    ],
+)
+def test_reason_is_that_of_the_last_crash(end: str, result: str, reason: str) -> None:
+    lines = journal_of_run("code=exited, status=1/FAILURE", "exit-code") + journal_of_run(end, result)
+    assert crash_reason(lines) == f"{reason}: ERROR no database"
+
+
+def test_program_that_prints_the_words_of_systemd_has_not_crashed() -> None:
+    assert crash_reason([{"at_ms": 1, "by": "web", "line": "Failed with result 'exit-code'."}]) is None
+
+
+@needs("dbus-daemon")
+def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
+    socket_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads = []
+
+    async def read_journal(name: str, query: LogQuery, *, own: bool) -> AsyncIterator[dict[str, Any]]:
+        reads.append(name)
+        for line in journal_of_run("code=exited, status=3", "exit-code") if name != "worker.service" else ():
+            if query.text in line["line"]:
+                yield line
+
+    async def scene(there: FakeSystemd) -> None:
+        for name, restarts in (("web.service", 2), ("worker.service", 2), ("started-by-hand.service", 0)):
+            there.add(name, NRestarts=restarts)
+            (links / f"invocation:{name}").symlink_to("id")
+        units = SystemdServices(dict)
+        wanted = [("web.service", "running", "restarted after a crash: exit status 3: ERROR no database")]
+        assert [(row.name, row.state, row.reason) for row in await units.failed()] == wanted
+        reads.clear()
+        assert [(row.name, row.state, row.reason) for row in (await units.rows(False))[0]] == wanted
+        assert reads == []
+        started_s = wall_ms() / 1000 - 61
+        os.utime(links / "invocation:web.service", (started_s, started_s), follow_symlinks=False)
+        assert await units.failed() == []
+
+    links = tmp_path / "systemd/units"
+    links.mkdir(parents=True)
+    monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
+    monkeypatch.setattr(unit_crashes, "read_journal", read_journal)
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+@needs("dbus-daemon")
+def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        there.add("worker.service", "activating", SubState="auto-restart")
+        there.add("web.service", "activating", SubState="auto-restart", Result="exit-code", ExecMainStatus=3)
+        assert [row.name for row in await SystemdServices(dict).failed()] == ["web.service"]
+
+    run_scene(socket_folder, monkeypatch, scene)

@@ -1,0 +1,82 @@
+"""Conditions that keep a unit from being started, and units that start it again."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.host.services.systemd_services import SystemdServices
+from agent.host.services.unit_details import condition_text
+from discovery.errors import Refused
+from tests.agent.host.services.fake_systemd import FakeSystemd
+from tests.agent.host.services.test_adoption import run_scene
+from tests.needs import needs
+
+PATH = ["ConditionPathExists", False, False, "/etc/web.conf", -1]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "text"),
+    [
+        ([PATH], "ConditionPathExists=/etc/web.conf"),
+        ([["ConditionVirtualization", False, True, "container", -1]], "ConditionVirtualization=!container"),
+        ([["ConditionUser", False, False, "root", 1], PATH], "ConditionPathExists=/etc/web.conf"),
+        ([["ConditionHost", True, False, "a", -1], PATH], "ConditionPathExists=/etc/web.conf"),
+        (
+            [["ConditionHost", True, False, "a", -1], ["ConditionHost", True, False, "b", -1]],
+            "ConditionHost=|a and ConditionHost=|b",
+        ),
+    ],
+)
+def test_unmet_conditions_are_named_as_in_the_unit_file(conditions: list[Any], text: str) -> None:
+    assert condition_text(conditions) == text
+
+
+@needs("dbus-daemon")
+def test_start_names_the_condition_and_stop_names_what_starts_it_again(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(there: FakeSystemd) -> None:
+        units = SystemdServices(dict)
+        there.add("web.service", "inactive", ConditionResult=False, Conditions=[PATH])
+        with pytest.raises(Refused, match=r"web.service did not start: .*=/etc/web.conf does not hold on n1"):
+            await units.control("start", "web.service", None, "n1")
+        command = ["/bin/test", ["/bin/test", "-e", "/data"], False, 0, 0, 0, 0, 7, 1, 1]
+        there.add(
+            "data.service",
+            "inactive",
+            ConditionResult=False,
+            ExecCondition=[command],
+            Result="exec-condition",
+        )
+        with pytest.raises(Refused, match=r"ExecCondition=/bin/test -e /data does not hold on n1"):
+            await units.control("start", "data.service", None, "n1")
+        there.add("echo.service", TriggeredBy=["echo.socket", "echo.timer"])
+        there.add("echo.socket")
+        there.add("echo.timer", "inactive")
+        result, state, reason = await units.control("stop", "echo.service", None, "n1")
+        assert (result, state) == ("done", "stopped")
+        assert reason == (
+            "echo.service is stopped, but echo.socket starts it again at the next connection; "
+            "`qd run n1 -- systemctl stop echo.socket echo.service` stops both"
+        )
+
+    run_scene(socket_folder, monkeypatch, scene)
+
+
+def test_missing_bus_of_a_user_is_noted_with_its_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/none")
+
+    def notes() -> str:
+        return " ".join(asyncio.run(SystemdServices(dict).rows(False))[1])
+
+    assert "dbus-user-session" not in notes()  # this user has no service manager at all
+    (tmp_path / "systemd").mkdir()
+    assert "install the package dbus-user-session" in notes()

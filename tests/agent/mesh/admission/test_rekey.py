@@ -1,0 +1,51 @@
+"""A node with a new key is another one to its mesh, and what operators set goes with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.core.chain.journal.journal import STANDING, Journal
+from agent.core.node_folder import NodeFolder
+from agent.core.settings.config import load
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.mesh.admission.rekey import rekey
+from agent.process.home import Home
+from discovery.errors import LocalError, Refused
+from discovery.identity import id_text
+
+
+def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_path: Path) -> None:
+    home = Home.open(tmp_path)
+    create_mesh(home, "lab")
+    settings = load({"mesh": "lab", "name": "web1"}, home.config, {})
+    place = NodeFolder(settings, home)
+    place.journal.set(STANDING, {"cordoned": True}, durable=True)
+    before = id_text(place.identity.id)
+    with pytest.raises(Refused, match="it is running"):
+        rekey(home, "lab", "web1")
+    place.journal.close()
+    place._lock.close()
+    done = rekey(home, "lab", "web1")
+    assert done.before == before != done.after
+    place = NodeFolder(settings, home)
+    assert (id_text(place.identity.id), place.journal.problems) == (done.after, [])
+    assert place.journal.get(STANDING) == {"cordoned": True}
+    former = next(place.path.glob("journal.db.former-*"))
+    place.journal.close()
+    with Journal(former, place.identity) as journal:
+        assert journal.problems  # it is the former key's
+    (place.path / "identity_ed25519").unlink()
+    place._lock.close()
+    place = NodeFolder(settings, home)
+    assert place.journal.get(STANDING) == {"cordoned": True}
+    assert "so the mesh sees a new node" in place.journal.problems[-1]
+    place.journal.close()
+    place._lock.close()
+    (place.path / "identity_ed25519").write_bytes(b"")
+    with pytest.raises(LocalError, match=r"empty, perhaps after a crash of the host; .* `qd rekey web1`"):
+        NodeFolder(settings, home)
+    assert rekey(home, "lab", "web1").before is None
+    with pytest.raises(LocalError, match="web2"):
+        rekey(home, "lab", "web2")

@@ -1,0 +1,100 @@
+"""Two meshes of the same name: each learns of the other, and no third one does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.mesh.federation import name_conflict
+from agent.mesh.federation.name_conflict import NameConflicts
+from agent.process.home import Home, read_identity, read_secret
+from discovery.identity import Identity
+from discovery.member import Addr
+from discovery.udp_mux import UdpMux, bind_pair
+from tests.discovery.loopback_pools import until
+
+
+class Site:
+    """A node without members, with the keys of its home's mesh."""
+
+    def __init__(self, home: Path, mesh: str) -> None:
+        self.home, identity = Home.open(home), Identity.generate()
+        create_mesh(self.home, mesh)
+        udp, self._tcp = bind_pair("127.0.0.1", 0)
+        self.addr: Addr = udp.getsockname()
+        self.port = UdpMux(udp, on_incompatible=lambda *_: None)
+        self.greeted: list[Addr] = []
+        self.told: Counter[str] = Counter()
+        key = read_secret(self.home.mesh_key_file(mesh), "key")
+        me: Any = SimpleNamespace(
+            name="web1",
+            id=identity.id,
+            start_ms=1,
+            mesh=mesh,
+            mesh_identity=lambda: read_identity(self.home.mesh_identity_file(mesh), "key"),
+            home=self.home,
+            events=SimpleNamespace(emit=lambda kind, addr, reason: self.told.update([kind])),
+        )
+        ring: Any = SimpleNamespace(ring=SimpleNamespace(primary=key), secrets=lambda: [key])
+        seeds: Any = SimpleNamespace(unanswered_addrs=lambda: self.greeted)
+        swim: Any = SimpleNamespace(members={})
+        self.namesakes = NameConflicts(me, self.port, swim, ring, seeds)
+        self._running = asyncio.create_task(self.namesakes.run())
+
+    def close(self) -> None:
+        self._running.cancel()
+        self.port.close()
+        self._tcp.close()
+
+
+@pytest.fixture(autouse=True)
+def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(name_conflict, "CHECK_S", 0.01)
+
+
+def test_meshes_of_same_name_are_reported_once(tmp_path: Path) -> None:
+    async def run() -> None:
+        one, two = Site(tmp_path / "one", "lab"), Site(tmp_path / "two", "lab")
+        two.greeted.append(one.addr)
+        await until(lambda: bool(one.told and two.told))
+        await asyncio.sleep(0.05)
+        for site in (one, two):
+            assert site.told == {"mesh.namesake": 1}
+            (check,) = site.namesakes.checks()
+            text = check["text"]
+            assert "another mesh that is also called lab" in text and str(site.home.mesh_dir("lab")) in text
+            site.close()
+
+    asyncio.run(run())
+
+
+def test_host_without_new_key_is_advised_to_join_again(tmp_path: Path) -> None:
+    async def run() -> None:
+        one, two = Site(tmp_path / "one", "lab"), Site(tmp_path / "two", "lab")
+        await asyncio.sleep(0)
+        two.namesakes._mesh_pub = one.namesakes._mesh_pub
+        two.greeted.append(one.addr)
+        await until(lambda: bool(one.told and two.told))
+        assert all("has another mesh key" in site.namesakes.checks()[0]["text"] for site in (one, two))
+        one.close()
+        two.close()
+
+    asyncio.run(run())
+
+
+def test_mesh_of_other_name_learns_nothing(tmp_path: Path) -> None:
+    async def run() -> None:
+        one, two = Site(tmp_path / "one", "lab"), Site(tmp_path / "two", "home")
+        two.greeted.append(one.addr)
+        await until(lambda: one.port.counters["unknown_key"] > 0)
+        assert one.namesakes.checks() == two.namesakes.checks() == []
+        one.close()
+        two.close()
+
+    asyncio.run(run())

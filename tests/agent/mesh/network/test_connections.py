@@ -1,0 +1,44 @@
+"""Links that no caller waits for are dialled a few at a time, and delay no other call."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from agent.mesh.network.connections import QUEUED_DIALS_MAX, ConnectionPool
+from tests.agent.mesh.network.relay_nodes import NetworkNode, network
+from tests.discovery.links.loopback_links import until
+
+
+def test_queued_calls_dial_few_links_at_once_and_block_no_direct_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def run() -> None:
+        begun: list[int] = []
+        go_on = asyncio.Event()
+        dial = ConnectionPool._dial
+
+        async def held_up(contacts: ConnectionPool, member):
+            begun.append(member.id)
+            await go_on.wait()
+            return await dial(contacts, member)
+
+        async with network("alpha-me", *(f"alpha-node-{n}" for n in range(6))) as (_, me, *others):
+            monkeypatch.setattr(ConnectionPool, "_dial", held_up)
+            contacts = me.contacts
+
+            async def ask(other: NetworkNode) -> str:
+                return (await contacts.call_queued(other.member, "who", {}, 3.0))[0]
+
+            asked = [asyncio.create_task(ask(other)) for other in [*others[:5], others[0]]]
+            await until(lambda: len(begun) == QUEUED_DIALS_MAX)
+            urgent = asyncio.create_task(contacts.call(others[5].member, "who", {}, 3.0))
+            await until(lambda: others[5].member.id in begun)
+            assert len(begun) == QUEUED_DIALS_MAX + 1
+            go_on.set()
+            assert (await urgent)[0] == others[5].name
+            assert await asyncio.gather(*asked) == [other.name for other in [*others[:5], others[0]]]
+            assert len(begun) == len(set(begun)) == 6
+
+    asyncio.run(run())

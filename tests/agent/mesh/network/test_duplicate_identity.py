@@ -1,0 +1,44 @@
+"""Two hosts with one key are reported, and a copy that starts beside the original is refused."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from agent.mesh.network.duplicate_identity import REPORT_MAX_AGE_S, DuplicateIdentity, encode_process
+from tests.fleet.harness import Fleet
+
+
+def test_old_process_reporting_after_new_one_is_duplicate() -> None:
+    told: list[str] = []
+    clock = [0.0]
+    twins = DuplicateIdentity(told.append, lambda: clock[0])
+    for at_s, start, addr in ((0, 5, "a:1"), (10, 6, "a:1"), (20, 6, "a:1"), (30, 7, "b:1")):
+        clock[0] = at_s
+        twins.observe(9, encode_process("web1", addr, start))
+    assert twins.problems() == told == []  # it was restarted, and has moved
+    twins.observe(9, encode_process("web2", "c:1", 6))
+    twins.observe(9, encode_process("web1", "b:1", 7))
+    assert len(told) == 1 and told[0].startswith("web1 at b:1 and web2 at c:1 have the same key")
+    assert len(twins.problems()) == 1
+    for nonsense in (b"", b"web1", msgspec.msgpack.encode(["web1", "a:1", "now"])):
+        twins.observe(9, nonsense)
+    clock[0] += REPORT_MAX_AGE_S
+    assert twins.problems() == []
+
+
+def test_copy_of_running_node_is_refused_until_rekeyed(tmp_path: Path) -> None:
+    with Fleet(tmp_path / "home") as fleet:
+        fleet.init()
+        fleet.agent("web1").start().wait("node.ready")
+        shutil.copytree(fleet.home, tmp_path / "copy", ignore=shutil.ignore_patterns("run"))
+        with Fleet(tmp_path / "copy") as copied:
+            copy = copied.agent("web1").start()
+            assert copy.wait_exit(60) == 2
+            assert "already runs at 127.0.0.1:" in copy.lines[-1] and "qd rekey web1" in copy.lines[-1]
+            assert fleet.qd("rekey", "web1").returncode == 1  # it runs
+            assert copied.qd("rekey", "web2").returncode == 2
+            assert copied.qd("rekey", "web1").returncode == 0
+            copy.start().wait("node.ready")

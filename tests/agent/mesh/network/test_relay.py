@@ -1,0 +1,227 @@
+"""A relay connects permitted callers to members of its mesh only, within limits, and leaves nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from agent.mesh.network.relay import RelayLimits
+from discovery.errors import Refused, Unreachable
+from discovery.identity import Identity, id_text
+from discovery.lifecycle import State
+from discovery.links import Link, Tunnel, dial
+from tests.agent.mesh.network.relay_nodes import NetworkNode, answer_of, network
+from tests.discovery.links.loopback_links import until
+
+
+async def ask(gateway: NetworkNode, caller: Identity, username: str, params: Any) -> Tunnel:
+    link = await dial(gateway.addr, identity=caller, username=username, expect_pub=gateway.identity.pub)
+    return await link.tunnel("relay", params, 3.0)
+
+
+@pytest.mark.parametrize(
+    ("username", "params", "code"),
+    [
+        ("backbone", {"target": "TARGET"}, "login"),
+        ("join", {"target": "TARGET"}, "login"),
+        ("home", {"target": "0123456789abcdef"}, "unknown"),
+        ("home", {"target": "10.0.0.1:22"}, "unknown"),
+        ("home", {"host": "127.0.0.1", "port": 22}, "unknown"),
+        ("home", "TARGET", "unknown"),
+        ("home", {"target": "SELF"}, "unknown"),
+        ("home", {"target": 7}, "unknown"),
+    ],
+)
+def test_relay_with_bad_target_or_login_refuses(username: str, params: Any, code: str) -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (_, _, gateway, target):
+            known = {"TARGET": id_text(target.member.id), "SELF": id_text(gateway.member.id)}
+            asked = {k: known.get(v, v) for k, v in params.items()} if isinstance(params, dict) else params
+            with pytest.raises(Refused) as why:
+                await ask(gateway, Identity.from_seed(b"p" * 32), username, asked)
+            assert why.value.code == code and gateway.relay.counters == {f"relay_{code}": 1}
+            assert len(gateway.relay.tunnels) == 0
+
+    asyncio.run(run())
+
+
+def test_relay_on_plain_node_refuses() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-far") as (_, node, target):
+            with pytest.raises(Refused) as why:
+                await ask(node, Identity.from_seed(b"p" * 32), "home", {"target": id_text(target.member.id)})
+            assert why.value.code == "not_a_gateway"
+
+    asyncio.run(run())
+
+
+def test_relay_to_dead_or_departed_member_refuses() -> None:
+    async def run() -> None:
+        async with network("alpha-gateway", "alpha-far") as (_, gateway, target):
+            for state in (State.DEAD, State.LEAVING):
+                target.state = state
+                with pytest.raises(Refused) as why:
+                    await ask(
+                        gateway, Identity.from_seed(b"p" * 32), "op", {"target": id_text(target.member.id)}
+                    )
+                assert why.value.code == "unknown"
+
+    asyncio.run(run())
+
+
+def test_relay_for_mesh_login_reaches_own_mesh_only() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far", "gamma-far") as (
+            _,
+            a,
+            gateway,
+            own,
+            other,
+        ):
+            with pytest.raises(Refused) as why:
+                await ask(gateway, a.mesh_identity, "mesh", {"target": id_text(other.member.id)})
+            assert why.value.code == "unknown"
+            tunnel = await ask(gateway, a.mesh_identity, "mesh", {"target": id_text(own.member.id)})
+            assert tunnel.answer == {"way": "dialled"}
+
+    asyncio.run(run())
+
+
+def test_relay_to_address_without_ssh_server_refuses() -> None:
+    async def run() -> None:
+        async with network("alpha-gateway", "alpha-far") as (w, gateway, target):
+            heard: list[bytes] = []
+
+            async def web(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                heard.append(await reader.read(100))
+                writer.close()
+
+            server = await asyncio.start_server(web, "127.0.0.1", 0)
+            w.wrong["alpha-gateway", "alpha-far"] = [server.sockets[0].getsockname()]
+            person = Identity.from_seed(b"p" * 32)
+            with pytest.raises(Refused, match="is not a node") as why:
+                await ask(gateway, person, "home", {"target": id_text(target.member.id)})
+            assert why.value.code == "no_route"
+            await until(lambda: heard == [b""])
+            server.close()
+            await server.wait_closed()
+
+            w.wrong.clear()
+            link = await dial(gateway.addr, identity=person, username="home", expect_pub=gateway.identity.pub)
+            more = {"target": id_text(target.member.id), "host": "127.0.0.1", "port": gateway.addr[1]}
+            tunnel = await link.tunnel("relay", more, 3.0)
+            assert (await tunnel.read()).startswith(b"SSH-2.0-")
+            assert len(gateway.relay.tunnels) == 1 and target.listener.waiting == 1
+
+    asyncio.run(run())
+
+
+def test_arrive_by_non_member_is_refused() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far") as (_, a, _, target):
+            for identity, username in ((a.mesh_identity, "mesh"), (Identity.from_seed(b"p" * 32), "home")):
+                link = await dial(target.addr, identity=identity, username=username, expect_pub=None)
+                with pytest.raises(Refused) as why:
+                    await link.tunnel("arrive", {}, 3.0)
+                assert why.value.code == "login"
+                await link.close()
+            # a gateway of another mesh, on a link that this node dialled, is no member of ours either
+            link = await dial(
+                a.addr,
+                identity=target.mesh_identity,
+                username="mesh",
+                expect_pub=a.identity.pub,
+                methods=target.methods,
+            )
+            (accepted,) = a.listener.links
+            with pytest.raises(Refused) as why:
+                await accepted.tunnel("arrive", {}, 3.0)
+            assert why.value.code == "login" and target.relay.counters["relay_login"] == 3
+            await link.close()
+
+    asyncio.run(run())
+
+
+def test_tunnels_over_limit_are_refused_until_others_close() -> None:
+    limits = RelayLimits(max_tunnels=3, max_tunnels_per_login=2)
+
+    async def run() -> None:
+        async with network("alpha-gateway", "alpha-far", "alpha-node", limits=limits) as (
+            _,
+            gateway,
+            target,
+            node,
+        ):
+            request = {"target": id_text(target.member.id)}
+
+            async def link_as(identity: Identity, username: str) -> Link:
+                return await dial(gateway.addr, identity=identity, username=username, expect_pub=None)
+
+            person = await link_as(Identity.from_seed(b"p" * 32), "home")
+            member = await link_as(node.identity, "member")
+            tunnels = [await person.tunnel("relay", request, 3.0) for _ in range(2)]
+            with pytest.raises(Refused) as why:
+                await person.tunnel("relay", request, 3.0)
+            assert why.value.code == "share"
+            tunnels.append(await member.tunnel("relay", request, 3.0))
+            with pytest.raises(Refused) as why:
+                await member.tunnel("relay", request, 3.0)
+            assert why.value.code == "full"
+            assert gateway.relay.counters == {"relay_share": 1, "relay_full": 1}
+            tunnels[0].close()
+            await until(lambda: len(gateway.relay.tunnels) == 2)
+            await member.tunnel("relay", request, 3.0)
+            await person.close()
+            await member.close()
+            await until(lambda: len(gateway.relay.tunnels) == 0)
+
+    asyncio.run(run())
+
+
+def test_idle_tunnel_is_closed_and_counted() -> None:
+    async def run() -> None:
+        async with network("alpha-gateway", "alpha-far", limits=RelayLimits(idle_s=0.2)) as (
+            _,
+            gateway,
+            target,
+        ):
+            tunnel = await ask(
+                gateway, Identity.from_seed(b"p" * 32), "home", {"target": id_text(target.member.id)}
+            )
+            while await tunnel.read():
+                pass
+            assert gateway.relay.counters == {"relay_idle": 1}
+            await until(lambda: target.listener.waiting == 0)
+
+    asyncio.run(run())
+
+
+def test_closing_relay_closes_its_tunnels() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-far"))
+            link, _ = await caller.reach.link_to(target.member)
+            await gateway.relay.close()
+            await asyncio.wait_for(link.wait_closed(), 60)
+            await until(lambda: not target.listener.links)
+            with pytest.raises(Unreachable, match="relays 0"):
+                await answer_of(caller, target)
+        left = asyncio.all_tasks() - {asyncio.current_task()}
+        assert not left
+
+    asyncio.run(run())
+
+
+def test_closing_target_closes_callers_link() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-far"))
+            link, _ = await caller.reach.link_to(target.member)
+            await target.listener.close()
+            await asyncio.wait_for(link.wait_closed(), 60)
+            await until(lambda: len(gateway.relay.tunnels) == 0)
+
+    asyncio.run(run())

@@ -1,0 +1,312 @@
+"""Routes to a member: direct where it can be dialled, else through a gateway. Its key is proven on both."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from agent.mesh.network import open_links as openlinks
+from agent.mesh.network import router as reach
+from agent.mesh.network.open_links import OpenLinks
+from agent.mesh.network.router import relays_among
+from discovery.errors import Refused, Unreachable
+from discovery.lifecycle import State
+from tests.agent.mesh.network.relay_nodes import answer_of, network
+from tests.discovery.links.loopback_links import bound, until
+
+
+def test_reachable_member_is_called_direct() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "beta-node") as (_, a, _, b):
+            assert await answer_of(a, b) == (["beta-node", "mesh", "of alpha"], "direct")
+            gateway = a.network.stations["alpha-gateway"]
+            assert await answer_of(a, gateway) == (["alpha-gateway", "member", "of alpha-node"], "direct")
+            assert gateway.member.id in [node for what, node in a.gossip.heard if what == "answered"]
+
+    asyncio.run(run())
+
+
+def test_unreachable_member_is_called_through_gateway() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-far"))
+            assert await answer_of(caller, target) == (["alpha-far", "member", "of alpha-node"], "relay")
+            assert len(gateway.relay.tunnels) == 1
+            link, via = await caller.reach.link_to(target.member)
+            assert via == "relay" and len(caller.reach.relayed_links) == 1
+            assert ("answered", target.member.id) in caller.gossip.heard
+            await link.close()
+            await until(lambda: len(gateway.relay.tunnels) == 0)
+            await until(lambda: len(caller.reach.relayed_links) == 0)
+
+    asyncio.run(run())
+
+
+def test_remote_node_is_called_through_its_gateway() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "beta-far"))
+            assert await answer_of(caller, target) == (["beta-far", "mesh", "of alpha"], "relay")
+            assert len(gateway.relay.tunnels) == 1
+
+    asyncio.run(run())
+
+
+def test_remote_node_without_reachable_gateway_is_called_through_own_gateway() -> None:
+    async def run() -> None:
+        names = ("alpha-node", "alpha-gateway", "beta-gateway", "beta-far")
+        async with network(*names) as (w, caller, gateway, foreign, target):
+            w.part(("alpha-node", "beta-far"), ("alpha-node", "beta-gateway"))
+            assert await answer_of(caller, target) == (["beta-far", "mesh", "of alpha"], "relay")
+            assert len(gateway.relay.tunnels) == 1 and len(foreign.relay.tunnels) == 0
+
+    asyncio.run(run())
+
+
+def test_member_that_only_dials_out_is_called_over_its_gateway_link() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-nat") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-nat"))
+            w.apart.add(("alpha-gateway", "alpha-nat"))
+            target.contacts.keep_gateway_link((gateway.member.id,))
+            await until(lambda: gateway.contacts.open_link(target.member.id) is not None)
+            await until(lambda: target.contacts.gateway == gateway.member.id)
+            assert await answer_of(caller, target) == (["alpha-nat", "member", "of alpha-node"], "relay")
+            assert len(target.relay.tunnels) == 1
+            (accepted,) = [x for x in target.listener.links if x.login.kind == "member"]
+            assert accepted.addr == gateway.addr
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("nat", [False, True])
+def test_call_back_over_relayed_link_reports_relay(nat: bool) -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-far"))
+            if nat:
+                w.apart.add(("alpha-gateway", "alpha-far"))
+                await target.contacts.link_to(gateway.member)
+                await until(lambda: gateway.contacts.open_link(target.member.id) is not None)
+            assert (await answer_of(caller, target))[1] == "relay"
+            await until(lambda: target.contacts.open_link(caller.member.id) is not None)
+            (who, *_), route = await answer_of(target, caller)
+            assert (who, route) == ("alpha-node", "relay")
+            assert len(target.reach.relayed_links) == 0  # it is the caller's link, not one more
+            assert (await answer_of(target, gateway))[1] == "direct"
+
+    asyncio.run(run())
+
+
+def test_relay_that_dialled_wrong_host_uses_targets_own_link() -> None:
+    async def run() -> None:
+        names = ("alpha-node", "alpha-gateway", "alpha-nat", "alpha-other")
+        async with network(*names) as (w, caller, gateway, target, other):
+            w.part(("alpha-node", "alpha-nat"))
+            w.wrong["alpha-gateway", "alpha-nat"] = [other.addr]
+            target.contacts.keep_gateway_link((gateway.member.id,))
+            await until(lambda: gateway.contacts.open_link(target.member.id) is not None)
+            assert (await answer_of(caller, target))[1] == "relay"
+            assert len(target.relay.tunnels) == 1
+
+    asyncio.run(run())
+
+
+def test_gateway_connecting_to_wrong_node_is_refused_by_key() -> None:
+    async def run() -> None:
+        names = ("alpha-node", "alpha-gateway", "alpha-far", "alpha-liar")
+        async with network(*names) as (w, caller, _, target, liar):
+            w.part(("alpha-node", "alpha-far"))
+            w.wrong["alpha-gateway", "alpha-far"] = [liar.addr]
+            with pytest.raises(Refused, match="alpha-gateway connected this node to a wrong host") as why:
+                await answer_of(caller, target)
+            assert why.value.code == "host_key"
+            assert len(caller.reach.relayed_links) == 0
+
+    asyncio.run(run())
+
+
+def test_call_without_any_route_reports_attempts() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, gateway, target):
+            w.part(("alpha-node", "alpha-far"), ("alpha-gateway", "alpha-far"))
+            with pytest.raises(Unreachable) as why:
+                await answer_of(caller, target)
+            for word in ("alpha-far", "direct", "no address", "alpha-gateway", "no open link"):
+                assert word in str(why.value)
+            assert gateway.relay.counters == {"relay_no_route": 1}
+            assert len(gateway.relay.tunnels) == 0
+
+    asyncio.run(run())
+
+
+def test_target_refusing_our_mesh_refuses_through_relay_too() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far") as (w, caller, _, target):
+            w.part(("alpha-node", "beta-far"))
+            target.listed.clear()
+            with pytest.raises(Refused) as why:
+                await answer_of(caller, target)
+            assert why.value.code == "login"
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("apart", [False, True])
+def test_member_that_does_not_know_us_yet_is_tried_again(
+    apart: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reach, "LOGIN_RETRY_S", (0.05, 0.1))
+
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far") as (w, caller, _, target):
+            if apart:
+                w.part(("alpha-node", "alpha-far"))
+            target.strangers = {"alpha-node"}
+            asked = asyncio.create_task(answer_of(caller, target))
+            await until(lambda: target.listener.counters["login"] == 1)
+            target.strangers = set()
+            assert (await asked)[1] == ("relay" if apart else "direct")
+            target.strangers = {"alpha-node"}
+            (await caller.reach.link_to(target.member))[0].abort()
+            with pytest.raises(Refused) as why:
+                await answer_of(caller, target)
+            assert why.value.code == "login"
+            await until(lambda: target.listener.counters["login"] == 4)
+
+    asyncio.run(run())
+
+
+def test_relayed_link_is_replaced_once_direct_route_works(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reach, "SLOW_FAILURE_S", -1.0)
+    monkeypatch.setattr(reach, "DIRECT_RETRY_S", 0.2)
+    monkeypatch.setattr(openlinks, "IDLE_CLOSE_S", 0.0)
+
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far") as (w, caller, _, target):
+            w.part(("alpha-node", "beta-far"))
+            assert (await answer_of(caller, target))[1] == "relay"
+            w.apart.clear()
+            while (await answer_of(caller, target))[1] != "direct":  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+            def open_links(links: OpenLinks) -> int:
+                caller.reach.close_idle()
+                return len(links)
+
+            await until(lambda: open_links(caller.reach.relayed_links) == 0)
+            await until(lambda: open_links(caller.reach.direct_links) == 0)
+
+    asyncio.run(run())
+
+
+def test_blackhole_address_delays_only_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reach, "DIRECT_TIMEOUT_S", 0.6)
+
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far", "beta-far") as (
+            w,
+            caller,
+            _,
+            own,
+            other,
+        ):
+            hole = bound()
+            hole.listen(8)
+            hole.setblocking(False)
+
+            def connections() -> int:
+                """Returns how many connections the hole has got since the last call."""
+                count = 0
+                with contextlib.suppress(BlockingIOError):
+                    while hole.accept()[0].close() is None:
+                        count += 1
+                return count
+
+            for target in (own, other):
+                w.wrong["alpha-node", target.name] = [hole.getsockname()]
+                assert (await answer_of(caller, target))[1] == "relay"
+                assert connections()
+                (await caller.reach.link_to(target.member))[0].abort()
+                await until(lambda: len(caller.reach.relayed_links) == 0)
+                assert (await answer_of(caller, target))[1] == "relay"
+                assert not connections()
+                (await caller.reach.link_to(target.member))[0].abort()
+            hole.close()
+
+    asyncio.run(run())
+
+
+def test_idle_relayed_links_make_room_for_more_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reach, "MAX_RELAYED_LINKS", 2)
+
+    async def run() -> None:
+        names = [f"alpha-far-{i}" for i in range(5)]
+        async with network("alpha-node", "alpha-gateway", *names) as (w, caller, _, *targets):
+            w.part(*(("alpha-node", name) for name in names))
+            answers = await asyncio.gather(*(answer_of(caller, t) for t in targets))
+            assert [a[0][0] for a in answers] == names and {a[1] for a in answers} == {"relay"}
+            assert len(caller.reach.relayed_links) <= 2
+
+    asyncio.run(run())
+
+
+def test_call_over_relayed_link_limit_is_refused_until_one_is_free(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reach, "MAX_RELAYED_LINKS", 1)
+    monkeypatch.setattr(reach, "SLOT_TIMEOUT_S", 0.2)
+
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "alpha-far-1", "alpha-far-2") as (
+            w,
+            caller,
+            _,
+            one,
+            two,
+        ):
+            w.part(("alpha-node", "alpha-far-1"), ("alpha-node", "alpha-far-2"))
+            link, _ = await caller.reach.link_to(one.member)
+            held = asyncio.create_task(link.call("hang", 1.0, 60.0))
+            await until(lambda: link.in_use)
+            with pytest.raises(Refused) as why:
+                await caller.reach.link_to(two.member)
+            assert why.value.code == "busy"
+            assert await held == "late"
+            assert (await answer_of(caller, two))[1] == "relay"
+
+    asyncio.run(run())
+
+
+def test_relays_are_ordered_by_kind_then_id() -> None:
+    async def run() -> None:
+        async with network("a-console", "a-gateway-1", "a-gateway-2", "a-node") as (_, *stations):
+            members = [s.member for s in stations]
+            one, two = sorted(members[1:3], key=lambda m: m.id)
+            assert relays_among(members) == [one, two, members[0]]
+            assert relays_among(members, two.id)[0] == two
+            stations[0].state = State.DEAD
+            assert stations[0].member not in relays_among([s.member for s in stations])
+
+    asyncio.run(run())
+
+
+def test_unresponsive_link_is_avoided_while_other_route_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(openlinks, "UNRESPONSIVE_CLOSE_S", 0.0)
+
+    async def run() -> None:
+        async with network("alpha-node", "beta-gateway", "beta-far") as (_, caller, _, target):
+            link, via = await caller.reach.link_to(target.member)
+            assert via == "direct"
+            caller.reach.mark_unresponsive(link)
+            another, via = await caller.reach.link_to(target.member)
+            assert via == "direct" and another is not link
+            caller.reach.close_idle()
+            await until(lambda: link.closed)
+            assert not another.closed
+
+    asyncio.run(run())

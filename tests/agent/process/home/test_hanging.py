@@ -1,0 +1,54 @@
+"""Tests of finding a node whose process hangs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import threading
+
+import psutil
+import pytest
+
+from agent.process.home import RunEntry
+from agent.process.home.hanging import end_and_start, hangs
+from discovery.errors import LocalError
+
+
+def entry(process: psutil.Process, port: int) -> RunEntry:
+    return RunEntry(
+        process.pid, process.create_time(), "1" * 16, "", "web-1", "lab", "compute", f"127.0.0.1:{port}"
+    )
+
+
+@pytest.mark.parametrize(("greeting", "expected"), [(b"SSH-2.0-x\r\n", False), (b"", True)])
+def test_process_that_greets_nobody_hangs(greeting: bytes, expected: bool) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        if greeting:
+            threading.Thread(target=lambda: server.accept()[0].sendall(greeting), daemon=True).start()
+        assert hangs(entry(psutil.Process(), server.getsockname()[1]), 5.0 if greeting else 0.05) is expected
+
+
+def test_process_that_does_not_listen_yet_or_has_ended_does_not_hang() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+    assert not hangs(entry(psutil.Process(), port))
+    with subprocess.Popen(["sleep", "60"]) as ended:
+        gone = entry(psutil.Process(ended.pid), port)
+        ended.kill()
+    assert not hangs(gone)
+
+
+def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
+    with subprocess.Popen(["sleep", "60"]) as stopped:
+        of_sleep = entry(psutil.Process(stopped.pid), 1)
+        os.kill(stopped.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, stopped.pid, os.WSTOPPED)
+        try:
+            assert hangs(of_sleep)
+            with pytest.raises(LocalError, match="is no agent any more"):
+                end_and_start(of_sleep, log=None)  # type: ignore[arg-type]
+            assert stopped.poll() is None
+        finally:
+            stopped.kill()

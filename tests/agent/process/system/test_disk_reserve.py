@@ -1,0 +1,85 @@
+"""On a full disk the ops that relieve it are taken, and durable; the others are refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agent.core.chain import Journal
+from agent.process.system.disk_reserve import RESERVE_BYTES, DiskReserve
+from agent.rpc.disk_check import disk_check
+from discovery.errors import Refused
+from discovery.identity import Identity
+from tests.needs import small_disk
+
+ME = Identity.from_seed(b"r" * 32)
+AT_MS = 1_750_000_000_000
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    """A disk of 10 MB."""
+    with small_disk(tmp_path / "disk", "10m") as disk:
+        yield disk
+
+
+def fill(disk: Path) -> Path:
+    filler = disk / "filler"
+    with filler.open("wb", buffering=0) as file:
+        for size in (1 << 20, 4096, 1):
+            try:
+                while file.write(b"x" * size) == size:
+                    pass
+            except OSError:
+                continue
+    return filler
+
+
+def test_doctor_names_the_full_disk_and_the_space_left(disk: Path) -> None:
+    node = disk / "state"
+    assert disk_check(node) == {"what": "disk", "ok": True, "text": f"{node}: 10M left on {disk}"}
+    node.mkdir()
+    filler = fill(disk)
+    told = disk_check(node)
+    assert (
+        told["ok"] is False and f"{node}: the disk is full, 0 left on {disk}; free some space" in told["text"]
+    )
+    filler.unlink()
+    assert disk_check(node)["ok"]
+
+
+def take(journal: Journal, op_id: str, *, relieving: bool) -> None:
+    facts = {"verb": "drain", "target": "t", "operator": "ops1", "at_ms": AT_MS}
+    assert journal.accept_op(op_id, b"c", relieving=relieving, **facts) is None  # type: ignore[arg-type]
+
+
+def test_full_disk_accepts_ops_that_free_it_and_is_reserved_again_afterwards(disk: Path) -> None:
+    room = DiskReserve(disk)
+    room.prepare()
+    assert (disk / "reserve").stat().st_size == RESERVE_BYTES
+    with Journal(disk / "journal.db", ME) as journal:
+        journal.disk_reserve = room
+        take(journal, "first", relieving=False)
+        filler = fill(disk)
+        with pytest.raises(Refused, match="full"):
+            for n in range(1000):
+                take(journal, f"more {n}", relieving=False)
+        take(journal, "drain", relieving=True)
+        assert not (disk / "reserve").exists()
+        filler.unlink()
+        room.reserve()
+        assert (disk / "reserve").exists()
+    with Journal(disk / "journal.db", ME) as journal:
+        found = journal.find_op("drain")
+        assert found is not None and found.content == b"c" and journal.problems == []
+
+
+def test_node_starts_on_a_full_disk(disk: Path) -> None:
+    DiskReserve(disk).prepare()
+    fill(disk)
+    DiskReserve(disk).prepare()
+    assert not (disk / "reserve").exists()
+    with Journal(disk / "journal.db", ME) as journal:
+        assert journal.next_incarnation() == 1
