@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 
-from agent.alerts.alert_record import AlertBook, new_alert_id
+from agent.alerts.alert_record import KnownAlerts, new_alert_id
 from agent.alerts.evaluation import Evaluation, Now, Rule
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows
@@ -44,8 +44,10 @@ class Play:
         alerts = [
             AlertSpec(name=f"alert {n}", when=WHENS[n % len(WHENS)].format(n=99.9)) for n in range(ALERTS)
         ]
-        self.book = AlertBook()
-        self.due = Evaluation(self.book, lambda key, began_ms: new_alert_id("alpha", key, began_ms, 1))
+        self.known_alerts = KnownAlerts()
+        self.due = Evaluation(
+            self.known_alerts, lambda key, began_ms: new_alert_id("alpha", key, began_ms, 1)
+        )
         self.due.set_rules([Rule(alert.name) for alert in alerts])
         self.groups = MatchGroups(self.due, lambda key, match: (key, match))
         self.sight = ViewRows("fleet", [RuleMatcher(alert, "alpha") for alert in alerts])
@@ -66,7 +68,7 @@ class Play:
         """Moves the clock on by half a second and evaluates."""
         self.now_s += 0.5
         for alert in self.due.due_changes(self.now, lambda name: True, lambda key, match: False):
-            self.book.put(alert)
+            self.known_alerts.put(alert)
 
     def change(self) -> None:
         """Changes a node to dead or alive and evaluates."""

@@ -46,7 +46,7 @@ def test_each_picture_is_on_a_page() -> None:
 def test_architecture_names_every_package_of_the_agent() -> None:
     named = set(re.findall(r"`(\w+)`", ARCHITECTURE))
     packages = {path.stem for path in (ROOT / "agent").iterdir() if not path.name.startswith(("_", "."))}
-    assert packages - named == {"cli"}
+    assert packages <= named
 
 
 @pytest.mark.parametrize("page", ["architecture.md", "design.md"])

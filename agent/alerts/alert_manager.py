@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.alerts.alert_record import RECORD_KIND, Alert, AlertBook, with_news
+from agent.alerts.alert_record import RECORD_KIND, Alert, KnownAlerts, with_news
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.notifier_election import ELECTED, Candidate, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
@@ -79,7 +79,7 @@ class AlertManager:
         self._chains = chains
         self._make_evaluator = make_evaluator
         self._daemons_by_spec = daemons_by_spec
-        self.book = AlertBook()
+        self.known_alerts = KnownAlerts()
         self.contacts = Receivers(context.home.config)
         self.spec: dict[str, AlertSpec] = {}
         self.start_timeouts_s: dict[str, float] = {}
@@ -148,7 +148,7 @@ class AlertManager:
 
     def chain_changed(self) -> None:
         """Reads new alert records and wakes the evaluator."""
-        if self.spec or self.book.alerts:
+        if self.spec or self.known_alerts.alerts:
             self.read_chain()
             if self._evaluator is not None:
                 self._evaluator.wake()
@@ -263,7 +263,7 @@ class AlertManager:
     # --- the chain
 
     def read_chain(self) -> None:
-        """Applies new alert records of the chain to the book."""
+        """Applies new alert records of the chain to the known alerts."""
         store = self._chains.store
         for feed in store.feeds(ALERTS):
             after = self._read_ids.get(feed.writer, 0)
@@ -275,11 +275,11 @@ class AlertManager:
                         stamp = parse_stamp(stored.record.body.get("hlc"))
                     except RemoteError:
                         continue
-                    self.book.apply(
+                    self.known_alerts.apply(
                         Position(*stamp, node_id(feed.writer), stored.record.id), stored.record.body
                     )
             self._read_ids[feed.writer] = feed.head.id
-        self.book.prune(wall_ms())
+        self.known_alerts.prune(wall_ms())
 
     async def commit(self, alerts: Iterable[Alert]) -> None:
         """Writes alerts to the chain as they are now. If the disk refuses, an event says so and notifications
@@ -287,7 +287,7 @@ class AlertManager:
         told = list(alerts)
         async with self._committing:
             for start in range(0, len(told), ALERTS_PER_RECORD):
-                known = self.book.alerts
+                known = self.known_alerts.alerts
                 some = [
                     with_news(alert, known.get(alert.id, alert))
                     for alert in told[start : start + ALERTS_PER_RECORD]
@@ -298,7 +298,7 @@ class AlertManager:
                 except Refused as why:
                     self._context.events.emit("journal.refused", reason=f"alerts: {why.sentence}")
                     for alert in some:
-                        self.book.put(alert)
+                        self.known_alerts.put(alert)
                 self.read_chain()
 
     async def catch_up(self) -> None:
@@ -340,14 +340,14 @@ class AlertManager:
         knows."""
         return sum(
             not alert.quiet and alert.id not in self._acked and alert.name in self.spec
-            for alert in self.book.all_firing()
+            for alert in self.known_alerts.all_firing()
         )
 
     def acked(self) -> list[dict[str, Any]]:
         """Returns the alerts that fire and that an operator has acked, with their name and reason, for consoles."""
         return [
             {"name": alert.name, "subject": alert.subject, "by": ack.by, "reason": ack.reason}
-            for alert in self.book.all_firing()
+            for alert in self.known_alerts.all_firing()
             if alert.name in self.spec and (ack := self._acked.get(alert.id)) is not None
         ][:ACKED_SHOWN]
 
@@ -358,7 +358,7 @@ class AlertManager:
         for silence in self.admin_state.silences.values():
             about, alert_id = silence.locator, silenced_alert(silence.locator)
             if alert_id is not None:
-                alert = self.book.alerts.get(alert_id)
+                alert = self.known_alerts.alerts.get(alert_id)
                 lasts = alert is not None and alert.is_firing and alert.name in self.spec
                 about = f"{alert.name}: {alert.subject}" if alert is not None and lasts else ""
             if about and silence.until_ms > now_ms:

@@ -114,7 +114,7 @@ class AlertMethods:
         """Rows of the alerts as this node knows them."""
         alerts, now_ms = self._alerts, wall_ms()
         rows = []
-        for alert in alerts.book.alerts.values():
+        for alert in alerts.known_alerts.alerts.values():
             if alert.is_firing and alert.name not in alerts.spec:
                 continue  # its rule left the spec, so no notifier will end it
             row = alert_row(

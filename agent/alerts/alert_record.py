@@ -1,4 +1,4 @@
-"""Defines an alert as the chain stores it, and the book of all known alerts. Pure.
+"""Defines an alert as the chain stores it, and the set of all known alerts. Pure.
 
 Each row that matches an `[[alert]]` becomes an `Alert` of its own, once the match has lasted long enough. The
 notifier writes the record before it sends the first notification, and again afterwards. If it dies in
@@ -134,7 +134,7 @@ def new_alert_id(mesh: str, key: AlertKey, began_ms: int, node: int) -> str:
     return "".join(digits[number // 31**place % 31] for place in range(ID_CHARS))
 
 
-class AlertBook:
+class KnownAlerts:
     """Holds the latest state of each alert, by id."""
 
     def __init__(self) -> None:

@@ -74,7 +74,7 @@ class Delivery:
             self.failures.pop(gone, None)
         for alert, word in sorted(due, key=lambda each: rank(each[0].name)):
             _, again_s = self._retries.get(alert.id, (0, 0.0))
-            known = self._alerts.book.alerts.get(alert.id, alert)
+            known = self._alerts.known_alerts.alerts.get(alert.id, alert)
             is_old = (known.told_ms, known.told_over_ms) != (alert.told_ms, alert.told_over_ms)
             if is_old or alert.id in self._running or again_s > now_s:
                 continue
@@ -92,7 +92,7 @@ class Delivery:
         spec, contacts, over_ms = self._alerts.spec, self._alerts.contacts, alert.over_ms or 0
         told = {
             receiver.target
-            for other in self._alerts.book.alerts.values()
+            for other in self._alerts.known_alerts.alerts.values()
             if (other.cause, other.node_id) == (DEAD, alert.node_id)
             and other.told_ms is not None
             and not other.quiet
@@ -111,7 +111,7 @@ class Delivery:
         for name in coming:
             for receiver in contacts.receivers_for(spec[name]):
                 told.setdefault(receiver.target, set()).update(alert.daemons)
-        for other in self._alerts.book.alerts.values():
+        for other in self._alerts.known_alerts.alerts.values():
             if other.over_ms is not None and (
                 rank(alert.name)[0] != FAILURES or alert.began_ms - other.over_ms > JUST_OVER_MS
             ):
@@ -146,7 +146,7 @@ class Delivery:
             left, failed = await dispatch(
                 self._alerts.contacts, spec, make_notification(alert, word, self._mesh), only, skip
             )
-            known = self._alerts.book.alerts.get(alert.id, alert)
+            known = self._alerts.known_alerts.alerts.get(alert.id, alert)
             alert = msgspec.structs.replace(known, covered=alert.covered)
             if left is not None:
                 told = mark_notified(alert, word, by=self._name, left=left, now_ms=wall_ms())

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import Alert, AlertBook, AlertKey, Match
+from agent.alerts.alert_record import Alert, AlertKey, KnownAlerts, Match
 
 FIRING_MAX = 2_000
 """Number of alerts that can fire at once. Further matches wait."""
@@ -56,8 +56,8 @@ class PendingMatch(msgspec.Struct, frozen=True):
 class Evaluation:
     """Tracks the matches and alerts of a mesh on one node. `new_id(key, began_ms)` makes alert ids."""
 
-    def __init__(self, book: AlertBook, new_id: Callable[[AlertKey, int], str]) -> None:
-        self.book = book
+    def __init__(self, known_alerts: KnownAlerts, new_id: Callable[[AlertKey, int], str]) -> None:
+        self.known_alerts = known_alerts
         self._new_id = new_id
         self._rules: dict[str, Rule] = {}
         self.matches: dict[AlertKey, Match] = {}
@@ -94,7 +94,7 @@ class Evaluation:
         be seen."""
         if self.matches.pop(key, None) is not None:
             self.pending.pop(key, None)
-        if (firing := self.book.firing_for(key)) and key not in self._cleared:
+        if (firing := self.known_alerts.firing_for(key)) and key not in self._cleared:
             calm_s = FLAPPING_CALM_S if any(is_flapping(alert.began, now.ms) for alert in firing) else 0.0
             self._cleared[key] = now.s + calm_s
             self.next_s = min(self.next_s, now.s + calm_s)
@@ -110,14 +110,14 @@ class Evaluation:
     ) -> list[Alert]:
         """Returns the alerts that start or end now, among those for which `mine(name)` is true.
 
-        A match for which `sure(match)` is false waits. The caller must put the alerts into the book.
+        A match for which `sure(match)` is false waits. The caller must put the alerts into the known alerts.
         """
         if now.s < self.next_s:
             return []
         changed: list[Alert] = []
-        room, following = FIRING_MAX - len(self.book.all_firing()), [NEVER]
+        room, following = FIRING_MAX - len(self.known_alerts.all_firing()), [NEVER]
         for key, waiting in list(self.pending.items()):
-            if self.book.firing_for(key):
+            if self.known_alerts.firing_for(key):
                 del self.pending[key]
             elif not mine(key[0]):
                 continue
@@ -130,7 +130,7 @@ class Evaluation:
                 changed.append(self._new_alert(key, waiting, now, quiet))
                 room -= 1
         for key, over_s in list(self._cleared.items()):
-            if not (firing := self.book.firing_for(key)):
+            if not (firing := self.known_alerts.firing_for(key)):
                 del self._cleared[key]
             elif not mine(key[0]):
                 continue
@@ -144,7 +144,7 @@ class Evaluation:
 
     def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Match], bool]) -> list[Alert]:
         """Returns an alert as over, and a new one about the same row, which has another cause now. The caller must put
-        both into the book."""
+        both into the known alerts."""
         waiting = PendingMatch(self._new_id(alert.key, now.ms), now.ms, now.s)
         end = f"{alert.text}: now it is another trouble: {self.matches[alert.key].text}"
         over = msgspec.structs.replace(alert, over_ms=now.ms, end=end[:1024])
@@ -153,7 +153,7 @@ class Evaluation:
     def _new_alert(
         self, key: AlertKey, waiting: PendingMatch, now: Now, quiet: Callable[[AlertKey, Match], bool]
     ) -> Alert:
-        match, last, hushed = self.matches[key], self.book.latest(key), quiet(key, self.matches[key])
+        match, last, hushed = self.matches[key], self.known_alerts.latest(key), quiet(key, self.matches[key])
         recent = [
             at for at in (last.began if last is not None else ()) if now.ms - at <= FLAPPING_RATES[-1][1]
         ]
@@ -193,7 +193,7 @@ class Evaluation:
         Only alerts for which `mine(name)` is true, and those that left the spec, are considered.
         """
         tell, changed = [], []
-        for alert in self.book.unclosed():
+        for alert in self.known_alerts.unclosed():
             rule = self._rules.get(alert.name)
             if rule is not None and not mine(alert.name):
                 continue
@@ -205,7 +205,7 @@ class Evaluation:
             if (hushed := quiet(alert)) != alert.quiet or (not hushed and not alert.owed):
                 alert = msgspec.structs.replace(alert, quiet=hushed, owed=alert.owed or not hushed)
                 changed.append(alert)
-            elif now.ms - self.book.recorded_ms(alert) > REWRITE_AFTER_MS:
+            elif now.ms - self.known_alerts.recorded_ms(alert) > REWRITE_AFTER_MS:
                 changed.append(alert)
             if rule.has_receivers and not hushed and (word := _word(alert, rule, now, alert.id in acked)):
                 tell.append((alert, word))
@@ -216,7 +216,7 @@ class Evaluation:
         they only hear of the last one about the same row."""
         if alert.told_ms is not None:
             return alert.owed
-        return alert.owed and not alert.doubtful and self.book.latest(alert.key) in (None, alert)
+        return alert.owed and not alert.doubtful and self.known_alerts.latest(alert.key) in (None, alert)
 
 
 def is_flapping(began: Iterable[int], now_ms: int) -> bool:

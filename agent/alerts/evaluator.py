@@ -85,7 +85,7 @@ class Evaluator:
         """Time at which the rows of each view other than the fleet are fetched again."""
         self._state = state
         self.evaluation = Evaluation(
-            alerts.book, lambda key, began_ms: new_alert_id(mesh, key, began_ms, node)
+            alerts.known_alerts, lambda key, began_ms: new_alert_id(mesh, key, began_ms, node)
         )
         self._groups = MatchGroups(self.evaluation, self._place)
         self._delivery = Delivery(alerts, sight, mesh=mesh, name=name, on_sent=self.wake)
@@ -140,7 +140,10 @@ class Evaluator:
         )
         elsewhere = {each.name for each in speaks if before.get(each.name, each.view) != each.view}
         self._groups.forget(elsewhere | (before.keys() - self._alerts.spec.keys()))
-        for key in {*self.evaluation.matches, *(alert.key for alert in self._alerts.book.all_firing())}:
+        for key in {
+            *self.evaluation.matches,
+            *(alert.key for alert in self._alerts.known_alerts.all_firing()),
+        }:
             if key[0] in elsewhere:  # the rule now uses another view
                 self.evaluation.clear(key, now)
         self._matchers = {each.name: each for each in speaks}
@@ -241,7 +244,7 @@ class Evaluator:
         meant that."""
         muted = self._state.acks.keys() | {hush.alert_id for hush in self._silences}
         causes = {}
-        for alert in self._alerts.book.all_firing():
+        for alert in self._alerts.known_alerts.all_firing():
             match = self.evaluation.matches.get(alert.key)
             if match is None or alert.id not in muted or alert.name not in leads:
                 continue
@@ -260,7 +263,7 @@ class Evaluator:
 
     async def _note_deaths(self, leads: set[str], now: Now) -> None:
         """Updates alerts about nodes that were in trouble and are dead now. Their receivers are notified again."""
-        for alert in self._alerts.book.all_firing():
+        for alert in self._alerts.known_alerts.all_firing():
             match = self.evaluation.matches.get(alert.key)
             if match is None or match.cause != DEAD or alert.name not in leads:
                 continue
@@ -328,7 +331,7 @@ class Evaluator:
     def _place(self, key: AlertKey, match: Match) -> tuple[AlertKey, Match] | None:
         """Returns the alert that a matching row belongs to: its own, that of a dead node, or that of this node's own
         network. None if the row waits for news of a node."""
-        fleet, firing = self._view_rows["fleet"].rows, self._alerts.book.firing_for
+        fleet, firing = self._view_rows["fleet"].rows, self._alerts.known_alerts.firing_for
         told = any(alert.told_ms is not None for alert in firing(key))
         # a daemon that was in trouble before its node went, which nobody was notified of, as in maintenance
         gone = [match.node_id] if match.cause == DAEMON and not told and not self._sees(match) else []
@@ -368,7 +371,7 @@ class Evaluator:
         """Ends alerts of other nodes whose rows don't match here: those nodes had lost sight of a part of the mesh."""
         view = self._view_rows["fleet"]
         names = {matcher.name for matcher in view.alerts}
-        for alert in self._alerts.book.all_firing():
+        for alert in self._alerts.known_alerts.all_firing():
             if self._groups.rows_of(alert.key):
                 continue
             row = view.rows.get(alert.row) if alert.name in names else None
@@ -445,7 +448,7 @@ class Evaluator:
         for key, match in list(self._groups.rows.items()):
             if key[0] in names and key[1] not in view.rows and self._has_answer(match, silent):
                 self._groups.clear(key, now)
-        for alert in self._alerts.book.all_firing():
+        for alert in self._alerts.known_alerts.all_firing():
             is_gone = alert.row not in view.rows and not self._groups.rows_of(alert.key)
             if alert.name in names and is_gone and alert.cause != CUT_OFF and self._has_answer(alert, silent):
                 self.evaluation.clear(alert.key, now)
@@ -514,7 +517,7 @@ class Evaluator:
         now_ms, found = wall_ms(), []
         for key, waiting in self.evaluation.pending.items():
             match = self.evaluation.matches[key]
-            if self._alerts.is_notifier(key[0]) and not self._alerts.book.firing_for(key):
+            if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key):
                 found.append(
                     {
                         "id": waiting.id,

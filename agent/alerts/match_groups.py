@@ -29,7 +29,7 @@ class MatchGroups:
 
     def knows(self, key: AlertKey) -> bool:
         """Returns True if a row matches, or an alert about it fires."""
-        return key in self.rows or bool(self._evaluation.book.firing_for(key))
+        return key in self.rows or bool(self._evaluation.known_alerts.firing_for(key))
 
     def add_match(self, key: AlertKey, match: Match, now: Now) -> None:
         """Notes that a row matches an alert's condition."""

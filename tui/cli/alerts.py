@@ -124,8 +124,8 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
 async def _ack(scope: Scope, ids: Sequence[str], reason: Mapping[str, str]) -> int:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        client = await aim.first()
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        client = await resolver.first()
         rows = (await all_alerts(scope, client))["rows"]
         chosen: dict[str, list[dict[str, Any]]] = {}
         for text in dict.fromkeys(ids):
@@ -135,7 +135,9 @@ async def _ack(scope: Scope, ids: Sequence[str], reason: Mapping[str, str]) -> i
         _ask(scope, f"ack {names}?")
         results = []
         for mesh, found in chosen.items():
-            result = await _send(scope, aim, "ack", mesh, {"ids": [row["id"] for row in found], **reason})
+            result = await _send(
+                scope, resolver, "ack", mesh, {"ids": [row["id"] for row in found], **reason}
+            )
             results += [{**result, "target": row["id"]} for row in found]
     return _ended(scope, "ack", results)
 
@@ -199,8 +201,8 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, s
         for_ms = duration_ms(lasting)
     except ValueError as why:
         raise Fail(USAGE, f"silence: --for {lasting}: {why}") from why
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        client = await aim.first()
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        client = await resolver.first()
         mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None) or client.mesh
         alert = await _alert_of(scope, client, text)
         target = text
@@ -218,7 +220,9 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, s
             if for_ms
             else f"end the silence of {text}?",
         )
-        result = await _send(scope, aim, "silence", mesh, {"locator": target, "for_ms": for_ms, **reason})
+        result = await _send(
+            scope, resolver, "silence", mesh, {"locator": target, "for_ms": for_ms, **reason}
+        )
     return _ended(scope, "silence", [{**result, "target": text}])
 
 
@@ -247,13 +251,13 @@ def _ask(scope: Scope, question: str) -> None:
 
 
 async def _send(
-    scope: Scope, aim: TargetResolver, verb: str, mesh: str, fields: dict[str, Any]
+    scope: Scope, resolver: TargetResolver, verb: str, mesh: str, fields: dict[str, Any]
 ) -> dict[str, Any]:
     """Signs an op that concerns a whole mesh. A node of that mesh commits it to the admin chain."""
     from tui.keys.signers import find_signer
     from tui.ops.sender import OpSender
 
-    client = await aim.first()
+    client = await resolver.first()
     target, name = client.id, client.name
     if mesh != client.mesh:
         up = [

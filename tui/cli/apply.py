@@ -93,8 +93,8 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
     from tui.ops.sender import TargetResolver
 
     timeout_s = scope.more["timeout"] / 1000
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        goal = await _goal(aim, scope.mesh)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, timeout_s)
         if now.unconfirmed is not None and not scope.more["dry_run"]:
             return _refuse_unconfirmed(scope, goal, now, now.unconfirmed)
@@ -144,16 +144,16 @@ def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change
     return _tell(scope, result)
 
 
-async def _goal(aim: TargetResolver, mesh: str | None) -> SpecTarget:
-    client = await aim.first()
-    return await find_target(client, await aim.rows(client), mesh or client.mesh)
+async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
+    client = await resolver.first()
+    return await find_target(client, await resolver.rows(client), mesh or client.mesh)
 
 
 async def _show(scope: Scope) -> int:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        goal = await _goal(aim, scope.mesh)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, scope.more["timeout"] / 1000)
     if now.unread is not None and now.text is None:
         raise Fail(FAILED, f"apply --show: {now.unread}; ask a node of mesh {goal.mesh} with --via")

@@ -43,8 +43,10 @@ def changes(scope: Scope, nodes: tuple[str, ...], since: int | None) -> None:
 async def _changes(scope: Scope, nodes: Sequence[str], since_ms: int | None) -> None:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        asked = await _select(aim, nodes, scope.mesh) if nodes else [(await aim.of(scope.mesh), None)]
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        asked = (
+            await _select(resolver, nodes, scope.mesh) if nodes else [(await resolver.of(scope.mesh), None)]
+        )
         answers = await asyncio.gather(*(client.changes(scope.mesh, ids, since_ms) for client, ids in asked))
     rows = [with_promised_keys(row, CHANGE_KEYS) for answer in answers for row in answer["rows"]]
     rows.sort(key=lambda row: row["at_ms"] or 0)
@@ -58,22 +60,22 @@ async def _changes(scope: Scope, nodes: Sequence[str], since_ms: int | None) -> 
 
 
 async def _select(
-    aim: TargetResolver, nodes: Sequence[str], mesh: str | None
+    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None
 ) -> list[tuple[Client, list[str] | None]]:
     """Returns the ids of the selected nodes, dead ones too, by the client that knows their changes."""
     found: list[tuple[Client, str, str, str]] = []
     if any(map(is_term, nodes)):
-        selection = await select_targets(aim, "changes", nodes, mesh, acts=False)
-        near = [await aim.near(target) for target in selection.targets]
+        selection = await select_targets(resolver, "changes", nodes, mesh, acts=False)
+        near = [await resolver.near(target) for target in selection.targets]
         found = [(target.client, target.id, target.name, target.mesh) for target in near]
     for name in () if found else nodes:
         try:
-            target = await aim.near(await aim.resolve(name))
+            target = await resolver.near(await resolver.resolve(name))
             found.append((target.client, target.id, target.name, target.mesh))
         except Refused as why:
             if why.code != "gone":
                 raise
-            client, missing = await aim.missing(name)
+            client, missing = await resolver.missing(name)
             found.append((client, str(missing["id"]), str(missing["name"]), str(missing["mesh"])))
     by_client: dict[int, tuple[Client, list[str] | None]] = {}
     for client, node, name, its_mesh in found:

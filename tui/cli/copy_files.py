@@ -147,9 +147,9 @@ async def _copy(
     offers = [UploadSource(path) for path in files]
     rows: list[dict[str, Any]] = []
     try:
-        async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-            selection = await select_targets(aim, "copy", words, scope.mesh)
-            targets, missed = await near_targets(aim, selection), selection.missed
+        async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+            selection = await select_targets(resolver, "copy", words, scope.mesh)
+            targets, missed = await near_targets(resolver, selection), selection.missed
             signer = await find_signer(scope.home, scope.operator_key)
             what = f"{', '.join(str(path) for path in files)} to {to.path}"
             ask_confirmation(scope.more["yes"], scope.json, "copy", what, selection)

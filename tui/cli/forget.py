@@ -41,12 +41,12 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
     statuses: list[int] = []
     rows: list[dict[str, Any]] = []
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         meant: dict[str, tuple[Client, dict[str, Any]]] = {}
-        await aim.first()
+        await resolver.first()
         for text in dict.fromkeys(nodes):
             try:
-                client, node = await aim.missing(text)
+                client, node = await resolver.missing(text)
             except QuarterdeckError as why:
                 status = status_of(why)
                 if status == USAGE and len(nodes) == 1:

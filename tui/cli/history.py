@@ -55,14 +55,14 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
 
     cells = min(CELLS_MOST, shutil.get_terminal_size((CELLS, LINES)).columns)
     steps = min(STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         try:
-            target = await aim.resolve(text)
+            target = await resolver.resolve(text)
             client, meant = target.client, {"id": target.id, "name": target.name, "mesh": target.mesh}
         except Refused as why:
             if why.code != "gone":
                 raise
-            client, meant = await aim.missing(text)
+            client, meant = await resolver.missing(text)
         now_ms = round(time.time() * 1000)
         told = await client.history(str(meant["id"]), now_ms - span_ms, now_ms, now_ms, steps)
     if scope.json:

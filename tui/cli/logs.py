@@ -105,11 +105,11 @@ class Program:
 async def _one(scope: Scope, text: str, name: str, query: LogQuery) -> None:
     lines = _ProgramLog(scope, name, query) if name else _NodeEvents(scope, query)
     if query.follow:
-        async for target, item in reconnecting(lambda: _aimed(scope, text), lines.items):
+        async for target, item in reconnecting(lambda: _resolved(scope, text), lines.items):
             lines.show(target, item)
         return
     any_line = False
-    async with _aimed(scope, text) as target, contextlib.aclosing(lines.items(target)) as items:
+    async with _resolved(scope, text) as target, contextlib.aclosing(lines.items(target)) as items:
         async for _, item in items:
             any_line = True
             lines.show(target, item)
@@ -118,37 +118,37 @@ async def _one(scope: Scope, text: str, name: str, query: LogQuery) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _aimed(scope: Scope, text: str) -> AsyncIterator[Target]:
+async def _resolved(scope: Scope, text: str) -> AsyncIterator[Target]:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        yield await _find_node(aim, text)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        yield await _find_node(resolver, text)
 
 
-async def _find_node(aim: TargetResolver, text: str) -> Target:
+async def _find_node(resolver: TargetResolver, text: str) -> Target:
     """Returns the node that `text` names, also one that is away: other nodes may have copies of its logs."""
     from tui.ops.sender import Target
 
     try:
-        return await aim.updated(await aim.resolve(text))
+        return await resolver.updated(await resolver.resolve(text))
     except Refused as gone:
-        if gone.code == "unknown" and (place := await _place_of(aim, text)):
+        if gone.code == "unknown" and (place := await _place_of(resolver, text)):
             raise Refused(
                 "unknown", f"{text}: no such node; `qd logs {place}` prints the log of {text}"
             ) from gone
         if gone.code != "gone":
             raise
         try:
-            client, node = await aim.missing(text)
+            client, node = await resolver.missing(text)
         except QuarterdeckError:
             raise gone from None
     return Target(node["id"], node["name"], node["mesh"], "dead", None, client)
 
 
-async def _place_of(aim: TargetResolver, program: str) -> str:
+async def _place_of(resolver: TargetResolver, program: str) -> str:
     """Returns the first `NODE/NAME` of a program that was named without its node; empty if there is none."""
     with contextlib.suppress(QuarterdeckError):
-        rows = (await (await aim.first()).services(None, None, True))["rows"]
+        rows = (await (await resolver.first()).services(None, None, True))["rows"]
         return next((f"{row['node']}/{program}" for row in rows if row.get("name") == program), "")
     return ""
 
@@ -248,32 +248,32 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
     """Prints the logs of several programs, sorted by time. Returns 1 if some could not be read."""
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        programs = await _programs(aim, scope, words, name)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        programs = await _programs(resolver, scope, words, name)
         if not programs:
             raise Fail(USAGE, "logs: `qd services` lists no programs; --all reads the logs of all that run")
         printed = [_ProgramLog(scope, program.name, query, labelled=True) for program in programs]
         status = await _merged(programs, printed, query)
         if query.follow:
             await asyncio.gather(
-                *(_follow(aim, program, log) for program, log in zip(programs, printed, strict=True))
+                *(_follow(resolver, program, log) for program, log in zip(programs, printed, strict=True))
             )
         return status
 
 
-async def _programs(aim: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
+async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
     """Returns the programs that `qd services` lists on the selected nodes, or those of one name."""
     from tui.ops.sender import target_of
 
     if words:
-        selection = await select_targets(aim, "logs", [words], scope.mesh, acts=False)
-        targets = await near_targets(aim, selection)
+        selection = await select_targets(resolver, "logs", [words], scope.mesh, acts=False)
+        targets = await near_targets(resolver, selection)
         if selection.elsewhere:
             say(selection.elsewhere)
         if name:
             return [Program(target, name) for target in targets]
     else:
-        client = await aim.first()
+        client = await resolver.first()
         rows = await client.nodes(scope.mesh)
         targets = [target_of(row, client) for row in rows if row.get("state")]
     by_id = {target.id: target for target in targets}
@@ -319,11 +319,11 @@ async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], quer
     return FAILED if notes else OK
 
 
-async def _follow(aim: TargetResolver, program: Program, log: _ProgramLog) -> None:
+async def _follow(resolver: TargetResolver, program: Program, log: _ProgramLog) -> None:
     """Prints the new lines of one program, over another connection whenever one is lost."""
     while True:
         with contextlib.suppress(QuarterdeckError):  # it has no log yet, or its node is away
-            target = replace(program.target, client=await aim.reach(program.target))
+            target = replace(program.target, client=await resolver.reach(program.target))
             async for _, item in log.items(target):
                 log.show(target, item)
         await asyncio.sleep(FOLLOW_AGAIN_S)

@@ -335,20 +335,20 @@ async def act_on_nodes(
     until = loop.time() + scope.more["timeout"] / 1000
     if verb == "kill":
         require_names(verb, nodes)
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        nodes, away = (nodes, []) if order_ms is None else await split_away(aim, nodes)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        nodes, away = (nodes, []) if order_ms is None else await split_away(resolver, nodes)
         hint = HINT if verb in ORDERED and order_ms is None else ""
         selection = Selection([], [])
         words = verb.replace("_", " ")
         if nodes:
-            selection = await select_targets(aim, words, nodes, scope.mesh, away_hint=hint)
+            selection = await select_targets(resolver, words, nodes, scope.mesh, away_hint=hint)
         targets, missed = selection.targets, selection.missed
         if order_ms is not None:
             away += [away_of(target) for target in targets if target.state in GONE_STATES]
             targets = [target for target in targets if target.state not in GONE_STATES]
         in_turns = verb in ROLLING_OPS and len(targets) > 1 and not scope.more["at_once"]
         if scope.more["dry_run"]:
-            forecast = await forecast_of(aim, verb, targets, args, in_turns)
+            forecast = await forecast_of(resolver, verb, targets, args, in_turns)
             if selection.elsewhere:
                 say(selection.elsewhere)
             if away:
@@ -363,7 +363,10 @@ async def act_on_nodes(
                     say(selection.elsewhere)
                 first = await choose_signer(signer, targets[0].client, targets[0].id, verb)
                 confirm(
-                    verb, targets, await forecast_of(aim, verb, targets, args, in_turns), first.fingerprint
+                    verb,
+                    targets,
+                    await forecast_of(resolver, verb, targets, args, in_turns),
+                    first.fingerprint,
                 )
                 until = loop.time() + scope.more["timeout"] / 1000
             if in_turns:

@@ -24,14 +24,14 @@ NAMED_TARGETS = 16
 
 
 async def forecast_of(
-    aim: Any, verb: str, targets: Sequence[Target], args: Mapping[str, Any], in_turns: bool
+    resolver: Any, verb: str, targets: Sequence[Target], args: Mapping[str, Any], in_turns: bool
 ) -> Forecast:
     """Returns the forecast of `verb`, from the views through which the targets are seen."""
     from tui.model.blast import STOPPING_OPS, forecast
     from tui.model.rolling_state import rolling_text
 
     clients = {id(t.client): t.client for t in targets}.values()
-    rows = [row for client in clients for row in await aim.rows(client)]
+    rows = [row for client in clients for row in await resolver.rows(client)]
     meshes = [row for client in clients for row in await client.meshes()]
     daemons = await _running(targets) if verb in STOPPING_OPS else {}
     chains = args.get("chains", ())
@@ -57,17 +57,17 @@ async def _running(targets: Sequence[Target]) -> dict[str, tuple[str, ...]]:
     """Returns the daemons that run on the targets, as those report them. Other daemons can only be counted."""
     from agent.core.views.daemons import Daemons
 
-    book = Daemons()
+    daemons = Daemons()
 
     async def one(target: Target) -> None:
         with contextlib.suppress(QuarterdeckError):
             page = await target.client.node(target.id)
             if page.get("answered_by") == target.name:
-                book.add_page(target.id, page.get("daemons"), 0.0)
+                daemons.add_page(target.id, page.get("daemons"), 0.0)
 
     some = [t for t in targets if ((t.row or {}).get("daemons") or {}).get("running")]
     await asyncio.gather(*map(one, some[:NAMED_TARGETS]))
-    return book.running_names(0.0)
+    return daemons.running_names(0.0)
 
 
 def show_forecast(

@@ -57,14 +57,14 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
 async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        selection = await select_targets(aim, "reach", words, scope.mesh, acts=bool(words))
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        selection = await select_targets(resolver, "reach", words, scope.mesh, acts=bool(words))
         targets = selection.targets
         if not words:
             targets = [
                 t for t in targets if t.state not in GONE_STATES and (t.row or {}).get("kind") != "console"
             ]
-        rows = await _check_from(aim, targets, endpoint)
+        rows = await _check_from(resolver, targets, endpoint)
     rows += [
         {"node": row["target"], "detail": row["reason"], "code": "gone"} for _, _, row in selection.missed
     ]
@@ -80,11 +80,11 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     return max([_status(row) for row in rows] + [status for _, status, _ in selection.missed], default=OK)
 
 
-async def _check_from(aim: TargetResolver, targets: Sequence[Target], endpoint: str) -> list[Row]:
+async def _check_from(resolver: TargetResolver, targets: Sequence[Target], endpoint: str) -> list[Row]:
     """Returns a row for each target. Nodes are asked through an agent of their own mesh."""
     rows = [_unasked(t, "gone", f"this node is {t.state}") for t in targets if t.state in GONE_STATES]
     asked: dict[int, tuple[Client, dict[str, Target]]] = {}
-    for target in [await aim.near(t) for t in targets if t.state not in GONE_STATES]:
+    for target in [await resolver.near(t) for t in targets if t.state not in GONE_STATES]:
         if target.client.mesh != target.mesh:
             why = f"a node of mesh {target.mesh}; name a node of that mesh with --via"
             rows.append(_unasked(target, "other_mesh", why))

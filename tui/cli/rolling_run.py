@@ -82,9 +82,9 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
     from tui.ops.sender import OpSender, TargetResolver
 
     verb = "run --rolling" if fields.get("argv") else "reboot"
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        selection = await select_targets(aim, verb, words, scope.mesh)
-        targets = await near_targets(aim, selection)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        selection = await select_targets(resolver, verb, words, scope.mesh)
+        targets = await near_targets(resolver, selection)
         if selection.missed:
             raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
         client = targets[0].client
@@ -130,7 +130,7 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         say(f"job {job_id}: {len(targets)} host{'s' * (len(targets) != 1)}; it continues when you leave")
         if others and result["recorded"] == "local":
             say(f"only {client.name} has the job yet: wait until the first host begins before you leave")
-        follower = JobFollower(job_id, client, lambda: aim.reach(targets[0]))
+        follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
         try:
             return await _follow(scope, follower, job_id, targets)
         except asyncio.CancelledError:

@@ -187,9 +187,9 @@ async def _run(
     from tui.ops.exec_many import exec_on
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        selection = await select_targets(aim, "run", words, scope.mesh)
-        targets, missed = await near_targets(aim, selection), selection.missed
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        selection = await select_targets(resolver, "run", words, scope.mesh)
+        targets, missed = await near_targets(resolver, selection), selection.missed
         signer = await find_signer(scope.home, scope.operator_key)
         ask_confirmation(scope.more["yes"], scope.json, "run", shlex.join(fields["argv"]), selection)
         under_way: set[str] = set()
@@ -198,7 +198,7 @@ async def _run(
 
         async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> dict[str, Any]:
             under_way.add(target.name)
-            told = await exec_on("run", target, signer, signed, on_item, turns, aim.reach)
+            told = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
             under_way.remove(target.name)
             began = told["op_id"] is not None and told["result"] != "refused"
             return told | {"confirm_id": condition["id"] if condition and began else None}

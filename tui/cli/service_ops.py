@@ -90,20 +90,20 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
         raise Fail(USAGE, f"{verb}: --wait {wanted}: a state of nodes; use {' or '.join(OF_A_DAEMON)}")
     loop = asyncio.get_running_loop()
     until = loop.time() + scope.more["timeout"] / 1000
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         called: dict[str, str] = {}
         """`NODE/NAME` as it was typed → the name that the op says: with its kind, where that is no daemon."""
 
         async def resolve(text: str) -> Target:
             meant = parse_service_ref(text)
-            target = await aim.resolve(meant.node)
+            target = await resolver.resolve(meant.node)
             service = replace(target, name=f"{target.name}/{meant.name}")
             called[service.name] = meant.name
             if target.state not in ("dead", "leaving"):
                 called[service.name] = await target.client.service_named(target.id, meant.name)
             return service
 
-        targets, missed = await resolve_targets(aim, verb, names, resolve)
+        targets, missed = await resolve_targets(resolver, verb, names, resolve)
         for text, status, _ in missed:
             click.echo(error_line(text, status, verb), err=True)
         if scope.more["dry_run"]:

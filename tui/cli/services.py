@@ -88,11 +88,11 @@ async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
     from tui.ops.sender import TargetResolver
 
     found = []
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         for word in words:
             try:
                 if not is_term(word):
-                    await aim.resolve(word)
+                    await resolver.resolve(word)
             except Refused as why:
                 if why.code != "unknown":
                     raise
@@ -214,17 +214,19 @@ async def _ask_each(
     that are gone."""
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         if any(map(is_term, nodes)):
             selection = await select_targets(
-                aim, str(click.get_current_context().info_name), nodes, scope.mesh, acts=False
+                resolver, str(click.get_current_context().info_name), nodes, scope.mesh, acts=False
             )
             targets = selection.targets
             if selection.elsewhere:
                 say(selection.elsewhere)
         else:
-            targets = [await aim.resolve(node) for node in nodes]
-        found = {target.id: target for target in [await aim.near(await aim.updated(t)) for t in targets]}
+            targets = [await resolver.resolve(node) for node in nodes]
+        found = {
+            target.id: target for target in [await resolver.near(await resolver.updated(t)) for t in targets]
+        }
         ways: dict[int, tuple[Client, list[str]]] = {}
         for target in found.values():
             ways.setdefault(id(target.client), (target.client, []))[1].append(target.id)

@@ -105,17 +105,17 @@ async def _node(scope: Scope, text: str) -> None:
     from tui.cli.text_table import node_page
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         if scope.more["wait"] is not None:
-            await _wait(scope, aim, text)
+            await _wait(scope, resolver, text)
         try:
-            target = await aim.resolve(text)
+            target = await resolver.resolve(text)
             told = await target.client.node(target.id)
         except Refused as why:
             if why.code != "gone":
                 raise
             try:  # its row is gone, and its last may still be held
-                told = await (await aim.first()).last(text)
+                told = await (await resolver.first()).last(text)
             except Refused:
                 raise why from None
         page = {**NODE_PAGE, **told}
@@ -125,18 +125,18 @@ async def _node(scope: Scope, text: str) -> None:
             out(node_page(page))
 
 
-async def _wait(scope: Scope, aim: TargetResolver, text: str) -> None:
+async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
     """Waits for a state of a node that may be away. Raises if it isn't reached in time, or if no node has that name."""
     from tui.ops.sender import wait_for_node
 
     wanted, timeout_s = scope.more["wait"], scope.more["timeout"] / 1000
     try:
-        target = await aim.resolve(text)
+        target = await resolver.resolve(text)
         client, name = target.client, target.name
     except Refused as why:
         if why.code != "gone":
             raise
-        client, name = await aim.first(), text
+        client, name = await resolver.first(), text
     if not await wait_for_node(client, name, wanted, timeout_s):
         raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; --timeout waits longer")
 

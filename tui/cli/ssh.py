@@ -77,22 +77,22 @@ async def _way(scope: Scope, text: str) -> SshRoute:
     from tui.client.host_shell import find_route
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        client, row = await _row(aim, text)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        client, row = await _row(resolver, text)
         return await find_route(client, row, scope.home, scope.operator_key)
 
 
-async def _row(aim: Any, text: str) -> tuple[Client, dict[str, Any]]:
+async def _row(resolver: Any, text: str) -> tuple[Client, dict[str, Any]]:
     """Returns the row of the node, even of a missing one: its host may be up."""
     from tui.client.all_nodes import all_nodes
 
     try:
-        target = await aim.resolve(text)
+        target = await resolver.resolve(text)
         return target.client, {**(target.row or {}), "id": target.id, "name": target.name}
     except Refused as why:
         if why.code != "gone":
             raise
-        client = await aim.first()
+        client = await resolver.first()
         found = [
             row for row in (await all_nodes(client))["rows"] if text in (row["name"], row["id"], row["host"])
         ]
@@ -118,8 +118,8 @@ async def _connect(scope: Scope, text: str) -> None:
     from tui.client.host_shell import stream_to
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as aim:
-        target = await aim.resolve(text)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        target = await resolver.resolve(text)
         tunnel = await stream_to(target.client, target.id)
         try:
             await _carry(tunnel)

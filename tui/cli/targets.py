@@ -61,7 +61,7 @@ def require_names(verb: str, words: Sequence[str]) -> None:
 
 
 async def select_targets(
-    aim: TargetResolver,
+    resolver: TargetResolver,
     verb: str,
     words: Sequence[str],
     mesh: str | None,
@@ -87,18 +87,18 @@ async def select_targets(
     missed: Missed = []
     elsewhere = left_out = ""
     if names:
-        targets, missed = await resolve_targets(aim, verb, names, away_hint=away_hint)
+        targets, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
         for text, status, _ in missed:
             click.echo(error_line(text, status, verb), err=True)
     else:
-        client = await aim.of(locator.mesh)
+        client = await resolver.of(locator.mesh)
         own = locator.mesh or mesh or client.mesh
         rows = [row for row in await client.nodes(own) if row.get("mesh") == own and row.get("state")]
-        able = _filtered(aim, rows, locator, acts)
+        able = _filtered(resolver, rows, locator, acts)
         targets = [target_of(row, client) for row in able]
         left_out = _left_out([row for row in rows if row not in able], locator)
         if locator.mesh is None and mesh is None:
-            elsewhere = await _matches_elsewhere(aim, client, locator, acts)
+            elsewhere = await _matches_elsewhere(resolver, client, locator, acts)
     by_id = {target.id: target for target in targets}
     seen = [target.row for target in targets if target.row is not None]
     kept = targets
@@ -116,9 +116,9 @@ async def select_targets(
     return Selection(kept, missed, elsewhere)
 
 
-async def near_targets(aim: TargetResolver, selection: Selection) -> list[Target]:
+async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:
     """Returns the selected nodes by name, each through an agent of its own mesh if one runs in this home."""
-    return sorted([await aim.near(target) for target in selection.targets], key=_name)
+    return sorted([await resolver.near(target) for target in selection.targets], key=_name)
 
 
 def _name(target: Target) -> tuple[str, str]:
@@ -126,7 +126,7 @@ def _name(target: Target) -> tuple[str, str]:
 
 
 def _filtered(
-    aim: TargetResolver, rows: Sequence[Mapping[str, Any]], locator: Locator, acts: bool
+    resolver: TargetResolver, rows: Sequence[Mapping[str, Any]], locator: Locator, acts: bool
 ) -> list[dict[str, Any]]:
     """Returns the rows that a filter may select: a command that acts leaves out workstations, and also consoles, unless
     the filter says which kinds it means."""
@@ -134,7 +134,7 @@ def _filtered(
 
     if not acts:
         return [dict(row) for row in rows]
-    workstations = Workstations(aim.home)
+    workstations = Workstations(resolver.home)
     found = [dict(row) for row in rows if not workstations.has(row)]
     if any(term.column == "kind" for term in locator.terms):
         return found
@@ -152,13 +152,13 @@ def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
     return f"filters leave out consoles and operators' own machines; to select {some}, give the name"
 
 
-async def _matches_elsewhere(aim: TargetResolver, client: Client, locator: Locator, acts: bool) -> str:
+async def _matches_elsewhere(resolver: TargetResolver, client: Client, locator: Locator, acts: bool) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
     from agent.core.views.registry import VIEWS
 
     rows = [row for row in await client.nodes() if row.get("mesh") != client.mesh and row.get("state")]
     found: dict[str, list[str]] = {}
-    for node in VIEWS["fleet"].select_rows(_filtered(aim, rows, locator, acts), locator):
+    for node in VIEWS["fleet"].select_rows(_filtered(resolver, rows, locator, acts), locator):
         found.setdefault(node.mesh, []).append(node.name)
     if not found:
         return ""
@@ -170,7 +170,7 @@ async def _matches_elsewhere(aim: TargetResolver, client: Client, locator: Locat
 
 
 async def resolve_targets(
-    aim: TargetResolver,
+    resolver: TargetResolver,
     verb: str,
     texts: Sequence[str],
     resolve: Callable[[str], Awaitable[Target]] | None = None,
@@ -185,10 +185,10 @@ async def resolve_targets(
     """
     targets: dict[tuple[str, str], Target] = {}
     missed = []
-    await aim.first()
+    await resolver.first()
     for text in dict.fromkeys(texts):
         try:
-            target = await (resolve or aim.resolve)(text)
+            target = await (resolve or resolver.resolve)(text)
         except QuarterdeckError as why:
             status = status_of(why)
             if status == USAGE and len(texts) == 1:

@@ -63,15 +63,15 @@ def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
         raise Fail(USAGE, f"--until {value}: {why}") from why
 
 
-async def split_away(aim: TargetResolver, words: Sequence[str]) -> tuple[list[str], list[Away]]:
+async def split_away(resolver: TargetResolver, words: Sequence[str]) -> tuple[list[str], list[Away]]:
     """Returns the words that name no node that is away, and the nodes that are."""
     present, away = [], dict[str, Away]()
-    await aim.first()
+    await resolver.first()
     for word in words:
         try:
             if is_term(word):
                 raise Refused("filter", word)
-            client, node = await aim.missing(word)
+            client, node = await resolver.missing(word)
             away[str(node["id"])] = (client, node)
         except Refused:
             present.append(word)

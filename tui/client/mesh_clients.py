@@ -29,26 +29,26 @@ TRIED = 3
 """Nodes of a mesh that are dialled before the mesh counts as unreachable."""
 
 
-async def client_for(deck: QuarterdeckApp, client: Any, mesh: str) -> Any:
+async def client_for(app: QuarterdeckApp, client: Any, mesh: str) -> Any:
     """Returns a client of a node of `mesh`: the attached `client` if it belongs there, else a new one."""
-    reach = deck.options.elsewhere
+    reach = app.options.elsewhere
     if mesh == client.mesh or reach is None:
         return client
-    nodes = [row.data for row in deck.fleet.rows.values() if row.mesh == mesh and row.present]
+    nodes = [row.data for row in app.fleet.rows.values() if row.mesh == mesh and row.present]
     return await reach.client(mesh, nodes)
 
 
 async def ask_meshes(
-    deck: QuarterdeckApp, client: Any, wanted: str | None, ask: Callable[[Any, str], Awaitable[T]]
+    app: QuarterdeckApp, client: Any, wanted: str | None, ask: Callable[[Any, str], Awaitable[T]]
 ) -> tuple[dict[str, T], list[str]]:
     """Returns the answers of `ask(client, mesh)` by mesh, for the wanted mesh or for all in view, and the names of
     meshes that didn't answer. Raises when none answers."""
-    others = sorted(set(deck.fleet.meshes()) - {client.mesh}) if deck.options.elsewhere is not None else []
+    others = sorted(set(app.fleet.meshes()) - {client.mesh}) if app.options.elsewhere is not None else []
     meshes, slots = [wanted] if wanted else [client.mesh, *others], asyncio.Semaphore(MESHES)
 
     async def one(mesh: str) -> T:
         async with slots:
-            return await ask(await client_for(deck, client, mesh), mesh)
+            return await ask(await client_for(app, client, mesh), mesh)
 
     found = await asyncio.gather(*map(one, meshes), return_exceptions=True)
     told = {

@@ -91,16 +91,16 @@ def locator_of(alert: AlertRow) -> str:
     return alert_locator(alert.id, alert.name, alert.subject)
 
 
-def node_of_mesh(deck: QuarterdeckApp, mesh: str) -> str | None:
+def node_of_mesh(app: QuarterdeckApp, mesh: str) -> str | None:
     """Returns the node that commits an op to the admin chain of a mesh; None if none is in view."""
-    if mesh == deck.fleet.mesh:
-        return deck.fleet.my_id
-    row = deck.fleet.directory.rows.get(mesh)
+    if mesh == app.fleet.mesh:
+        return app.fleet.my_id
+    row = app.fleet.directory.rows.get(mesh)
     return row.publisher_id if row is not None and row.publisher_id and not row.expired else None
 
 
-def selected_alerts(deck: QuarterdeckApp) -> list[AlertRow]:
+def selected_alerts(app: QuarterdeckApp) -> list[AlertRow]:
     """Returns the marked alerts of the current view, or the selected one, without those that are over."""
-    view: Any = deck.view_shown()
+    view: Any = app.view_shown()
     found: list[AlertRow] = view.table.targets() if view.view == "alerts" else []
     return [alert for alert in found if alert.state != "over"]

@@ -84,12 +84,11 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
     ALLOW_SELECT = False
     TITLE = "Quarterdeck"
     CSS = """
-    Deck { layers: base over; layout: vertical; overflow: hidden; background: $deck-ground; }
     #views { height: 1fr; width: 1fr; }
     Sheet {
-        scrollbar-background: $deck-ground; scrollbar-background-hover: $deck-ground;
-        scrollbar-background-active: $deck-ground; scrollbar-corner-color: $deck-ground;
-        scrollbar-color: $deck-thumb; scrollbar-color-hover: $deck-thumb-over; scrollbar-color-active: $deck-thumb-held;
+        scrollbar-background: $app-ground; scrollbar-background-hover: $app-ground;
+        scrollbar-background-active: $app-ground; scrollbar-corner-color: $app-ground;
+        scrollbar-color: $app-thumb; scrollbar-color-hover: $app-thumb-over; scrollbar-color-active: $app-thumb-held;
     }
     """
 
@@ -164,8 +163,8 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
         """Returns the theme's colours for Textual's own parts, such as scrollbars."""
         colours = self.look.colours
         parts = {"thumb": "track", "thumb-over": "frame", "thumb-held": "accent"}
-        found = {f"deck-{name}": colours.get(role, "ansi_default") for name, role in parts.items()}
-        return found | {"deck-ground": self.look.background}
+        found = {f"app-{name}": colours.get(role, "ansi_default") for name, role in parts.items()}
+        return found | {"app-ground": self.look.background}
 
     def _display(self, screen: Screen[Any], renderable: RenderableType | None) -> None:
         self.pen.flush()
@@ -413,7 +412,7 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
             if not self.prompt.key(key, character):
                 self.prompt = None
         elif action := self.keymap.find(name, self.view_for_keys()):
-            self.run_deck_action(action)
+            self.run_key_action(action)
         self.bars.remake()
 
     def _paste(self, text: str) -> None:
@@ -437,7 +436,7 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
         keys = self.keymap.by_id(action).keys
         return key_sign(keys[0], self.glyphs.name == "ascii") if keys else ":" + action
 
-    def run_deck_action(self, action: Action) -> None:
+    def run_key_action(self, action: Action) -> None:
         """Runs an action if it works here. A view implements its own ones as `do_ID`."""
         self.tries = [(tried, about) for tried, about in self.tries if tried != action.id]
         if not action.works_in(self.view_for_keys()):

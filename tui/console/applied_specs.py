@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class AppliedSpecs:
     """The history of specs in the console. Going back is an apply like any other, reviewed by the `SpecEditor`."""
 
-    def __init__(self, deck: QuarterdeckApp, editor: SpecEditor) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, editor: SpecEditor) -> None:
+        self._app = app
         self._editor = editor
         self._asking: Dialog | None = None
         """The panel that stays open until what it asked for has come, so that no key reaches the view below."""
@@ -39,7 +39,7 @@ class AppliedSpecs:
         self._begin(self._back(mesh))
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> None:
-        panel = self._deck.panel.dialog
+        panel = self._app.panel.dialog
         if panel is not None and panel is self._asking:
             work.close()  # a key that was pressed twice
             return
@@ -56,18 +56,18 @@ class AppliedSpecs:
 
     def _close(self) -> None:
         asking, self._asking = self._asking, None
-        if asking is not None and self._deck.panel.dialog is asking:
-            self._deck.panel.close()
+        if asking is not None and self._app.panel.dialog is asking:
+            self._app.panel.close()
 
     def _may_open(self, what: str) -> bool:
         """Returns True if the answer may take the screen."""
         self._close()
-        return self._deck.may_open("spec", what)
+        return self._app.may_open("spec", what)
 
     async def _read(self, mesh: str) -> SpecHistory:
         from tui.ops.spec_history import read_history
 
-        self._deck.say(f"reading the specs of mesh {mesh}…")
+        self._app.say(f"reading the specs of mesh {mesh}…")
         goal = await self._editor.find_goal(mesh)
         return await read_history(goal.client, mesh)
 
@@ -79,14 +79,14 @@ class AppliedSpecs:
             self._open_list(history, 0)
 
     def _open_list(self, history: SpecHistory, at: int) -> None:
-        deck = self._deck
-        deck.message = None
+        app = self._app
+        app.message = None
 
         def chosen(at: int) -> None:
             self._begin(self._open(history, history.specs[at], lambda: self._open_list(history, at)))
 
-        deck.open_panel(AppliedSpecList(f"Specs of mesh {history.mesh}", history.specs, at, chosen))
-        deck.changed()
+        app.open_panel(AppliedSpecList(f"Specs of mesh {history.mesh}", history.specs, at, chosen))
+        app.changed()
 
     async def _show(self, mesh: str, op_id: str) -> None:
         history = await self._read(mesh)
@@ -97,18 +97,18 @@ class AppliedSpecs:
 
     async def _open(self, history: SpecHistory, spec: AppliedSpec, leave: Callable[[], None] | None) -> None:
         """Shows one spec. `leave` is called at Escape."""
-        deck, before = self._deck, history.before(spec)
+        app, before = self._app, history.before(spec)
         old, new = await asyncio.gather(history.text(before), history.text(spec))
         if not self._may_open("spec loaded"):
             return
-        deck.message = None
+        app.message = None
         other = history.before(spec, other_text=True)
         keys = [("b", "back to the one before", partial(self._restore, history, other))] if other else []
         if not spec.in_force:
             keys.append(("r", "back to this one", partial(self._restore, history, spec)))
         keys.append(("h", "all specs", partial(self._open_list, history, history.specs.index(spec))))
-        deck.open_panel(AppliedSpecPanel(history.mesh, spec, old, new, keys, leave))
-        deck.changed()
+        app.open_panel(AppliedSpecPanel(history.mesh, spec, old, new, keys, leave))
+        app.changed()
 
     async def _back(self, mesh: str) -> None:
         history = await self._read(mesh)

@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
 
-async def ask_chains(deck: QuarterdeckApp, client: Any, mesh: str | None) -> dict[str, Any]:
+async def ask_chains(app: QuarterdeckApp, client: Any, mesh: str | None) -> dict[str, Any]:
     """Returns the answer of one node of `mesh`, or of every mesh in view. Names meshes that don't answer."""
 
     async def of(there: Any, mesh: str) -> dict[str, Any]:
         found: dict[str, Any] = await there.chains(mesh)
         return found
 
-    told, quiet = await ask_meshes(deck, client, mesh, of)
+    told, quiet = await ask_meshes(app, client, mesh, of)
     return {
         "rows": [row for answer in told.values() for row in answer["rows"]],
         "silent": [

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class ColumnOrder:
     """The choices, stored in a file of this home: a line for each view, `fleet name state cpu`."""
 
-    def __init__(self, deck: QuarterdeckApp, path: Path | None) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, path: Path | None) -> None:
+        self._app = app
         self._path = path
         self._chosen: dict[str, list[str]] = {}
         with contextlib.suppress(OSError):
@@ -36,10 +36,10 @@ class ColumnOrder:
 
     def ask(self) -> None:
         """Opens the list of columns for the current view, which changes at once."""
-        view: Any = self._deck.view_shown()
+        view: Any = self._app.view_shown()
         grid: TableView | None = getattr(view, "grid", None)
         if grid is None:
-            self._deck.say("this view has no columns")
+            self._app.say("this view has no columns")
             return
         table = grid.table
         before = table.chosen_columns
@@ -53,7 +53,7 @@ class ColumnOrder:
             self._chosen.pop(view.view, None)
             if keys:
                 self._chosen[view.view] = list(keys)
-            self._deck.say(f"columns of {view.view}{self._write()}")
+            self._app.say(f"columns of {view.view}{self._write()}")
 
         def undo() -> None:
             table.chosen_columns = before
@@ -62,7 +62,7 @@ class ColumnOrder:
         usual = [column.key for column in table.columns if column.needs != HIDDEN_FACT]
         now = [column.key for column in before] if before else [place.column.key for place in grid.placed]
         known = [(column.key, column.about) for column in table.columns]
-        self._deck.open_panel(ColumnList(view.view, known, now, usual, show, keep, undo))
+        self._app.open_panel(ColumnList(view.view, known, now, usual, show, keep, undo))
 
     def _write(self) -> str:
         if self._path is None:

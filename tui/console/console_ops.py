@@ -28,7 +28,7 @@ from tui.console.job_ops import OF_JOBS, forecast_jobs, selected_jobs
 from tui.console.keymap import OP_VERBS, Action
 from tui.console.widgets.dialogs import Confirm, Pick
 from tui.model.blast import STOPPING_OPS, Forecast, forecast
-from tui.model.op_list import OpBook, OpEntry
+from tui.model.op_list import OpEntry, SentOps
 from tui.model.replica_sections import chain_text, held_chains
 from tui.model.rolling_state import ROLLING_OPS, rolling_text
 from tui.model.service_ref import SERVICE_OPS, forecast_services, service_effect
@@ -51,15 +51,15 @@ LEARNT = 8
 class ConsoleOps:
     """Makes every op of the console, so read-only mode is enforced here."""
 
-    def __init__(self, deck: QuarterdeckApp, send_op: Any, signer: str, locked: bool) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, send_op: Any, signer: str, locked: bool) -> None:
+        self._app = app
         self._send_op = send_op
         self._signer = signer
         self.locked = locked
         """True if the console was started read-only, which can't be switched off."""
         self.read_only = locked
-        self.book = OpBook()
-        self.rights = Permissions(deck.options.rights, deck.changed)
+        self.sent = SentOps()
+        self.rights = Permissions(app.options.rights, app.changed)
         self._slots = asyncio.Semaphore(SIDE_BY_SIDE)
         self._tasks: set[asyncio.Task[None]] = set()
         self._held: dict[str, Chains] = {}
@@ -67,10 +67,10 @@ class ConsoleOps:
 
     def ask(self, verb: str) -> None:
         """Opens the confirm panel for an op on the marked rows, or on the selected one."""
-        deck = self._deck
+        app = self._app
         if self.read_only:
-            cure = deck.options.unlocked_by if self.locked else f"{deck.key_of('read_only')} switches it off"
-            deck.say(f"read-only mode: no commands are sent; {cure}", "error")
+            cure = app.options.unlocked_by if self.locked else f"{app.key_of('read_only')} switches it off"
+            app.say(f"read-only mode: no commands are sent; {cure}", "error")
             return
         if verb in SERVICE_OPS:
             self._ask_daemons(verb)
@@ -81,18 +81,18 @@ class ConsoleOps:
         if verb in OF_JOBS:
             self._ask_jobs(verb)
             return
-        targets = deck.view_shown().targets()
+        targets = app.view_shown().targets()
         if not targets:
-            row = deck.view_shown().row()
+            row = app.view_shown().row()
             if row is not None and row.away:
-                deck.say(
+                app.say(
                     f"{row.name} is away; `qd forget {row.name}` removes it if it won't come back", "text"
                 )
             else:
-                deck.say("no node selected: put the cursor on a node", "text")
+                app.say("no node selected: put the cursor on a node", "text")
             return
-        if deck.session.client is None:
-            deck.say("no agent connected: the command can't be sent now", "error")
+        if app.session.client is None:
+            app.say("no agent connected: the command can't be sent now", "error")
             return
         self._if_allowed(verb, targets, lambda: self._go_on(verb, targets))
 
@@ -106,30 +106,30 @@ class ConsoleOps:
     def offers(self, action: Action) -> bool:
         """Returns True if an action belongs in footer, help and palette. Ops that can't be made here don't."""
         if not action.verb:
-            return action.id != "export" or not self._deck.options.visiting
-        deck = self._deck
-        row = deck.view_shown().row()
-        me = deck.fleet.rows.get(deck.fleet.my_id)
-        self.rights.look(deck.session.client, me if row is None or (me and me.mesh == row.mesh) else row)
+            return action.id != "export" or not self._app.options.visiting
+        app = self._app
+        row = app.view_shown().row()
+        me = app.fleet.rows.get(app.fleet.my_id)
+        self.rights.look(app.session.client, me if row is None or (me and me.mesh == row.mesh) else row)
         return not self.read_only and self.rights.may(action.verb, row)
 
     def _if_allowed(self, verb: str, targets: Sequence[NodeRow], go_on: Callable[[], None]) -> None:
         """Calls `go_on` if the key has the right to do this at one of the targets at least. Asks the targets whose
         answer isn't known."""
-        deck = self._deck
+        app = self._app
         if any(self.rights.may(verb, row) for row in targets) or not targets:
             go_on()
             return
 
         async def ask() -> None:
-            await self.rights.learn(deck.session.client, targets[:LEARNT])
+            await self.rights.learn(app.session.client, targets[:LEARNT])
             if any(self.rights.may(verb, row) for row in targets[:LEARNT]):
-                if deck.may_open(OP_VERBS[verb].id, f"your key may {verb.replace('_', ' ')} there"):
+                if app.may_open(OP_VERBS[verb].id, f"your key may {verb.replace('_', ' ')} there"):
                     go_on()
                 return
             role = self.rights.role(targets[0])
             may = f"may only {role}" if role else "has no rights"
-            deck.say(
+            app.say(
                 f"{verb.replace('_', ' ')}: your key {may} on {targets[0].name}, and this takes {VERBS[verb].role}; "
                 "an admin changes that with `qd operators grant`",
                 "error",
@@ -139,38 +139,38 @@ class ConsoleOps:
 
     def _ask_daemons(self, verb: str) -> None:
         """Opens the panel for an op on the marked daemons, or on the selected one."""
-        deck = self._deck
-        if deck.session.client is None:
-            deck.say("no agent connected: the command can't be sent now", "error")
+        app = self._app
+        if app.session.client is None:
+            app.say("no agent connected: the command can't be sent now", "error")
             return
-        chosen = deck.view_shown().daemon_targets()
+        chosen = app.view_shown().daemon_targets()
         if not chosen:
-            deck.say("no service selected: put the cursor on a service of a live node", "text")
+            app.say("no service selected: put the cursor on a service of a live node", "text")
             return
 
         def look() -> Forecast:
-            now = [deck.daemons.rows.get(daemon.id, daemon) for daemon in chosen]
+            now = [app.daemons.rows.get(daemon.id, daemon) for daemon in chosen]
             effects = [
                 (f"{daemon.node}/{daemon.op_name}", service_effect(verb, daemon.data)) for daemon in now
             ]
-            return forecast_services(verb, effects, max((deck.now() - d.received) * 1000 for d in now))
+            return forecast_services(verb, effects, max((app.now() - d.received) * 1000 for d in now))
 
         def send(_: float | None, __: str) -> None:
             for daemon in chosen:
                 args = {"fields": {"name": daemon.op_name}}
                 self._start(verb, daemon.node_id, f"{daemon.node}/{daemon.op_name}", args)
-            deck.view_shown().clear_marks()
+            app.view_shown().clear_marks()
 
-        hidden = deck.view_shown().hidden_marks()
-        rows = [row for node in {daemon.node_id for daemon in chosen} if (row := deck.fleet.rows.get(node))]
-        self._if_allowed(verb, rows, lambda: deck.open_panel(Confirm(look, send, self._signer, hidden, None)))
+        hidden = app.view_shown().hidden_marks()
+        rows = [row for node in {daemon.node_id for daemon in chosen} if (row := app.fleet.rows.get(node))]
+        self._if_allowed(verb, rows, lambda: app.open_panel(Confirm(look, send, self._signer, hidden, None)))
 
     def _ask_alerts(self, verb: str) -> None:
         """Opens the panel for an op on the marked alerts, or on the selected one."""
-        deck = self._deck
-        alerts = selected_alerts(deck)
-        if deck.session.client is None or not alerts:
-            deck.say(
+        app = self._app
+        alerts = selected_alerts(app)
+        if app.session.client is None or not alerts:
+            app.say(
                 "no agent connected: the command can't be sent now"
                 if alerts
                 else "no alert selected that still fires",
@@ -180,65 +180,65 @@ class ConsoleOps:
 
         def send(for_ms: float | None, reason: str) -> None:
             for mesh, name, args in ops_of(verb, alerts, for_ms, reason):
-                if (node := node_of_mesh(deck, mesh)) is None:
-                    deck.say(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
+                if (node := node_of_mesh(app, mesh)) is None:
+                    app.say(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
                 else:
                     self._start(verb, node, name, {"fields": args})
-            deck.view_shown().clear_marks()
+            app.view_shown().clear_marks()
 
         def look() -> Forecast:
-            return foresee_alerts(verb, alerts, max((deck.now() - alert.received) * 1000 for alert in alerts))
+            return foresee_alerts(verb, alerts, max((app.now() - alert.received) * 1000 for alert in alerts))
 
         rows = [
             row
             for mesh in {a.mesh for a in alerts}
-            if (row := deck.fleet.rows.get(node_of_mesh(deck, mesh) or ""))
+            if (row := app.fleet.rows.get(node_of_mesh(app, mesh) or ""))
         ]
-        hidden, ends = deck.view_shown().hidden_marks(), ends_silences(verb, alerts)
+        hidden, ends = app.view_shown().hidden_marks(), ends_silences(verb, alerts)
         lasting = SILENCE_FOR if verb == "silence" and not ends else None
         panel = Confirm(look, send, self._signer, hidden, lasting, explained=not ends)
-        self._if_allowed(verb, rows, lambda: deck.open_panel(panel))
+        self._if_allowed(verb, rows, lambda: app.open_panel(panel))
 
     def _ask_jobs(self, verb: str) -> None:
         """Opens the panel for an op on the marked jobs, or on the selected one."""
-        deck = self._deck
-        jobs, me = selected_jobs(deck), deck.fleet.my_id
-        if deck.session.client is None or not jobs:
+        app = self._app
+        jobs, me = selected_jobs(app), app.fleet.my_id
+        if app.session.client is None or not jobs:
             said = (
                 "no agent connected: the command can't be sent now"
                 if jobs
                 else "no unfinished job is selected"
             )
-            deck.say(said, "error")
+            app.say(said, "error")
             return
 
         def send(_: float | None, __: str) -> None:
             for job in jobs:
                 self._start(verb, me, job.command, {"fields": change_fields(verb, job.data)})
-            deck.view_shown().clear_marks()
+            app.view_shown().clear_marks()
 
         def look() -> Forecast:
-            return forecast_jobs(verb, jobs, max((deck.now() - job.received) * 1000 for job in jobs))
+            return forecast_jobs(verb, jobs, max((app.now() - job.received) * 1000 for job in jobs))
 
-        rows = [row] if (row := deck.fleet.rows.get(me)) else []
-        panel = Confirm(look, send, self._signer, deck.view_shown().hidden_marks(), None)
-        self._if_allowed(verb, rows, lambda: deck.open_panel(panel))
+        rows = [row] if (row := app.fleet.rows.get(me)) else []
+        panel = Confirm(look, send, self._signer, app.view_shown().hidden_marks(), None)
+        self._if_allowed(verb, rows, lambda: app.open_panel(panel))
 
     def _confirm(
         self, verb: str, targets: list[NodeRow], given: dict[str, Any], chains: Sequence[str] = ()
     ) -> None:
         """Opens the panel with a live forecast and sends the op when it is confirmed. `chains`: names for an op on
         replicas."""
-        deck = self._deck
+        app = self._app
         ids = [row.id for row in targets]
         names = {row.id: row.name for row in targets}
 
         def look() -> Forecast:
-            fleet = deck.fleet
+            fleet = app.fleet
             meshes = fleet.directory.rows.values()
             told = forecast(
-                fleet.rows.values(), ids, verb, attached=fleet.my_id, now=deck.now(), meshes=meshes,
-                daemons=deck.daemons.running_names(deck.now()), chains=chains, holdings=self._holdings(),
+                fleet.rows.values(), ids, verb, attached=fleet.my_id, now=app.now(), meshes=meshes,
+                daemons=app.daemons.running_names(app.now()), chains=chains, holdings=self._holdings(),
             )  # fmt: skip
             return replace(
                 told, order_text=rolling_text(verb, list(names.values()), names.get(fleet.my_id, ""))
@@ -247,19 +247,19 @@ class ConsoleOps:
         def send(limit_ms: float | None, reason: str) -> None:
             args = given if limit_ms is None else {**given, "deadline_ms": int(limit_ms)}
             args = {**args, "fields": {"reason": reason}} if reason else args
-            mine = deck.fleet.my_id  # the others' answers come by way of it: it goes last
+            mine = app.fleet.my_id  # the others' answers come by way of it: it goes last
             if verb in ROLLING_OPS and len(ids) > 1:
                 order = sorted(ids, key=lambda node: node == mine)
                 self._spawn(self._take_turns(verb, [(node, names[node]) for node in order], args))
-                deck.view_shown().clear_marks()
+                app.view_shown().clear_marks()
                 return
             others = [self._start(verb, node, names[node], args) for node in ids if node != mine]
             if mine in names:
                 self._start(verb, mine, names[mine], args, after=others)
-            deck.view_shown().clear_marks()
+            app.view_shown().clear_marks()
 
-        hidden = deck.view_shown().hidden_marks()
-        deck.open_panel(
+        hidden = app.view_shown().hidden_marks()
+        app.open_panel(
             Confirm(
                 look, send, self._signer, hidden, DEADLINES.get(verb), DEADLINE_MAX_MS, verb in EXPLAINED_OPS
             )
@@ -267,7 +267,7 @@ class ConsoleOps:
 
     def _learn(self, verb: str, targets: list[NodeRow]) -> None:
         """Asks a few targets for their daemons, so that the panel can name them."""
-        known = self._deck.daemons.running_names(self._deck.now())
+        known = self._app.daemons.running_names(self._app.now())
         unnamed = [row for row in targets if row.id not in known and row.daemons and row.daemons[0]]
         if verb in STOPPING_OPS and len(unnamed) <= LEARNT:
             for row in unnamed:
@@ -278,50 +278,48 @@ class ConsoleOps:
 
     async def _learn_chains(self, mesh: str) -> None:
         """Asks a mesh for the holders of each chain, so that the panel can name those that will lack copies."""
-        deck = self._deck
+        app = self._app
         with contextlib.suppress(Exception):  # the panel says nothing of chains, then
-            client = await client_for(deck, deck.session.client, mesh)
-            self._held.setdefault(mesh, Chains()).fold(await client.chains(mesh), deck.now())
-            deck.changed()
+            client = await client_for(app, app.session.client, mesh)
+            self._held.setdefault(mesh, Chains()).fold(await client.chains(mesh), app.now())
+            app.changed()
 
     def _holdings(self) -> list[ChainRow]:
         """Returns the holders of each chain, if they were reported recently."""
-        now = self._deck.now()
-        return [chain for book in self._held.values() for chain in book.recent(now)]
+        now = self._app.now()
+        return [chain for held in self._held.values() for chain in held.recent(now)]
 
     async def _learn_one(self, row: NodeRow) -> None:
-        deck = self._deck
+        app = self._app
         with contextlib.suppress(Exception):  # the panel counts them, then
-            doc = await deck.session.client.node(row.id)
+            doc = await app.session.client.node(row.id)
             if clean(doc.get("answered_by")) == row.name:
-                deck.daemons.add_page(row.id, doc.get("daemons"), deck.now())
-                deck.changed()
+                app.daemons.add_page(row.id, doc.get("daemons"), app.now())
+                app.changed()
 
     def _pick_chains(self, targets: list[NodeRow]) -> None:
-        deck = self._deck
+        app = self._app
         if len(targets) > 1:
-            deck.say(
-                f"drop copies: choose one node; {len(targets)} are marked, Esc clears the marks", "error"
-            )
+            app.say(f"drop copies: choose one node; {len(targets)} are marked, Esc clears the marks", "error")
             return
-        deck.say(f"reading which copies {targets[0].name} has…")
+        app.say(f"reading which copies {targets[0].name} has…")
         self._spawn(self._ask_chains(targets[0]))
 
     async def _ask_chains(self, row: NodeRow) -> None:
         """Opens the list of chains that a node holds, or says why there is none."""
-        deck = self._deck
+        app = self._app
         try:
-            doc = await deck.session.client.node(row.id)
+            doc = await app.session.client.node(row.id)
             held = held_chains(doc, row)
         except Exception as why:
-            deck.say(f"drop copies: {row.name}: {clean(str(why)) or 'no answer'}", "error")
+            app.say(f"drop copies: {row.name}: {clean(str(why)) or 'no answer'}", "error")
             return
         if not held:
-            by = clean(doc.get("answered_by")) or deck.session.agent
-            deck.say(f"drop copies: {by} knows of none on {row.name}")
-        elif deck.may_open(OP_VERBS["drop_replicas"].id, f"copies of {row.name} loaded"):
-            deck.message = None
-            deck.open_panel(
+            by = clean(doc.get("answered_by")) or app.session.agent
+            app.say(f"drop copies: {by} knows of none on {row.name}")
+        elif app.may_open(OP_VERBS["drop_replicas"].id, f"copies of {row.name} loaded"):
+            app.message = None
+            app.open_panel(
                 Pick(
                     f"Drop which copies of {row.name}?",
                     held,
@@ -333,7 +331,7 @@ class ConsoleOps:
                     ),
                 )
             )
-            deck.changed()
+            app.changed()
 
     def _spawn(self, work: Any) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
@@ -344,8 +342,8 @@ class ConsoleOps:
     def _start(
         self, verb: str, node: str, name: str, args: dict[str, Any], after: Sequence[asyncio.Task[None]] = ()
     ) -> asyncio.Task[None]:
-        entry = OpEntry(verb, OP_VERBS[verb].keys[0], node, name, self._deck.now())
-        self.book.entries.append(entry)
+        entry = OpEntry(verb, OP_VERBS[verb].keys[0], node, name, self._app.now())
+        self.sent.entries.append(entry)
         return self._spawn(self._follow(entry, args, after))
 
     async def _take_turns(self, verb: str, nodes: Sequence[tuple[str, str]], args: dict[str, Any]) -> None:
@@ -353,27 +351,27 @@ class ConsoleOps:
         from tui.ops.rolling import PendingNode, RollingOp
         from tui.ops.sender import DEFAULT_TIMEOUT_S
 
-        deck = self._deck
+        app = self._app
         key = OP_VERBS[verb].keys[0]
         entries = {
-            node: OpEntry(verb, key, node, name, deck.now(), "waiting for the node before it")
+            node: OpEntry(verb, key, node, name, app.now(), "waiting for the node before it")
             for node, name in nodes
         }
-        self.book.entries.extend(entries.values())
+        self.sent.entries.extend(entries.values())
 
         def staged(waiting: PendingNode, stage: str) -> None:
             if entries[waiting.id].is_open:
                 entries[waiting.id].stage = clean(stage)
-                deck.changed()
+                app.changed()
 
         async def page(waiting: PendingNode) -> dict[str, Any]:
-            if deck.session.client is None:
+            if app.session.client is None:
                 raise Unreachable("no agent is connected")
-            return dict(await deck.session.client.node(waiting.id))
+            return dict(await app.session.client.node(waiting.id))
 
         async def act(waiting: PendingNode, _: float) -> dict[str, Any]:
             entry = entries[waiting.id]
-            entry.started = deck.now()
+            entry.started = app.now()
             return await self._send_if_allowed(entry, args, lambda stage: staged(waiting, stage))
 
         def ended(waiting: PendingNode, result: dict[str, Any]) -> None:
@@ -384,8 +382,8 @@ class ConsoleOps:
                 result = {**result, "state": "", "reason": "; ".join(filter(None, said))}
             elif "note" in result:
                 result = {**result, "reason": result["note"]}
-            entries[waiting.id].finish({**result, "took_ms": None}, deck.now())
-            deck.changed()
+            entries[waiting.id].finish({**result, "took_ms": None}, app.now())
+            app.changed()
 
         turns = RollingOp(
             verb, page=page, act=act, timeout_s=DEFAULT_TIMEOUT_S, on_end=ended, on_stage=staged
@@ -397,39 +395,39 @@ class ConsoleOps:
                 if entry.is_open:
                     entry.finish(
                         {"result": "refused", "reason": "the console was closed before it was sent"},
-                        deck.now(),
+                        app.now(),
                     )
 
     async def _follow(
         self, entry: OpEntry, args: dict[str, Any], after: Sequence[asyncio.Task[None]]
     ) -> None:
         """Runs one op after those in `after`, and reports everything in its entry."""
-        deck = self._deck
+        app = self._app
         if after:
             await asyncio.wait(after)
 
         def on_stage(stage: str) -> None:
             if entry.is_open:
                 entry.stage = clean(stage)
-                deck.changed()
+                app.changed()
 
         async with self._slots:
-            entry.started = deck.now()
-            entry.finish(await self._send_if_allowed(entry, args, on_stage), deck.now())
-            deck.changed()
+            entry.started = app.now()
+            entry.finish(await self._send_if_allowed(entry, args, on_stage), app.now())
+            app.changed()
 
     async def _send_if_allowed(self, entry: OpEntry, args: dict[str, Any], on_stage: Any) -> dict[str, Any]:
         """Returns the op's result. Read-only mode and a lost agent are checked at the moment of sending."""
         if self.read_only:
             return {"result": "refused", "reason": "not sent: read-only mode was switched on"}
-        if self._deck.session.client is None:
+        if self._app.session.client is None:
             return {"result": "unreachable", "reason": "not sent: the connection to the agent was lost"}
         return await self._send(entry, args, on_stage)
 
     async def _send(self, entry: OpEntry, args: dict[str, Any], on_stage: Any) -> dict[str, Any]:
         try:
             return (
-                await self._send_op(self._deck.session.client, entry.verb, entry.target, args, on_stage) or {}
+                await self._send_op(self._app.session.client, entry.verb, entry.target, args, on_stage) or {}
             )
         except Refused as why:
             return {"result": "refused", "reason": why.sentence}
@@ -438,7 +436,7 @@ class ConsoleOps:
         except QuarterdeckError as why:
             return {"result": "refused", "reason": str(why)}
         except asyncio.CancelledError:
-            entry.finish({"result": "unknown", "reason": "the console was closed"}, self._deck.now())
+            entry.finish({"result": "unknown", "reason": "the console was closed"}, self._app.now())
             raise
         except Exception as why:
             # Nobody knows how far it came: that is what `unknown` means.
@@ -447,10 +445,10 @@ class ConsoleOps:
     def toggle_read_only(self) -> None:
         """Switches read-only mode, unless the console was started with it."""
         if self.locked:
-            self._deck.say(f"read-only stays on: {self._deck.options.unlocked_by}", "text")
+            self._app.say(f"read-only stays on: {self._app.options.unlocked_by}", "text")
             return
         self.read_only = not self.read_only
-        self._deck.say(
+        self._app.say(
             "read-only mode: no commands are sent"
             if self.read_only
             else "read-only mode is off: commands can be sent",

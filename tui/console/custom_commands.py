@@ -39,8 +39,8 @@ def fields_of(view: str) -> tuple[str, ...]:
 class CustomCommands:
     """The entries of `[[command]]` as actions of the console."""
 
-    def __init__(self, deck: QuarterdeckApp, entries: object) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, entries: object) -> None:
+        self._app = app
         self._task: asyncio.Task[None] | None = None
         fields = {view: fields_of(view) for view in (*VIEWS, "node")}
         self.commands, self.wrong = read_commands([] if entries is None else entries, fields, self._taken)
@@ -49,48 +49,48 @@ class CustomCommands:
             action = Action(
                 f"own_{at}", (command.key,), command.title, about, "Act", command.views, None, 30 + at
             )
-            deck.keymap.actions += (action,)
-            setattr(deck.everywhere, f"do_{action.id}", partial(self.run, command))
+            app.keymap.actions += (action,)
+            setattr(app.everywhere, f"do_{action.id}", partial(self.run, command))
 
     def _taken(self, key: str, views: frozenset[str]) -> str:
-        self._deck.keymap.free(key)
-        found = (self._deck.keymap.find(key, view) for view in sorted(views))
+        self._app.keymap.free(key)
+        found = (self._app.keymap.find(key, view) for view in sorted(views))
         return next((action.label for action in found if action is not None), "")
 
     def run(self, command: OwnCommand) -> None:
         """Fills in the values of each marked row, or of the selected one, and runs the commands in the terminal."""
-        deck = self._deck
-        if deck.ops.read_only or deck.options.visiting:
-            deck.say("your own commands don't run in read-only mode or in a console over ssh")
+        app = self._app
+        if app.ops.read_only or app.options.visiting:
+            app.say("your own commands don't run in read-only mode or in a console over ssh")
             return
         try:
             lines = [fill_program(command.program, values) for values in self.values()]
         except LocalError as why:
-            deck.say(f"{command.title}: {why}", "error")
+            app.say(f"{command.title}: {why}", "error")
             return
         self._task = asyncio.create_task(self._lend(command, lines))
 
     async def _lend(self, command: OwnCommand, lines: list[list[str]]) -> None:
         """Runs the commands in the terminal, one after the other, and reports how they ended."""
-        deck = self._deck
+        app = self._app
         try:
-            with deck.suspend():
+            with app.suspend():
                 ends = [await asyncio.to_thread(_in_terminal, command, words) for words in lines]
         except SuspendNotSupported:
-            deck.say("this terminal can't run another program", "error")
+            app.say("this terminal can't run another program", "error")
         except LocalError as why:
-            deck.say(f"{command.title}: {why}", "error")
+            app.say(f"{command.title}: {why}", "error")
         except (termios.error, OSError):  # the terminal went while the program had it, whose hang-up that was
-            deck.leave_by_signal(signal.SIGHUP)
+            app.leave_by_signal(signal.SIGHUP)
         else:
             said = ", ".join(map(str, ends))
-            deck.say(f"{command.title}: exit status {said}", "error" if any(ends) else "text")
-        deck.folded(FleetChange(full=True))
+            app.say(f"{command.title}: exit status {said}", "error" if any(ends) else "text")
+        app.folded(FleetChange(full=True))
 
     def values(self) -> list[dict[str, str]]:
         """Returns the fields of each marked row as text, or of the selected one; no fields if there is no row."""
-        view: Any = self._deck.view_shown()
-        table, nodes = getattr(view, "table", None), self._deck.fleet.rows
+        view: Any = self._app.view_shown()
+        table, nodes = getattr(view, "table", None), self._app.fleet.rows
         if not isinstance(table, Table):
             return [self._fields(view.row(), view.row(), "fleet")]
         if not table.marks:
@@ -104,7 +104,7 @@ class CustomCommands:
         """Returns the fields of a row of the view `name`, and those of its node."""
         if item is None:
             return {}
-        spec, now = VIEWS[name], self._deck.now()
+        spec, now = VIEWS[name], self._app.now()
         values = {column.key: text_of(column.value(item, now)) for column in (*spec.columns, *spec.hidden)}
         if row is not None:
             with contextlib.suppress(ValueError):

@@ -34,12 +34,12 @@ class Export(NamedTuple):
 class Exporter:
     """Asks for the format, and writes the files."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
 
     @property
     def _folder(self) -> Path:
-        return self._deck.options.export_dir or Path.cwd()
+        return self._app.options.export_dir or Path.cwd()
 
     def ask(self, look: Callable[[], Export | None], save_all: Callable[[], None] | None = None) -> None:
         """Asks for the format, then writes what `look` returns, and says where. `save_all` saves more than is shown."""
@@ -53,25 +53,25 @@ class Exporter:
         if save_all is not None:
             answers.append(("a", "text, all that the nodes have stored", save_all))
         if not answers:
-            self._deck.say("there are no rows to save")
+            self._app.say("there are no rows to save")
             return
-        self._deck.open_panel(Choice("Save the rows shown", f"A file in {self._folder}, as", answers))
+        self._app.open_panel(Choice("Save the rows shown", f"A file in {self._folder}, as", answers))
 
     def head(self, about: str) -> str:
         """Returns the first line of a file: `about` its content, the time, the user, and the node that was asked."""
         from agent.mesh.admission.bootstrap import key_comment
 
-        deck = self._deck
-        when = formatting.zoned_date(deck.wall_ms())
-        return f"{about}; saved {when} by {key_comment()}, as {deck.session.agent} sees it"
+        app = self._app
+        when = formatting.zoned_date(app.wall_ms())
+        return f"{about}; saved {when} by {key_comment()}, as {app.session.agent} sees it"
 
     def _write(self, kind: str, told: Export | None) -> None:
         if told is None:
             return
         from agent.mesh.admission.bootstrap import key_comment
 
-        deck, by, head = self._deck, key_comment(), self.head(told.about)
-        now, wall_ms = deck.now(), deck.wall_ms()
+        app, by, head = self._app, key_comment(), self.head(told.about)
+        now, wall_ms = app.now(), app.wall_ms()
 
         def write(file: TextIO) -> None:
             if kind == "csv":
@@ -80,7 +80,7 @@ class Exporter:
                 writer.writerow(told.titles)
                 writer.writerows([_inert(cell) for cell in row] for row in told.rows)
             elif kind == "json":
-                saved = {"at_ms": round(wall_ms), "by": by, "rows": told.about, "node": deck.session.agent}
+                saved = {"at_ms": round(wall_ms), "by": by, "rows": told.about, "node": app.session.agent}
                 documents = [
                     {
                         **row,
@@ -94,7 +94,7 @@ class Exporter:
                 file.write(f"{head}\n\n{text_table(told.titles, told.rows)}")
 
         if path := self.save(f"quarterdeck-{told.name}", kind, write):
-            deck.say(f"{len(told.rows)} rows saved to {path}")
+            app.say(f"{len(told.rows)} rows saved to {path}")
 
     def save(self, stem: str, kind: str, write: Callable[[TextIO], object]) -> Path | None:
         """Writes a new file to the export folder, completely or not at all. Returns None if that failed, after a
@@ -106,7 +106,7 @@ class Exporter:
         except OSError as why:
             if not isinstance(why, FileExistsError):
                 path.unlink(missing_ok=True)  # half a file looks like a whole one
-            self._deck.say(f"not saved:  {why.strerror} ({path})", "error")
+            self._app.say(f"not saved:  {why.strerror} ({path})", "error")
             return None
         return path
 

@@ -19,7 +19,7 @@ _EARLY_S = 0.1
 """A tick that comes this much early still asks."""
 
 
-class Book(Protocol):
+class PolledModel(Protocol):
     """Stores the answers."""
 
     def fold(self, answer: Any, now: float) -> None: ...
@@ -28,16 +28,16 @@ class Book(Protocol):
 
 
 class FleetPoll:
-    """Keeps `book` up to date for `view`. Calls `ask(client)` for each question and `fresh` after each answer.
+    """Keeps `model` up to date for `view`. Calls `ask(client)` for each question and `fresh` after each answer.
 
     Asks every `beats` times EVERY_S. `unknown` is the error for an agent that doesn't know the question.
     """
 
     def __init__(
-        self, deck: QuarterdeckApp, view: ConsoleView, book: Book, ask: Callable[[Any], Awaitable[Any]],
+        self, app: QuarterdeckApp, view: ConsoleView, model: PolledModel, ask: Callable[[Any], Awaitable[Any]],
         fresh: Callable[[], None], beats: int = 1, unknown: str = "",
     ) -> None:  # fmt: skip
-        self._deck, self._view, self._book = deck, view, book
+        self._app, self._view, self._model = app, view, model
         self._ask, self._fresh = ask, fresh
         self.beats, self._unknown = beats, unknown
         self._asked_at = float("-inf")
@@ -47,9 +47,9 @@ class FleetPoll:
 
     def beat(self, now_please: bool = False) -> None:
         """Asks if it is time and the view is on screen."""
-        deck = self._deck
-        client, now = deck.session.client, deck.now()
-        if client is None or deck.view_shown() is not self._view:
+        app = self._app
+        client, now = app.session.client, app.now()
+        if client is None or app.view_shown() is not self._view:
             return
         if self._task is not None and not self._task.done():
             return
@@ -66,17 +66,17 @@ class FleetPoll:
             self._task.cancel()
 
     async def _once(self, client: Any) -> None:
-        deck, book = self._deck, self._book
+        app, model = self._app, self._model
         self._ignorant = None
         try:
-            book.fold(await self._ask(client), deck.now())
+            model.fold(await self._ask(client), app.now())
         except Refused as why:
             old = why.code == "unknown_method"
             self._ignorant = client if old else None
-            book.failed(f"{deck.session.agent} {self._unknown}" if old else why.sentence)
+            model.failed(f"{app.session.agent} {self._unknown}" if old else why.sentence)
         except QuarterdeckError as why:
-            book.failed(str(why))
+            model.failed(str(why))
         except Exception as why:
             # A broken answer is told over the rows; they stay.
-            book.failed(clean(f"{type(why).__name__}: {why}"))
+            model.failed(clean(f"{type(why).__name__}: {why}"))
         self._fresh()

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 class FrameBars:
     """A widget for each part of `FrameLines`."""
 
-    def __init__(self, deck: QuarterdeckApp, lines: FrameLines) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, lines: FrameLines) -> None:
+        self._app = app
         self._lines = lines
         self._small = Lines(lines.too_small, "base", id="small")
         self._viewbar = Lines(lines.viewbar, "bar", id="viewbar")
@@ -32,20 +32,20 @@ class FrameBars:
 
     def is_tiny(self) -> bool:
         """Returns True if the terminal has room for nothing but a sentence that says so."""
-        return self._deck.size.width < LEAST_CELLS or self._deck.size.height < LEAST_LINES
+        return self._app.size.width < LEAST_CELLS or self._app.size.height < LEAST_LINES
 
     def fit(self) -> None:
         """Shows the bars that have room: a low terminal loses the view bar, a tiny one all of them."""
-        tiny, low = self.is_tiny(), self._deck.size.height < 14
+        tiny, low = self.is_tiny(), self._app.size.height < 14
         if (tiny, low) == self._fitted:
             return
         self._fitted = (tiny, low)
-        self._deck.query_one("#views").display = not tiny
+        self._app.query_one("#views").display = not tiny
         shown = {self._small: tiny, self._viewbar: not tiny and not low}
         shown |= {bar: not tiny and bool(bar.lines) for bar in (self._banner, self._tray)}
         for bar in (*self.above, *self.below):
             bar.display = shown.get(bar, not tiny)
-        self._deck.panel.display = not tiny and self._deck.panel.dialog is not None
+        self._app.panel.display = not tiny and self._app.panel.dialog is not None
 
     def remake(self) -> None:
         """Draws the bars and the open panel again where they have changed."""
@@ -56,15 +56,15 @@ class FrameBars:
         for bar in (*self.above, *self.below):
             if bar.display or bar in (self._banner, self._tray):
                 bar.remake()
-        self._deck.panel.remake()
+        self._app.panel.remake()
 
     def _pick_view(self, x: int, _y: int) -> None:
         if (name := self._lines.view_at(x)) is not None:
-            self._deck.visit(name, self._deck.led.before(name))
+            self._app.visit(name, self._app.led.before(name))
 
     def _pick_hint(self, x: int, _y: int) -> None:
         """Treats a click on a key in the footer as that key."""
-        busy = self._deck.prompt is not None or self._deck.panel.dialog is not None
+        busy = self._app.prompt is not None or self._app.panel.dialog is not None
         if not busy and (action := self._lines.hint_at(x)) is not None:
-            self._deck.run_deck_action(action)
+            self._app.run_key_action(action)
             self.remake()

@@ -26,8 +26,8 @@ MESH_ROOM = 20
 class FrameLines:
     """Makes the lines whenever something may have changed."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         self._notices: list[str] = []
         self._hints: list[tuple[int, int, Action]] = []
         """Position of each key in the footer: from, to, action."""
@@ -35,20 +35,20 @@ class FrameLines:
         self._noticed_at = float("-inf")
 
     def header(self, cells: int) -> list[Line]:
-        deck = self._deck
+        app = self._app
         left: Line = [(" QUARTERDECK ", "title")]
         role = ""
-        if deck.session.phase == "live":
-            known = deck.ops.rights.role(deck.fleet.rows.get(deck.fleet.my_id))
-            role = clean(deck.session.hello.get("role")) if known is None else known or "observe"
-        read_only = deck.ops.read_only
-        alarm = alarms(deck.fleet)
+        if app.session.phase == "live":
+            known = app.ops.rights.role(app.fleet.rows.get(app.fleet.my_id))
+            role = clean(app.session.hello.get("role")) if known is None else known or "observe"
+        read_only = app.ops.read_only
+        alarm = alarms(app.fleet)
         mode: Line = [("READ-ONLY" if read_only else "rw", "hot" if read_only else "text"), (" ", "text")]
         clock: Line = [(f"  {time.strftime('%H:%M:%S')} ", "text")]
-        if file := deck.options.recorded:
-            mode = [(f"FILE {elide(clean(file), 24, deck.glyphs.ellipsis)}", "hot"), (" ", "text")]
-            clock = [(f"as of {formatting.clock(deck.wall_ms())} ", "text")]
-        who: Line = [(f"{role} {deck.glyphs.bullet} ", "soft")] if role else []
+        if file := app.options.recorded:
+            mode = [(f"FILE {elide(clean(file), 24, app.glyphs.ellipsis)}", "hot"), (" ", "text")]
+            clock = [(f"as of {formatting.clock(app.wall_ms())} ", "text")]
+        who: Line = [(f"{role} {app.glyphs.bullet} ", "soft")] if role else []
         room = cells - line_width(left) - 1
         # What is wrong stays longest; the clock and the role leave first.
         for right in ([*alarm, *who, *mode, *clock], [*alarm, *mode, *clock], [*alarm, *mode], alarm):
@@ -58,14 +58,14 @@ class FrameLines:
 
     def _meshes(self, room: int) -> Line:
         """Returns the meshes with their number of nodes, the own mesh first. Counts those that have no room."""
-        deck = self._deck
-        mine = deck.fleet.mesh
-        known = deck.fleet.meshes()
+        app = self._app
+        mine = app.fleet.mesh
+        known = app.fleet.meshes()
         pieces: list[Line] = []
         for mesh in sorted(known, key=lambda mesh: (mesh != mine, mesh)):
-            row = deck.fleet.directory.rows.get(mesh)
+            row = app.fleet.directory.rows.get(mesh)
             old = row is not None and row.expired
-            name = elide(mesh, 24, deck.glyphs.ellipsis)
+            name = elide(mesh, 24, app.glyphs.ellipsis)
             role = "dim" if old else "title" if mesh == mine else "text"
             pieces.append([(f" {name}", role), (f" {known[mesh]}", "dim" if old else "text")])
         line: Line = []
@@ -80,10 +80,10 @@ class FrameLines:
 
     def viewbar(self, cells: int) -> list[Line]:
         """Returns the keys and names of all views, and the open node."""
-        deck = self._deck
-        row = deck.fleet.rows.get(deck.node_id)
-        node: Line = [("> ", "soft"), (row.name if row else deck.node_id, "title")] if deck.node_id else []
-        line, self._tabs = view_tabs(deck.switches, deck.view_name, cells, node)
+        app = self._app
+        row = app.fleet.rows.get(app.node_id)
+        node: Line = [("> ", "soft"), (row.name if row else app.node_id, "title")] if app.node_id else []
+        line, self._tabs = view_tabs(app.switches, app.view_name, cells, node)
         return [fit(line, cells)]
 
     def view_at(self, x: int) -> str | None:
@@ -92,64 +92,62 @@ class FrameLines:
 
     def banner(self, cells: int) -> list[Line]:
         """Returns a message about the connection; nothing while it works."""
-        deck = self._deck
-        session, now = deck.session, deck.now()
-        quiet = deck.fleet.silence_ms(now)
+        app = self._app
+        session, now = app.session, app.now()
+        quiet = app.fleet.silence_ms(now)
         if session.phase == "live":
             if quiet is None or quiet < SILENT_AFTER_S * 1000:
                 return []
-            text = (
-                f"no data from {session.agent} for {formatting.age(quiet)}: {silence_text(deck.fleet, now)}"
-            )
+            text = f"no data from {session.agent} for {formatting.age(quiet)}: {silence_text(app.fleet, now)}"
         elif session.phase == "joining":
             text = f"{JOINING}, {formatting.age((now - session.started) * 1000)}"
         elif session.phase == "waiting":
             text = f"connected to {session.agent}, waiting for its first data"
             if quiet is not None:
-                text += f"; {silence_text(deck.fleet, now)}"
+                text += f"; {silence_text(app.fleet, now)}"
         else:
             lost = "no agent" if not session.hello else f"connection to {session.agent} lost"
             if session.next_try is None:
                 then = "trying now"
             else:
-                then = f"next try in {max(0, round(session.next_try - now))} s ({deck.key_of('retry')} now)"
-            known = silence_text(deck.fleet, now)
+                then = f"next try in {max(0, round(session.next_try - now))} s ({app.key_of('retry')} now)"
+            known = silence_text(app.fleet, now)
             text = f"{lost}: {session.reason}; {then}; {known}"
         return [[(" ! ", "hot"), (part, "text")] for part in wrap(text, cells - 4)[:3]]
 
     def title(self, cells: int) -> list[Line]:
-        return [self._deck.view_shown().title(cells)]
+        return [self._app.view_shown().title(cells)]
 
     def tray(self, cells: int) -> list[Line]:
         """Returns the last message, running ops, and what is wrong in the fleet."""
-        deck = self._deck
-        now = deck.now()
-        most = max(1, min(6, deck.size.height // 5))
+        app = self._app
+        now = app.now()
+        most = max(1, min(6, app.size.height // 5))
         lines: list[Line] = []
-        if deck.message and now < deck.message_until:
-            text, role = deck.message
+        if app.message and now < app.message_until:
+            text, role = app.message
             lines += [[(" ", "text"), (part, role)] for part in wrap(text, cells - 2)[:3]]
-        deck.ops.book.settle(deck.fleet, now, deck.wall_ms())
-        lines += deck.ops.book.tray_lines(now, cells, most)
+        app.ops.sent.settle(app.fleet, now, app.wall_ms())
+        lines += app.ops.sent.tray_lines(now, cells, most)
         lines += self._tries(cells)
-        if deck.size.height >= 16 and deck.view_for_keys() != "fleet":  # which tells it on top
-            lines += self._notice(now, cells, 2 if deck.size.height < 40 else 3)
+        if app.size.height >= 16 and app.view_for_keys() != "fleet":  # which tells it on top
+            lines += self._notice(now, cells, 2 if app.size.height < 40 else 3)
         return lines
 
     def _tries(self, cells: int) -> list[Line]:
         """Returns suggestions for a first start."""
-        deck = self._deck
+        app = self._app
         return [
-            [(" try ", "soft"), (f"{deck.key_of(action)} ", "key"), (shorten(about, cells - 9), "text")]
-            for action, about in deck.tries
+            [(" try ", "soft"), (f"{app.key_of(action)} ", "key"), (shorten(about, cells - 9), "text")]
+            for action, about in app.tries
         ]
 
     def _notice(self, now: float, cells: int, most: int) -> list[Line]:
         """Returns what is wrong in the fleet, worst first, in whole sentences on `most` lines. Looks once a second."""
         if now - self._noticed_at >= 1.0:
             self._noticed_at = now
-            deck = self._deck
-            self._notices = notices(deck.fleet, deck.wall_ms(), deck.key_of("op_update"), now)
+            app = self._app
+            self._notices = notices(app.fleet, app.wall_ms(), app.key_of("op_update"), now)
         lines: list[Line] = []
         for text in self._notices:
             piece: Line = [("! ", "hot"), (shorten(text, cells - 4), "text")]
@@ -161,14 +159,14 @@ class FrameLines:
 
     def footer(self, cells: int) -> list[Line]:
         """Returns the most useful keys, never cut; help and quit are always there."""
-        deck = self._deck
-        if deck.prompt is not None:
-            return deck.prompt.lines(cells, max(1, deck.size.height - 4))
-        if deck.quit_armed():
+        app = self._app
+        if app.prompt is not None:
+            return app.prompt.lines(cells, max(1, app.size.height - 4))
+        if app.quit_armed():
             return [[(" Ctrl+C", "key"), (" again quits the console", "text")]]
-        ascii_only = deck.glyphs.name == "ascii"
+        ascii_only = app.glyphs.name == "ascii"
 
-        says = deck.view_shown().label
+        says = app.view_shown().label
 
         def hint(action: Action) -> Line:
             label = action.label if action in last else says(action) or ""
@@ -177,7 +175,7 @@ class FrameLines:
                 (f" {label}" if len(label) > 1 else label, "text"),
             ]
 
-        actions = [action for action in deck.keymap.hints(deck.view_for_keys()) if deck.ops.offers(action)]
+        actions = [action for action in app.keymap.hints(app.view_for_keys()) if app.ops.offers(action)]
         last = [action for action in actions if action.id in ("help", "quit")]
         room = cells - sum(line_width(hint(action)) + 2 for action in last)
         line: Line = []
@@ -197,10 +195,10 @@ class FrameLines:
 
     def too_small(self, cells: int) -> list[Line]:
         """Returns the message for a terminal that is too small for anything else."""
-        deck = self._deck
-        size = deck.size
+        app = self._app
+        size = app.size
         text = f"Terminal too small: {size.width}×{size.height}, needs {LEAST_CELLS}×{LEAST_LINES}. q leaves."
-        counts = deck.fleet.by_state()
+        counts = app.fleet.by_state()
         if counts:
             text += " " + ", ".join(f"{count} {state}" for state, count in counts.items() if state != "alive")
         return [[(part, "text")] for part in wrap(text, max(1, cells))][: max(1, size.height)]

@@ -38,8 +38,8 @@ SEEK_S = 4.0
 class GlobalSearch:
     """Holds the last search, so that the panel shows its hits again."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         self.text = ""
         self.error = ""
         self.results = SearchResults()
@@ -47,16 +47,16 @@ class GlobalSearch:
 
     def open(self) -> None:
         """Shows the panel."""
-        self._deck.open_panel(SearchPanel(self))
+        self._app.open_panel(SearchPanel(self))
 
     def wall_ms(self) -> float:
-        return self._deck.wall_ms()
+        return self._app.wall_ms()
 
     def start(self, text: str) -> None:
         """Searches for a text in place of the one before."""
         self.stop()
         self.text, self.error, self.results = text, "", SearchResults()
-        client = self._deck.session.client
+        client = self._app.session.client
         if client is None:
             self.error = "no agent is connected"
             return
@@ -69,38 +69,38 @@ class GlobalSearch:
 
     async def _run(self, client: Any, text: str, results: SearchResults) -> None:
         try:
-            async with contextlib.aclosing(client.search(text, None, self._deck.scope)) as parts:
+            async with contextlib.aclosing(client.search(text, None, self._app.scope)) as parts:
                 async for part in parts:
                     results.add(part)
-                    self._deck.changed()
+                    self._app.changed()
         except QuarterdeckError as why:
             self.error = clean(str(why))
         results.waiting = 0
-        self._deck.changed()
+        self._app.changed()
 
     def open_hit(self, hit: Hit) -> None:
         """Opens the view that has the hit, and selects it there."""
-        deck, at_ms = self._deck, hit["at_ms"]
+        app, at_ms = self._app, hit["at_ms"]
         if hit["where"] == "spec":
-            deck.specs.applied.show(hit["mesh"], hit["subject"])
+            app.specs.applied.show(hit["mesh"], hit["subject"])
             return
         name = VIEW_OF.get(hit["where"])
         if name is None:
-            deck.say(f"this version has no view for {clean(hit['where'])}", "error")
+            app.say(f"this version has no view for {clean(hit['where'])}", "error")
             return
-        view: Any = deck.view_of(name)
+        view: Any = app.view_of(name)
         if name == "logs":
-            deck.visit(name, sources_locator([f"{hit['node']}/{hit['subject']}"]))
+            app.visit(name, sources_locator([f"{hit['node']}/{hit['subject']}"]))
             view.find = self.text
             if at_ms is not None:
                 view.read_from(at_ms)
         else:
-            deck.visit(name, deck.widest(name))
+            app.visit(name, app.widest(name))
             view.seek(hit)
-        deck.set_timer(SEEK_S, lambda: self._tell_missing(view, hit))
+        app.set_timer(SEEK_S, lambda: self._tell_missing(view, hit))
 
     def _tell_missing(self, view: ConsoleView, hit: Hit) -> None:
         """Says that a hit isn't in its view: a view keeps less than the nodes do."""
-        if self._deck.view_shown() is view and view.is_seeking():
+        if self._app.view_shown() is view and view.is_seeking():
             text = f"{date(hit['at_ms'])} {clean(hit['node'])}: {clean(hit['text'])}"
-            self._deck.say(f"no longer listed here: {text}", "hot", 3 * SEEK_S)
+            self._app.say(f"no longer listed here: {text}", "hot", 3 * SEEK_S)

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 OF_JOBS = frozenset({"job_pause", "job_resume", "job_cancel"})
 
 
-def selected_jobs(deck: QuarterdeckApp) -> list[JobRow]:
+def selected_jobs(app: QuarterdeckApp) -> list[JobRow]:
     """Returns the marked jobs of the current view, or the selected one, without those that are over."""
-    view: Any = deck.view_shown()
+    view: Any = app.view_shown()
     found: list[JobRow] = view.table.targets() if view.view == "jobs" else []
     return [job for job in found if job.state not in ("done", "cancelled")]
 

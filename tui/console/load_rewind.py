@@ -19,10 +19,10 @@ REST_S = 0.2
 
 
 class LoadRewind:
-    """Fills `book` for the moment on screen and calls `fresh` when an answer has come."""
+    """Fills `past_loads` for the moment on screen and calls `fresh` when an answer has come."""
 
-    def __init__(self, deck: QuarterdeckApp, book: PastLoads, fresh: Callable[[], None]) -> None:
-        self._deck, self._book, self._fresh = deck, book, fresh
+    def __init__(self, app: QuarterdeckApp, past_loads: PastLoads, fresh: Callable[[], None]) -> None:
+        self._app, self._past_loads, self._fresh = app, past_loads, fresh
         self._looked: tuple[float, str | None] | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -38,30 +38,30 @@ class LoadRewind:
             self._task.cancel()
 
     def _question(self) -> LoadQuery | None:
-        if self._looked is None or self._deck.session.client is None:
+        if self._looked is None or self._app.session.client is None:
             return None
-        return self._book.next_query(*self._looked, self._deck.wall_ms())
+        return self._past_loads.next_query(*self._looked, self._app.wall_ms())
 
     async def _run(self) -> None:
         while self._question() is not None:
             looked = self._looked
             await asyncio.sleep(REST_S)
-            client = self._deck.session.client
+            client = self._app.session.client
             if looked != self._looked or client is None or (question := self._question()) is None:
                 continue
             await self._ask(client, question)
             self._fresh()
 
     async def _ask(self, client: Any, question: LoadQuery) -> None:
-        now_ms = self._deck.wall_ms()
-        self._book.query_sent(question, now_ms)
+        now_ms = self._app.wall_ms()
+        self._past_loads.query_sent(question, now_ms)
         try:
-            self._book.fold(
+            self._past_loads.fold(
                 question, await client.past(question.from_ms, question.to_ms, round(now_ms), question.mesh)
             )
         except Refused as why:
-            self._book.failed(question, why.sentence)
+            self._past_loads.failed(question, why.sentence)
         except QuarterdeckError as why:
-            self._book.failed(question, str(why))
+            self._past_loads.failed(question, str(why))
         except Exception as why:
-            self._book.failed(question, f"invalid answer: {clean(type(why).__name__)}")
+            self._past_loads.failed(question, f"invalid answer: {clean(type(why).__name__)}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core.views.formatting import date, number
-from agent.core.views.logs import BACKLOG, LogBook, LogSource, run_event
+from agent.core.views.logs import BACKLOG, LogBuffer, LogSource, run_event
 from agent.core.views.safe_text import clean
 from agent.daemons.log_query import LogQuery
 from discovery.errors import QuarterdeckError
@@ -40,11 +40,11 @@ class _Backlog(msgspec.Struct):
 
 
 class LogPoll:
-    """One stream for each source, all written to one book. Calls `fresh` when lines came, or a stream began or
+    """One stream for each source, all written to one buffer. Calls `fresh` when lines came, or a stream began or
     ended."""
 
-    def __init__(self, deck: QuarterdeckApp, book: LogBook, fresh: Callable[[], None]) -> None:
-        self._deck, self._book, self._fresh = deck, book, fresh
+    def __init__(self, app: QuarterdeckApp, buffer: LogBuffer, fresh: Callable[[], None]) -> None:
+        self._app, self._buffer, self._fresh = app, buffer, fresh
         self.sources: list[LogSource] = []
         self._trouble: dict[str, str] = {}
         """Key of a source → why it isn't followed now."""
@@ -64,7 +64,7 @@ class LogPoll:
             self._tasks.pop(key).cancel()
             self._backlogs.pop(key, None)
         if sources.keys() != {source.key for source in self.sources}:
-            self._book.keep_sources(set(sources))
+            self._buffer.keep_sources(set(sources))
         self.sources = [*sources.values()]
         self._trouble = {key: why for key, why in self._trouble.items() if key in sources}
         return True
@@ -73,7 +73,7 @@ class LogPoll:
         """Returns the log that NODE or NODE/DAEMON names; None for an unknown node. Others have copies of the logs of one
         that is away."""
         node, _, daemon = name.partition("/")
-        fleet = self._deck.fleet
+        fleet = self._app.fleet
         row = next((r for r in (*fleet.rows.values(), *fleet.away.values()) if node in (r.name, r.id)), None)
         return None if row is None else LogSource(row.id, row.name, row.mesh, daemon)
 
@@ -92,14 +92,14 @@ class LogPoll:
 
     def beat(self) -> None:
         """Opens missing streams if an agent is attached."""
-        client, now = self._deck.session.client, self._deck.now()
+        client, now = self._app.session.client, self._app.now()
         for source in self.sources:
             task = self._tasks.get(source.key)
             if task is not None and not task.done():
                 continue
             if client is None or now - self._ended.get(source.key, float("-inf")) < AGAIN_S:
                 continue
-            self._book.start_stream(source)
+            self._buffer.start_stream(source)
             self._backlogs.setdefault(source.key, _Backlog(now))
             self._tasks[source.key] = asyncio.create_task(self._follow(client, source))
 
@@ -111,8 +111,8 @@ class LogPoll:
 
     def is_opening(self) -> bool:
         """Returns True while lines are still to come that were written before the logs were opened."""
-        now = self._deck.now()
-        return self._deck.session.client is not None and any(
+        now = self._app.now()
+        return self._app.session.client is not None and any(
             self._backlogs.get(source.key, _Backlog(now)).is_coming(now)
             for source in self.sources
             if source.key not in self._trouble
@@ -134,8 +134,10 @@ class LogPoll:
                 begins = True
                 async for item in stream:
                     backlog.came += 1
-                    if begins and not self._book.joins(source, item):
-                        self._book.drop_source(source)  # more was written meanwhile than a new stream repeats
+                    if begins and not self._buffer.joins(source, item):
+                        self._buffer.drop_source(
+                            source
+                        )  # more was written meanwhile than a new stream repeats
                     begins = False
                     if kept_by := clean(item.get("kept_by")):
                         last = date(number(item.get("at_ms")), year=False)
@@ -145,7 +147,7 @@ class LogPoll:
                     else:
                         self._copies.pop(source.key, None)
                     self._trouble.pop(source.key, None)
-                    if self._book.add(source, item):
+                    if self._buffer.add(source, item):
                         self._fresh()
                     # A stream that always has the next line ready would keep the screen from ever being drawn.
                     await asyncio.sleep(0)
@@ -157,7 +159,7 @@ class LogPoll:
             for task in others:
                 task.cancel()
         self._trouble[source.key] = why
-        self._ended[source.key] = self._deck.now()
+        self._ended[source.key] = self._app.now()
         self._fresh()
 
     async def _look_for_older(self, client: Any, source: LogSource, backlog: _Backlog) -> None:
@@ -166,7 +168,7 @@ class LogPoll:
         expected = 1
         with contextlib.suppress(QuarterdeckError):
             if await read_lines(client, source, LogQuery(1, from_line=BACKLOG, oldest=True)):
-                self._book.cut.add(source.key)
+                self._buffer.cut.add(source.key)
                 expected = BACKLOG
             else:
                 last = await read_lines(client, source, LogQuery(1, from_line=0))
@@ -183,7 +185,7 @@ class LogPoll:
                     if (
                         event.get("daemon") == source.daemon
                         and run_event(event)
-                        and self._book.add(source, event)
+                        and self._buffer.add(source, event)
                     ):
                         self._fresh()
                     await asyncio.sleep(0)

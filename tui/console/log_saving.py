@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
 
-async def save_logs(deck: QuarterdeckApp, client: Any, sources: Sequence[LogSource]) -> None:
+async def save_logs(app: QuarterdeckApp, client: Any, sources: Sequence[LogSource]) -> None:
     """Saves all lines that the hosts have of these logs, and says where."""
-    deck.say("reading the whole log …")
+    app.say("reading the whole log …")
     about = f"logs of {', '.join(source.name for source in sources)}"
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="\n") as whole:
-        whole.write(f"# {deck.saving.head(about)}\n")
+        whole.write(f"# {app.saving.head(about)}\n")
         try:
             count, missing = await _write_all(client, sources, whole)
         except OSError as why:
-            deck.say(f"not saved:  {why.strerror} ({tempfile.gettempdir()})", "error")
+            app.say(f"not saved:  {why.strerror} ({tempfile.gettempdir()})", "error")
             return
-        if path := deck.saving.save("quarterdeck-logs", "log", lambda file: shutil.copyfileobj(whole, file)):
-            deck.say("; ".join([f"{count} lines saved to {path}", *missing]))
+        if path := app.saving.save("quarterdeck-logs", "log", lambda file: shutil.copyfileobj(whole, file)):
+            app.say("; ".join([f"{count} lines saved to {path}", *missing]))
 
 
 async def _write_all(client: Any, sources: Sequence[LogSource], file: IO[str]) -> tuple[int, list[str]]:

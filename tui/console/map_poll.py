@@ -25,11 +25,11 @@ SPEC_EVERY_S = 60.0
 class MapPoll:
     """The answers so far. Calls `fresh` when there are new ones."""
 
-    def __init__(self, deck: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
+        self._app = app
         self._view = view
         self._fresh = fresh
-        self.lookout = TroublePoll(deck, view, fresh)
+        self.lookout = TroublePoll(app, view, fresh)
         self.pages: dict[str, dict[str, Any]] = {}
         self.chains = Chains()
         self.after: dict[str, list[str]] = {}
@@ -39,13 +39,13 @@ class MapPoll:
 
     def beat(self) -> None:
         """Called every second."""
-        deck = self._deck
-        if deck.session.client is None or deck.view_shown() is not self._view:
+        app = self._app
+        if app.session.client is None or app.view_shown() is not self._view:
             return
         self.lookout.beat()
-        if (self._task is None or self._task.done()) and deck.now() - self._asked_at >= EVERY_S:
-            self._asked_at = deck.now()
-            self._task = asyncio.create_task(self._ask(deck.session.client))
+        if (self._task is None or self._task.done()) and app.now() - self._asked_at >= EVERY_S:
+            self._asked_at = app.now()
+            self._task = asyncio.create_task(self._ask(app.session.client))
 
     def stop(self) -> None:
         self.lookout.stop()
@@ -53,7 +53,7 @@ class MapPoll:
             self._task.cancel()
 
     async def _ask(self, client: Any) -> None:
-        fleet, under = self._deck.fleet, self._view.row()
+        fleet, under = self._app.fleet, self._view.row()
         rows = [row for row in fleet.rows.values() if row.present and row.mesh == fleet.mesh]
         if len(rows) > ASKED_MOST:
             rows = [under] if under is not None and under.present else []
@@ -67,9 +67,9 @@ class MapPoll:
         await asyncio.gather(*map(one, rows))
         self.pages = {node: page for node, page in self.pages.items() if node in fleet.rows}
         with contextlib.suppress(Exception):
-            self.chains.fold(await client.chains(fleet.mesh), self._deck.now())
-        if self._deck.now() - self._spec_at >= SPEC_EVERY_S:
-            self._spec_at = self._deck.now()
+            self.chains.fold(await client.chains(fleet.mesh), self._app.now())
+        if self._app.now() - self._spec_at >= SPEC_EVERY_S:
+            self._spec_at = self._app.now()
             with contextlib.suppress(Exception):  # no spec, or one that this build can't read
                 self.after = _after((await client.ask("spec", {})).get("content"))
         self._fresh()

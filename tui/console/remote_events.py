@@ -34,7 +34,7 @@ async def known_others(client: Client, after: int | None) -> tuple[list[Event], 
 
 
 class RemoteEvents:
-    """Adds them to the console's event log: the book of a `FleetPoll`."""
+    """Adds them to the console's event log: the model of a `FleetPoll`."""
 
     def __init__(self, log: RecentEvents) -> None:
         self._log = log

@@ -76,35 +76,35 @@ class Bookmarks:
 class Search:
     """Applies filters and commands to the current view, through the app."""
 
-    def __init__(self, deck: QuarterdeckApp, options: ConsoleOptions) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, options: ConsoleOptions) -> None:
+        self._app = app
         self._options = options
         self._filters: list[str] = []
         self._commands: list[str] = []
         self.bookmarks = Bookmarks(options.bookmarks)
         beside = options.bookmarks.with_name("columns") if options.bookmarks else None
-        self.arranging = ColumnOrder(deck, beside)
+        self.arranging = ColumnOrder(app, beside)
 
     def parse(self, text: str) -> Locator:
         """Parses a locator. Without a view's name it applies to the current view."""
-        return parse_locator(text, self._deck.view_name)
+        return parse_locator(text, self._app.view_name)
 
     def open_first(self, text: str) -> None:
         """Opens the locator that the console was started with. Reports a bad one."""
         try:
-            locator = parse_typed(text, self._deck.view_name)
+            locator = parse_typed(text, self._app.view_name)
             if locator.mesh is None and self._options.mesh:
                 locator = replace(locator, mesh=self._options.mesh)
-            self._deck.scope = locator.mesh or self._deck.scope
-            self._deck.visit(locator.view or "fleet", locator, remember=False)
+            self._app.scope = locator.mesh or self._app.scope
+            self._app.visit(locator.view or "fleet", locator, remember=False)
         except LocatorError as why:
-            self._deck.say(f"{text!r}: {why.text} (at character {why.pos + 1})", "error")
+            self._app.say(f"{text!r}: {why.text} (at character {why.pos + 1})", "error")
 
     def filter_prompt(self) -> Prompt:
         """Returns the prompt for `/`, which filters while the user types. Mesh and order stay."""
-        view = self._deck.view_shown()
+        view = self._app.view_shown()
         before = view.locator
-        name = self._deck.view_name
+        name = self._app.view_name
 
         def live(text: str) -> None:
             given = (
@@ -135,7 +135,7 @@ class Search:
 
     def _meant(self, text: str) -> str:
         """Replaces bookmarks and other programs' names of views by our own."""
-        if any(text in (row.name, row.id) for row in self._deck.fleet.rows.values()):
+        if any(text in (row.name, row.id) for row in self._app.fleet.rows.values()):
             return text
         if (place := self.bookmarks.named.get(text)) is not None:
             return place
@@ -144,20 +144,20 @@ class Search:
 
     def _go(self, text: str) -> None:
         """Runs an action, or opens a node or a view."""
-        deck = self._deck
+        app = self._app
         said = {text, text.replace(" ", "_").replace("-", "_")}
-        meant = [a for a in deck.keymap.actions if said & {a.id, a.verb, a.label}]
-        here = deck.view_for_keys()
+        meant = [a for a in app.keymap.actions if said & {a.id, a.verb, a.label}]
+        here = app.view_for_keys()
         action = min(meant, key=lambda a: (not a.works_in(here), not said & {a.id, a.verb}), default=None)
         if action is not None and text not in VIEWS:
-            deck.run_deck_action(action)
+            app.run_key_action(action)
             return
         first, *rest = text.split()
-        nodes = {row.name for row in deck.fleet.rows.values()}
+        nodes = {row.name for row in app.fleet.rows.values()}
         if first == "logs" and rest and all(name.partition("/")[0] in nodes for name in rest):
-            deck.visit("logs", sources_locator(rest))
+            app.visit("logs", sources_locator(rest))
             return
-        if first not in VIEWS and first in {a.verb for a in deck.keymap.actions if a.verb}:
+        if first not in VIEWS and first in {a.verb for a in app.keymap.actions if a.verb}:
             raise LocatorError(
                 len(first),
                 f"{first} acts on the marked rows or the row under the cursor: type it without a name",
@@ -169,22 +169,22 @@ class Search:
             and not locator.mesh
             and all(t.kind == "word" for t in locator.terms)
         ):
-            row = next((r for r in deck.fleet.rows.values() if text in (r.name, r.id)), None)
+            row = next((r for r in app.fleet.rows.values() if text in (r.name, r.id)), None)
             if row is None:
                 raise LocatorError(0, "no view, action or node has this name; / filters the rows")
-            deck.visit(deck.view_name, node=row.id)
+            app.visit(app.view_name, node=row.id)
             return
-        deck.visit(locator.view or deck.view_name, locator)
+        app.visit(locator.view or app.view_name, locator)
 
     @staticmethod
     def _names_view(text: str) -> bool:
         return text.split()[0] in VIEWS
 
     def _words(self) -> list[tuple[str, str]]:
-        spec = VIEWS[self._deck.view_name]
+        spec = VIEWS[self._app.view_name]
         found = [(f"{c.key}:", c.about) for c in (*spec.columns, *spec.hidden)]
         found += [(f"sort:{c.key}", f"sort by {c.about}") for c in spec.columns]
-        found += [(f"@{mesh}", "this mesh only") for mesh in self._deck.fleet.meshes()]
+        found += [(f"@{mesh}", "this mesh only") for mesh in self._app.fleet.meshes()]
         return found
 
     def _complete_filter(self, text: str) -> list[tuple[str, str]]:
@@ -192,16 +192,16 @@ class Search:
         return [(stem + word, about) for word, about in self._words() if last and word.startswith(last)]
 
     def _complete_command(self, text: str) -> list[tuple[str, str]]:
-        deck = self._deck
+        app = self._app
         stem, last = _last_word(text)
         if stem.strip():
             return self._complete_filter(text)
         found = [(name, f"the {spec.title} view") for name, spec in VIEWS.items()]
         found += [(name, f"bookmark: {place}") for name, place in self.bookmarks.named.items()]
         found += [(mark, "bookmark") for mark in self.bookmarks.plain]
-        actions: list[Action] = deck.keymap.of(deck.view_for_keys())
+        actions: list[Action] = app.keymap.of(app.view_for_keys())
         found += [(a.id, a.about) for a in actions if not a.id.startswith("view_") and a.group != "Move"]
-        found += [(row.name, f"{row.word} {row.kind}") for row in deck.fleet.rows.values()] if last else []
+        found += [(row.name, f"{row.word} {row.kind}") for row in app.fleet.rows.values()] if last else []
         found += self._words() if last else []
         return [(word, about) for word, about in found if word.startswith(last)]
 
@@ -209,22 +209,22 @@ class Search:
 
     def bookmark(self) -> None:
         """Bookmarks the view with its filter and order; a second time removes the bookmark."""
-        text = self._deck.view_shown().whole_locator().text()
+        text = self._app.view_shown().whole_locator().text()
         kept = self.bookmarks.turn(text)
-        self._deck.say(f"{kept}: {text}   (: and Tab lists them)")
+        self._app.say(f"{kept}: {text}   (: and Tab lists them)")
 
     def name_bookmark(self) -> None:
         """Asks for a name under which `:` opens this view."""
-        text = self._deck.view_shown().whole_locator().text()
+        text = self._app.view_shown().whole_locator().text()
 
         def done(name: str) -> None:
             if not (name := name.strip()):
                 return
             if not NAME.fullmatch(name) or name in VIEWS or name in KNOWN_AS:
                 raise LocatorError(0, "not a valid name: use a-z, 0-9, - and _, and not the name of a view")
-            self._deck.say(f"{self.bookmarks.name(name, text)}: {name} = {text}")
+            self._app.say(f"{self.bookmarks.name(name, text)}: {name} = {text}")
 
-        self._deck.prompt = Prompt("name of this view: ", None, done, lambda: None, lambda text: (), [])
+        self._app.prompt = Prompt("name of this view: ", None, done, lambda: None, lambda text: (), [])
 
 
 def _last_word(text: str) -> tuple[str, str]:

@@ -57,12 +57,12 @@ class SpecEditor:
     """Edits specs for the console. The editor works on a draft, one file for each mesh, which stays until it was
     applied or dropped. So nothing that was saved is lost by a hang-up or a failing editor."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
-        self._folder = deck.options.drafts
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
+        self._folder = app.options.drafts
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self.applied = AppliedSpecs(deck, self)
+        self.applied = AppliedSpecs(app, self)
 
     def _draft(self, mesh: str) -> Path:
         if self._folder is None:
@@ -76,7 +76,7 @@ class SpecEditor:
             self._read(mesh)
 
     def _read(self, mesh: str) -> None:
-        self._deck.say(f"reading the spec of mesh {mesh}…")
+        self._app.say(f"reading the spec of mesh {mesh}…")
         self.begin(self._show(mesh))
 
     def open_list(self) -> None:
@@ -87,12 +87,12 @@ class SpecEditor:
     def _mesh(self) -> str:
         """Returns the selected mesh, or the only one in view, else the attached node's; empty without an agent, after a
         message."""
-        deck = self._deck
-        if deck.session.client is None:
-            deck.say("no agent connected: the spec can't be read now", "error")
+        app = self._app
+        if app.session.client is None:
+            app.say("no agent connected: the spec can't be read now", "error")
             return ""
-        view = deck.view_shown()
-        return view.mesh_name() or view.locator.mesh or deck.fleet.mesh
+        view = app.view_shown()
+        return view.mesh_name() or view.locator.mesh or app.fleet.mesh
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Does this work in the background, and shows its error."""
@@ -112,31 +112,31 @@ class SpecEditor:
         try:
             await work
         except (QuarterdeckError, TimeoutError) as why:
-            self._deck.say(f"spec: {clean(str(why)) or 'no answer in time'}", "error")
+            self._app.say(f"spec: {clean(str(why)) or 'no answer in time'}", "error")
 
     async def find_goal(self, mesh: str) -> SpecTarget:
         """Returns a node of the mesh, with a client that reaches it."""
         from tui.ops.apply_spec import find_target
 
-        deck = self._deck
-        client, rows = deck.session.client, [dict(row.data) for row in deck.fleet.rows.values()]
+        app = self._app
+        client, rows = app.session.client, [dict(row.data) for row in app.fleet.rows.values()]
         if client is None:
             raise Unreachable("no agent connected: it can't be read now")
         with contextlib.suppress(QuarterdeckError):  # then by way of the attached one, as far as that may
-            client = await client_for(deck, client, mesh)
+            client = await client_for(app, client, mesh)
         return await find_target(client, rows, mesh)
 
     async def _show(self, mesh: str) -> None:
         from tui.ops.apply_spec import describe_spec, read_current
 
-        deck = self._deck
+        app = self._app
         goal = await self.find_goal(mesh)
         now = await read_current(goal, LIMIT_S)
         if now.unread is not None and now.text is None:
             raise LocalError(f"{now.unread}; connect to a node of mesh {mesh}")
-        if not deck.may_open("spec", f"spec of mesh {mesh} loaded"):
+        if not app.may_open("spec", f"spec of mesh {mesh} loaded"):
             return
-        deck.message = None
+        app.message = None
         lines = text_lines(now.text) if now.text else ["no spec has been applied: the mesh runs no programs"]
         draft = None if self._folder is None else self._draft(mesh)
         keys: list[Key] = [("e", "edit", lambda: self._edit(goal, now))]
@@ -152,51 +152,51 @@ class SpecEditor:
         title = (
             f"Spec of mesh {mesh}, {describe_spec(now)}{more}" if now.op_id else f"Spec of mesh {mesh}{more}"
         )
-        deck.open_panel(SpecText(title, lines, keys))
-        deck.changed()
+        app.open_panel(SpecText(title, lines, keys))
+        app.changed()
 
     def _mesh_after(self, mesh: str) -> str:
         """Returns the next mesh with a running node, by name, and after the last one the first; empty if there is no
         other."""
-        rows = self._deck.fleet.rows.values()
+        rows = self._app.fleet.rows.values()
         others = sorted({row.mesh for row in rows if row.state in ("alive", "degraded")} - {mesh})
         return next((name for name in others if name > mesh), others[0] if others else "")
 
     def _switch(self, mesh: str) -> None:
-        self._deck.panel.close()
+        self._app.panel.close()
         self._read(mesh)
 
     def _drop(self, draft: Path) -> None:
-        self._deck.panel.close()
+        self._app.panel.close()
         draft.unlink(missing_ok=True)
-        self._deck.say("draft deleted")
+        self._app.say("draft deleted")
 
     def _edit(self, goal: SpecTarget, now: CurrentSpec) -> None:
-        self._deck.panel.close()
+        self._app.panel.close()
         self.begin(self._editing(goal, now))
 
     async def _editing(self, goal: SpecTarget, now: CurrentSpec) -> None:
         """Opens the draft in the editor, which begins as the spec in force; then previews the changes."""
-        deck = self._deck
-        if deck.ops.read_only:
-            deck.say("read-only mode: the spec can't be changed")
+        app = self._app
+        if app.ops.read_only:
+            app.say("read-only mode: the spec can't be changed")
             return
-        if deck.options.visiting:
-            deck.say("no editor in a console over ssh; use `qd apply` on your own machine", "error")
+        if app.options.visiting:
+            app.say("no editor in a console over ssh; use `qd apply` on your own machine", "error")
             return
         before, draft = now.text or BEGINNING.format(mesh=goal.mesh), self._draft(goal.mesh)
         try:
             text = await self._edited(goal.mesh, before)
         except (LocalError, OSError, ValueError) as why:
             kept = "; what was saved is kept as a draft" if self._keep(draft, before) else ""
-            deck.say(f"spec: {clean(str(why))}{kept}", "error")
+            app.say(f"spec: {clean(str(why))}{kept}", "error")
             return
         if text is None:
             self._keep(draft, before)
             return
         if text == before:
             draft.unlink(missing_ok=True)
-            deck.say("the spec has not changed: nothing to apply")
+            app.say("the spec has not changed: nothing to apply")
             return
         write_private(draft, text.encode())
         try:
@@ -205,13 +205,13 @@ class SpecEditor:
             )
         except LocalError as why:
             mend = [("e", "continues editing", lambda: self._edit(goal, now))]
-            deck.open_panel(Choice("Not a spec yet", f"{clean(str(why))}. It is kept as a draft.", mend))
+            app.open_panel(Choice("Not a spec yet", f"{clean(str(why))}. It is kept as a draft.", mend))
 
     async def offer(self, mesh: str, text: str, title: str, may_open: Callable[[str], bool]) -> None:
         """Previews a spec that was applied before, for confirmation. A draft stays as it is."""
         from tui.ops.apply_spec import read_current
 
-        if self._deck.ops.read_only:
+        if self._app.ops.read_only:
             raise LocalError("it can't be changed in read-only mode")
         goal = await self.find_goal(mesh)
         now = await read_current(goal, LIMIT_S)
@@ -235,7 +235,7 @@ class SpecEditor:
         words, path = editor(), self._draft(mesh)
         if not path.exists():
             write_private(path, text.encode())
-        status = await self._deck.everywhere.lending.lend([*words, str(path)])
+        status = await self._app.everywhere.lending.lend([*words, str(path)])
         if status:
             raise LocalError(f"the editor ended with status {status}")
         return None if status is None else decode_text(path.read_bytes())
@@ -254,7 +254,7 @@ class SpecEditor:
         from agent.core.spec.parser import read_spec
         from tui.ops.apply_spec import dead_alerts, diff_with_current, preview_lines, receiver_warnings
 
-        deck = self._deck
+        app = self._app
         spec = read_spec(text)
         if why := dead_alerts(spec, now):
             raise LocalError(why)
@@ -262,25 +262,25 @@ class SpecEditor:
         said = preview_lines(goal, now, diff, await receiver_warnings(goal, spec, text))[1:]
         if not may_open("spec loaded"):
             return
-        deck.message = None
-        deck.open_panel(
+        app.message = None
+        app.open_panel(
             SpecChange(
                 title,
                 [line.removeprefix("  ") for line in said],
                 changed_lines(now.text or "", text),
                 StoppedDaemons.from_diff(diff),
-                deck.options.signer,
+                app.options.signer,
                 lambda: self._send(goal, now, text, drafted=edit is not None),
                 edit,
             )
         )
-        deck.changed()
+        app.changed()
 
     def _send(self, goal: SpecTarget, now: CurrentSpec, text: str, *, drafted: bool) -> None:
-        deck = self._deck
-        key = next(iter(deck.keymap.by_id("spec").keys), "")
-        entry = OpEntry("apply", key, goal.target, f"mesh {goal.mesh}", deck.now(), "signing")
-        deck.ops.book.entries.append(entry)
+        app = self._app
+        key = next(iter(app.keymap.by_id("spec").keys), "")
+        entry = OpEntry("apply", key, goal.target, f"mesh {goal.mesh}", app.now(), "signing")
+        app.ops.sent.entries.append(entry)
         self._start(self._sent(entry, goal, now, text, drafted))
 
     async def _sent(
@@ -289,16 +289,16 @@ class SpecEditor:
         from tui.keys.signers import choose_signer
         from tui.ops.apply_spec import send_spec
 
-        deck = self._deck
+        app = self._app
         try:
-            if deck.ops.read_only or deck.options.find_signer is None:
+            if app.ops.read_only or app.options.find_signer is None:
                 raise LocalError("not sent: read-only mode was switched on")
-            signer = await choose_signer(await deck.options.find_signer(), goal.client, goal.target, "apply")
+            signer = await choose_signer(await app.options.find_signer(), goal.client, goal.target, "apply")
             result = await send_spec(goal, now, text, signer, LIMIT_S)
         except QuarterdeckError as why:
             result = {"result": "refused", "reason": str(why)}
         except asyncio.CancelledError:
-            entry.finish({"result": "unknown", "reason": "the console was closed"}, deck.now())
+            entry.finish({"result": "unknown", "reason": "the console was closed"}, app.now())
             raise
         if result["result"] == "done":
             if drafted:
@@ -306,5 +306,5 @@ class SpecEditor:
             nodes = result["nodes"]
             missed = f", not yet on {', '.join(nodes['missed'])}" if nodes["missed"] else ""
             result = {**result, "state": f"on {len(nodes['reached'])} nodes{missed}"}
-        entry.finish(result, deck.now())
-        deck.changed()
+        entry.finish(result, app.now())
+        app.changed()

@@ -28,8 +28,8 @@ BRIDGE_S = 60.0
 class NodeStart:
     """Starts nodes for the console. `spawner`: see `tui.client.spawner.Spawner`."""
 
-    def __init__(self, deck: QuarterdeckApp, spawner: Any) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, spawner: Any) -> None:
+        self._app = app
         self._spawner = spawner
         self._bridged: dict[str, tuple[dict[str, Any], Any, float]] = {}
         """Node id → its row, the started process, and the time, for nodes that the mesh doesn't show yet."""
@@ -42,46 +42,46 @@ class NodeStart:
 
     def ask(self) -> None:
         """Opens the dialog, or says in one line why nothing can be started here."""
-        deck = self._deck
-        if deck.ops.read_only:
-            deck.say("read-only mode: no node is started", "error")
+        app = self._app
+        if app.ops.read_only:
+            app.say("read-only mode: no node is started", "error")
             return
         if self._spawner is None:
-            deck.say("no configuration folder here: a node can't be started", "error")
+            app.say("no configuration folder here: a node can't be started", "error")
             return
-        if deck.session.client is not None and self._spawner.foreign(deck.session.client):
-            deck.say(
-                f"{deck.session.agent} uses another configuration folder: run `qd spawn` on its host instead",
+        if app.session.client is not None and self._spawner.foreign(app.session.client):
+            app.say(
+                f"{app.session.agent} uses another configuration folder: run `qd spawn` on its host instead",
                 "error",
             )
             return
         meshes = self._spawner.meshes()
         if not meshes:
-            deck.say("there is no mesh yet: `qd init` creates one", "error")
+            app.say("there is no mesh yet: `qd init` creates one", "error")
             return
-        deck.open_panel(SpawnDialog(meshes, self._default(meshes), self._begin))
+        app.open_panel(SpawnDialog(meshes, self._default(meshes), self._begin))
 
     def revive(self, rows: Sequence[NodeRow]) -> None:
         """Starts dead nodes again: directly if they belong to this home, else over the operator's ssh, after saying
         how."""
-        deck = self._deck
+        app = self._app
         gone = [row for row in rows if not row.present]
-        if len(gone) > 1 and not deck.ops.read_only:
+        if len(gone) > 1 and not app.ops.read_only:
             self._revive_several(gone)
             return
         row = next(iter(gone or rows), None)
         if row is None or row.present:
-            deck.say(
+            app.say(
                 f"{row.name} is running: only a dead node or one that left can be started"
                 if row
                 else "no node selected"
             )
             return
-        if deck.ops.read_only:
-            deck.say("read-only mode: no node is started", "error")
+        if app.ops.read_only:
+            app.say("read-only mode: no node is started", "error")
             return
         seat = None if self._spawner is None else self._spawner.seat(row)
-        since = f"{row.name}: {row.word} for {formatting.age(row.since_ms(deck.now()))}"
+        since = f"{row.name}: {row.word} for {formatting.age(row.since_ms(app.now()))}"
         running = None if self._spawner is None else self._spawner.running(row)
         if running is not None:
             said = f"{since}. Its process {running.pid} still runs on this machine, but hangs: it doesn't answer."
@@ -92,24 +92,24 @@ class NodeStart:
                     lambda: self._begin(row.mesh, row.kind, row, running=running),
                 )
             ]
-            deck.open_panel(Choice(f"Start {row.name}", said, answers))
+            app.open_panel(Choice(f"Start {row.name}", said, answers))
             return
         if seat is not None:
             said = f"{since}. It belongs to this machine: its agent starts here again, as the same node."
             answers = [("enter", "start", lambda: self._begin(row.mesh, row.kind, row, seat))]
-            deck.open_panel(Choice(f"Start {row.name}", said, answers))
+            app.open_panel(Choice(f"Start {row.name}", said, answers))
             return
         command = f"qd ssh {row.name} sudo systemctl start {UNIT.removesuffix('.service')}"
         text = f"{since}. Start its agent on its host ({row.host or 'unknown'}) with: {command}"
         answers = [("y", "copy the command", lambda: self._copy(command))]
-        if deck.options.elsewhere is not None:
-            run = ("enter", "run it with your ssh", lambda: deck.everywhere.lending.shell([row], (START,)))
+        if app.options.elsewhere is not None:
+            run = ("enter", "run it with your ssh", lambda: app.everywhere.lending.shell([row], (START,)))
             answers.insert(0, run)
-        deck.open_panel(Choice(f"Start {row.name}", text, answers))
+        app.open_panel(Choice(f"Start {row.name}", text, answers))
 
     def _revive_several(self, rows: Sequence[NodeRow]) -> None:
         """Offers to start several nodes: those of this machine at once, the others over ssh, one after the other."""
-        deck, spawner = self._deck, self._spawner
+        app, spawner = self._app, self._spawner
         here: list[tuple[NodeRow, Any, Any]] = []
         for row in rows:
             running, seat = (None, None) if spawner is None else (spawner.running(row), spawner.seat(row))
@@ -121,31 +121,31 @@ class NodeStart:
             for row, seat, running in here:
                 self._begin(row.mesh, row.kind, row, seat, running)
             if far:
-                deck.everywhere.lending.shell(far, (START,))
-            deck.view_shown().clear_marks()
+                app.everywhere.lending.shell(far, (START,))
+            app.view_shown().clear_marks()
 
         said = [f"On this machine: {', '.join(row.name for row, _, _ in here)}."] * bool(here)
         said += [f"With your ssh, one after the other: {', '.join(row.name for row in far)}."] * bool(far)
-        deck.open_panel(Choice(f"Start {len(rows)} nodes", " ".join(said), [("enter", "start", start)]))
+        app.open_panel(Choice(f"Start {len(rows)} nodes", " ".join(said), [("enter", "start", start)]))
 
     def _copy(self, text: str) -> None:
-        self._deck.copy_to_clipboard(text)
-        self._deck.say("copied, if your terminal takes OSC 52")
+        self._app.copy_to_clipboard(text)
+        self._app.say("copied, if your terminal takes OSC 52")
 
     def _default(self, meshes: list[str]) -> str:
         """Returns the mesh of the selected row, else the one in the filter, else the agent's, if this home has its
         keys."""
-        view = self._deck.view_shown()
-        wishes = (view.mesh_name(), view.locator.mesh, self._deck.scope, self._deck.fleet.mesh)
+        view = self._app.view_shown()
+        wishes = (view.mesh_name(), view.locator.mesh, self._app.scope, self._app.fleet.mesh)
         return next((mesh for mesh in wishes if mesh in meshes), meshes[0])
 
     def _begin(
         self, mesh: str, kind: str, again: NodeRow | None = None, seat: Any = None, running: Any = None
     ) -> None:
-        deck = self._deck
+        app = self._app
         verb, name = ("spawn", f"{mesh} {kind}") if again is None else ("revive", again.name)
-        entry = OpEntry(verb.replace("revive", "start"), deck.key_of(verb), "", name, deck.now(), "starting")
-        deck.ops.book.entries.append(entry)
+        entry = OpEntry(verb.replace("revive", "start"), app.key_of(verb), "", name, app.now(), "starting")
+        app.ops.sent.entries.append(entry)
         more = () if again is None else (tuple(again.tags.items()), seat)
         work = self._follow(entry, mesh, kind, *more) if running is None else self._restart(entry, running)
         task = asyncio.create_task(work)
@@ -155,21 +155,21 @@ class NodeStart:
     async def _restart(self, entry: OpEntry, running: Any) -> None:
         """Restarts a node of this home that hangs."""
         try:
-            if self._deck.ops.read_only:
+            if self._app.ops.read_only:
                 raise LocalError("not started: read-only mode was switched on")
             await self._spawner.restart(running)
             result = {"result": "done", "state": "answers"}
         except QuarterdeckError as why:
             result = {"result": "failed", "reason": str(why)}
-        entry.finish(result, self._deck.now())
-        self._deck.changed()
+        entry.finish(result, self._app.now())
+        self._app.changed()
 
     async def _follow(self, entry: OpEntry, mesh: str, kind: str, *again: Any) -> None:
         """Follows one start until the node answers, or reports its last log lines."""
-        deck = self._deck
+        app = self._app
         started: Any = None
         try:
-            if deck.ops.read_only:
+            if app.ops.read_only:
                 result = {
                     "result": "refused",
                     "reason": "not started: read-only mode was switched on",
@@ -180,34 +180,34 @@ class NodeStart:
                 if started.id:
                     entry.target, entry.name = started.id, clean(started.name)
                     self._show(started)
-                deck.changed()
+                app.changed()
                 found = await self._spawner.answered(started)
                 entry.target, entry.name = clean(found["id"]), clean(found["name"])
                 result = {"result": "done", "state": "answers"}
         except QuarterdeckError as why:
             result = {"result": "failed", "reason": str(why).removeprefix("spawn: ")}
         except asyncio.CancelledError:
-            entry.finish({"result": "unknown", "reason": "the console was closed"}, deck.now())
+            entry.finish({"result": "unknown", "reason": "the console was closed"}, app.now())
             raise
         except Exception as why:
             # Whatever goes wrong below is told where the start is told; the screen goes on.
             result = {"result": "failed", "reason": clean(f"{type(why).__name__}: {why}".splitlines()[0])}
-        entry.finish(result, deck.now())
+        entry.finish(result, app.now())
         if started is not None and not started.running:
             self._bridged.pop(started.id, None)
-            deck.folded(deck.fleet.remove_spawned(started.id))
-        deck.changed()
+            app.folded(app.fleet.remove_spawned(started.id))
+        app.changed()
 
     def _show(self, started: Any) -> None:
-        deck = self._deck
+        app = self._app
         row = {"id": started.id, "name": started.name, "mesh": started.mesh, "kind": started.kind}
-        self._bridged[started.id] = (row, started, deck.now())
-        deck.folded(deck.fleet.add_spawned(row, deck.now()))
+        self._bridged[started.id] = (row, started, app.now())
+        app.folded(app.fleet.add_spawned(row, app.now()))
 
     def bridge(self) -> FleetChange:
         """Shows started nodes in the fleet until a frame has them, they end, or BRIDGE_S have passed."""
         change = FleetChange()
-        fleet, now = self._deck.fleet, self._deck.now()
+        fleet, now = self._app.fleet, self._app.now()
         for node, (row, started, since) in list(self._bridged.items()):
             known = fleet.rows.get(node)
             if known is not None and known.data.get("source") != "spawned":

@@ -48,22 +48,22 @@ def shell_behind() -> bool:
 class Suspend:
     """Gives the terminal away. No other part of the console does."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         self._task: asyncio.Task[None] | None = None
 
     def shell(self, rows: Sequence[NodeRow], words: Sequence[str] = ()) -> None:
         """Opens a shell on the hosts of these nodes, one after the other, or runs one command on each, with the
         operator's own ssh."""
-        deck = self._deck
+        app = self._app
         if not rows:
-            deck.say("no host selected: put the cursor on a node", "text")
-        elif deck.options.elsewhere is None:
-            deck.say("no shell in a console over ssh: use one on your own machine", "error")
-        elif deck.session.client is None:
-            deck.say("no agent connected: the host can't be reached now", "error")
+            app.say("no host selected: put the cursor on a node", "text")
+        elif app.options.elsewhere is None:
+            app.say("no shell in a console over ssh: use one on your own machine", "error")
+        elif app.session.client is None:
+            app.say("no agent connected: the host can't be reached now", "error")
         elif self._task is None or self._task.done():
-            deck.say(f"connecting to {', '.join(row.name for row in rows)}…")
+            app.say(f"connecting to {', '.join(row.name for row in rows)}…")
             self._task = asyncio.create_task(self._visit(rows, words))
 
     async def _visit(self, rows: Sequence[NodeRow], words: Sequence[str]) -> None:
@@ -74,51 +74,51 @@ class Suspend:
                 return
             ends.append(end)
         role = "error" if any(role == "error" for _, role in ends) else "text"
-        self._deck.say("; ".join(text for text, _ in ends), role)
+        self._app.say("; ".join(text for text, _ in ends), role)
 
     async def _to(self, row: NodeRow, words: Sequence[str]) -> tuple[str, str] | None:
         """Goes to one host. Returns how that ended and the role of this text; None if the terminal isn't free."""
-        deck = self._deck
+        app = self._app
         try:
-            command = await deck.options.elsewhere.shell(deck.session.client, row.data, words)
+            command = await app.options.elsewhere.shell(app.session.client, row.data, words)
         except QuarterdeckError as why:
             return f"{row.name}: {clean(str(why))}", "error"
         except Exception as why:  # told where it was asked for; the screen goes on
             return f"{row.name}: {clean(f'{type(why).__name__}: {why}')}", "error"
-        if not deck.may_open("shell", f"connection to {row.name} found"):
+        if not app.may_open("shell", f"connection to {row.name} found"):
             return None
         status = await self.lend(command)
         if status is None:
             return None
         if status == SSH_FAILED:
-            return f"{row.name}: ssh ended with an error: {deck.key_of('shell')} tries again", "error"
+            return f"{row.name}: ssh ended with an error: {app.key_of('shell')} tries again", "error"
         return f"back from {row.name}" + (f", exit status {status}" if status else ""), "text"
 
     def pause(self) -> None:
         """Stops the console and its process group, and returns to the shell (Ctrl+Z)."""
-        deck = self._deck
+        app = self._app
         if not shell_behind():
-            deck.say("this console was not started from a shell: it can't be suspended")
+            app.say("this console was not started from a shell: it can't be suspended")
             return
-        with deck.suspend():
+        with app.suspend():
             os.killpg(os.getpgrp(), signal.SIGTSTP)
-        deck.folded(FleetChange(full=True))
+        app.folded(FleetChange(full=True))
 
     async def lend(self, command: Sequence[str]) -> int | None:
         """Runs a program in the terminal and returns its exit status; None if that is impossible."""
         from tui.client.host_shell import run_in_terminal
 
-        deck = self._deck
+        app = self._app
         try:
-            with deck.suspend():
+            with app.suspend():
                 return await asyncio.to_thread(run_in_terminal, command)
         except SuspendNotSupported:
-            deck.say("this terminal can't run another program", "error")
+            app.say("this terminal can't run another program", "error")
         except QuarterdeckError as why:
-            deck.say(clean(str(why)), "error")
+            app.say(clean(str(why)), "error")
         except (termios.error, OSError):  # it went while the program had it, whose hang-up that was
-            deck.leave_by_signal(signal.SIGHUP)
+            app.leave_by_signal(signal.SIGHUP)
         finally:
             with contextlib.suppress(Exception):
-                deck.folded(FleetChange(full=True))
+                app.folded(FleetChange(full=True))
         return None

@@ -50,8 +50,8 @@ NOTE_EVERY_MS = 60_000
 class ServicePoll:
     """Units and containers of hosts, loaded in the background, so that daemons are shown at once."""
 
-    def __init__(self, deck: QuarterdeckApp, came: Callable[[], None]) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, came: Callable[[], None]) -> None:
+        self._app = app
         self._came = came
         self._told: list[tuple[float, dict[str, Any]]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
@@ -62,9 +62,9 @@ class ServicePoll:
 
     async def ask(self, client: Any, mesh: str | None, every_s: float) -> dict[str, Any]:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
-        if self._request is None and self._deck.now() - self._asked_at >= every_s:
+        if self._request is None and self._app.now() - self._asked_at >= every_s:
             self._request = asyncio.create_task(self._ask(client, mesh))
-        daemons, now = await client.daemons(mesh, absent=True), self._deck.now()
+        daemons, now = await client.daemons(mesh, absent=True), self._app.now()
         return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._told or ()])
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
@@ -74,11 +74,11 @@ class ServicePoll:
             answers, quiet = await self._answers(client, mesh, every)
             told = [row for answer in answers for row in answer["rows"]]
             silent = {name for answer in answers for name in answer["silent"]}
-            silent |= {row.name for row in self._deck.fleet.rows.values() if row.mesh in quiet}
+            silent |= {row.name for row in self._app.fleet.rows.values() if row.mesh in quiet}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
             pass
         finally:
-            self._request, self._asked_at = None, self._deck.now()
+            self._request, self._asked_at = None, self._app.now()
         now = self._asked_at
         before = [
             (at, row)
@@ -96,13 +96,13 @@ class ServicePoll:
     ) -> tuple[list[dict[str, Any]], list[str]]:
         """Returns the services of each mesh, and the names of meshes that didn't answer. A node tells less to a client
         of another mesh."""
-        if self._deck.options.elsewhere is None:
+        if self._app.options.elsewhere is None:
             return [await client.services(mesh, every=every)], []
 
         async def of(there: Any, mesh: str) -> dict[str, Any]:
             return dict(await there.services(mesh, every=every))
 
-        told, quiet = await ask_meshes(self._deck, client, mesh, of)
+        told, quiet = await ask_meshes(self._app, client, mesh, of)
         return list(told.values()), quiet
 
     def forget(self) -> None:
@@ -117,33 +117,33 @@ class ServicePoll:
 class TroublePoll:
     """Loads what the first screen shows beside the nodes. Calls `fresh` when something has come."""
 
-    def __init__(self, deck: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
+        self._app = app
         self._fresh = fresh
         self.daemons = Daemons()
-        self.services = ServicePoll(deck, lambda: self.poll.beat(now_please=True))
-        self.poll = FleetPoll(deck, view, self.daemons, self._ask, self._told, EVERY)
+        self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
+        self.poll = FleetPoll(app, view, self.daemons, self._ask, self._told, EVERY)
         self.chains = Chains()
-        self._chain_poll = FleetPoll(deck, view, self.chains, self._ask_chains, fresh, CHAINS_EVERY)
+        self._chain_poll = FleetPoll(app, view, self.chains, self._ask_chains, fresh, CHAINS_EVERY)
         self.alerts = Alerts()
         self._alert_poll = FleetPoll(
-            deck, view, self.alerts, lambda client: client.alerts(), fresh, ALERTS_EVERY
+            app, view, self.alerts, lambda client: client.alerts(), fresh, ALERTS_EVERY
         )
         self._elder: asyncio.Task[None] | None = None
         self._client: Any = None
 
     def beat(self) -> None:
         """Called every second, and when the fleet has changed."""
-        self.poll.beats = EVERY_OF_FEW if len(self._deck.fleet.rows) <= FEW else EVERY
+        self.poll.beats = EVERY_OF_FEW if len(self._app.fleet.rows) <= FEW else EVERY
         self.poll.beat()
-        self._chain_poll.beats = CHAINS_EVERY + round(A_NODE_S * len(self._deck.fleet.rows))
+        self._chain_poll.beats = CHAINS_EVERY + round(A_NODE_S * len(self._app.fleet.rows))
         self._chain_poll.beat()
-        if self._deck.fleet.firing:
+        if self._app.fleet.firing:
             self._alert_poll.beat()
-        client = self._deck.session.client
-        if self._deck.options.recorded:
+        client = self._app.session.client
+        if self._app.options.recorded:
             return  # the nodes of a file are as old as they were
-        if client is not None and client is not self._client and self._deck.fleet.rows:
+        if client is not None and client is not self._client and self._app.fleet.rows:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
@@ -156,22 +156,22 @@ class TroublePoll:
             self._elder.cancel()
 
     async def _ask(self, client: Any) -> Any:
-        return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._deck.fleet.rows))
+        return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows))
 
     async def _ask_chains(self, client: Any) -> Any:
-        return await ask_chains(self._deck, client, None)
+        return await ask_chains(self._app, client, None)
 
     def _told(self) -> None:
-        deck = self._deck
-        if deck.daemons.answered_at is None and self.daemons.answered_at is not None:
-            deck.daemons.rows, deck.daemons.answered_at = dict(self.daemons.rows), self.daemons.answered_at
-            deck.daemons.version += 1  # who goes to Daemons sees them at once
+        app = self._app
+        if app.daemons.answered_at is None and self.daemons.answered_at is not None:
+            app.daemons.rows, app.daemons.answered_at = dict(self.daemons.rows), self.daemons.answered_at
+            app.daemons.version += 1  # who goes to Daemons sees them at once
         self._fresh()
 
     async def _learn(self, client: Any) -> None:
         """Asks the node that has run longest for its events: the console's own node has just joined and doesn't know
         since when nodes are in their state."""
-        fleet = self._deck.fleet
+        fleet = self._app.fleet
         of = [
             row
             for row in fleet.rows.values()
@@ -184,7 +184,7 @@ class TroublePoll:
                 if events:
                     fleet.events.backfill(events)
                     fleet.events.replace([])  # what the stream tells next is no repetition of that
-                    fleet.learn_state_times(fleet.events.items, self._deck.wall_ms(), self._deck.now())
+                    fleet.learn_state_times(fleet.events.items, self._app.wall_ms(), self._app.now())
                     break
         self._fresh()
 
@@ -193,8 +193,8 @@ class PanePoll:
     """A few lines about the selected node, loaded once the selection rests there: the log of its worst daemon, or the last
     report of a dead node."""
 
-    def __init__(self, deck: QuarterdeckApp, fresh: Callable[[], None]) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp, fresh: Callable[[], None]) -> None:
+        self._app = app
         self._fresh = fresh
         self._of: DaemonRow | NodeRow | None = None
         self._task: asyncio.Task[None] | None = None
@@ -206,7 +206,7 @@ class PanePoll:
         of: DaemonRow | NodeRow | None = node if node.state == "dead" else None
         if of is None:
             of = min((one for one in services if one.state), key=daemon_key, default=None)
-        now = self._deck.now()
+        now = self._app.now()
         if of is None or self._of is None or of.id != self._of.id:
             self.stop()
             self.lines, self._of, self._asked_at = [], of, float("-inf")
@@ -225,7 +225,7 @@ class PanePoll:
 
     async def _ask(self, of: DaemonRow | NodeRow, rest_s: float) -> None:
         await asyncio.sleep(rest_s)
-        client, lines = self._deck.session.client, list[str]()
+        client, lines = self._app.session.client, list[str]()
         with contextlib.suppress(
             Exception
         ):  # nothing is known, or this key may not read it: the pane does without

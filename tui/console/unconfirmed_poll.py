@@ -20,8 +20,8 @@ A_NODE_S = 0.1
 class UnconfirmedPoll:
     """Asks the agent from time to time. `Fleet.unconfirmed` has the changes, for the notices."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         self._asked_at = float("-inf")
         self._too_old: Any = None
         """Client of an agent that can't be asked."""
@@ -29,9 +29,9 @@ class UnconfirmedPoll:
 
     def beat(self) -> None:
         """Asks again if it is time. Called every second."""
-        deck, client = self._deck, self._deck.session.client
-        every_s = EVERY_S + A_NODE_S * len(deck.fleet.rows)
-        is_due = deck.now() - self._asked_at >= every_s and (self._task is None or self._task.done())
+        app, client = self._app, self._app.session.client
+        every_s = EVERY_S + A_NODE_S * len(app.fleet.rows)
+        is_due = app.now() - self._asked_at >= every_s and (self._task is None or self._task.done())
         if client is not None and client is not self._too_old and is_due:
             self._task = asyncio.create_task(self._ask(client))
 
@@ -42,51 +42,51 @@ class UnconfirmedPoll:
     async def _ask(self, client: Any) -> None:
         from tui.ops.confirm import read_unconfirmed
 
-        deck = self._deck
-        self._asked_at = deck.now()
+        app = self._app
+        self._asked_at = app.now()
         try:
             rows, _ = await read_unconfirmed(client)
         except Refused:
             rows, self._too_old = [], client
         except QuarterdeckError:
             return  # the next question may be answered
-        now = deck.now()
-        deck.fleet.unconfirmed = [
+        now = app.now()
+        app.fleet.unconfirmed = [
             {**row, "ends_at": now + float(row.get("left_ms") or 0) / 1000} for row in rows
         ]
-        deck.changed()
+        app.changed()
 
     def confirm(self) -> None:
         """Keeps the changes that the user's key has signed."""
-        deck = self._deck
-        if deck.ops.read_only:
-            deck.say("read-only mode: nothing is confirmed", "error")
-        elif deck.session.client is None or deck.options.find_signer is None:
-            deck.say("no agent connected: nothing can be confirmed now", "error")
-        elif not deck.fleet.unconfirmed:
-            deck.say("nothing waits to be confirmed")
+        app = self._app
+        if app.ops.read_only:
+            app.say("read-only mode: nothing is confirmed", "error")
+        elif app.session.client is None or app.options.find_signer is None:
+            app.say("no agent connected: nothing can be confirmed now", "error")
+        elif not app.fleet.unconfirmed:
+            app.say("nothing waits to be confirmed")
         else:
             self.stop()
-            self._task = asyncio.create_task(self._confirm(deck.session.client, deck.fleet.unconfirmed))
+            self._task = asyncio.create_task(self._confirm(app.session.client, app.fleet.unconfirmed))
 
     async def _confirm(self, client: Any, waiting: Sequence[dict[str, Any]]) -> None:
         from tui.ops.confirm import confirm_changes, signed_by
 
-        deck = self._deck
+        app = self._app
         try:
-            assert deck.options.find_signer is not None
-            signer = await deck.options.find_signer()
+            assert app.options.find_signer is not None
+            signer = await app.options.find_signer()
             own = signed_by(waiting, signer)
             if not own:
                 ids = ", ".join(sorted({clean(row.get("id")) for row in waiting}))
-                return deck.say(f"these changes are not yours; `qd confirm {ids}` keeps them", "error")
-            deck.say("confirming…")
+                return app.say(f"these changes are not yours; `qd confirm {ids}` keeps them", "error")
+            app.say("confirming…")
             rows = await confirm_changes(client, own, signer)
         except QuarterdeckError as why:
-            return deck.say(f"not confirmed: {clean(str(why))}", "error")
+            return app.say(f"not confirmed: {clean(str(why))}", "error")
         failed = [row for row in rows if row["result"] != "done"]
         if failed:
-            deck.say(f"not confirmed: {clean(failed[0]['node'])}: {clean(failed[0]['reason'])}", "error")
+            app.say(f"not confirmed: {clean(failed[0]['node'])}: {clean(failed[0]['reason'])}", "error")
         else:
-            deck.say(f"kept: {', '.join(dict.fromkeys(clean(row['what'] or row['op']) for row in rows))}")
+            app.say(f"kept: {', '.join(dict.fromkeys(clean(row['what'] or row['op']) for row in rows))}")
         await self._ask(client)

@@ -98,7 +98,7 @@ class OpEntry:
 
 
 @dataclass
-class OpBook:
+class SentOps:
     """Holds all ops of a session, oldest first."""
 
     entries: list[OpEntry] = field(default_factory=list)

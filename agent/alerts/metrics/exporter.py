@@ -140,7 +140,7 @@ class Exporter:
         alerts, now_ms = self._alerts, wall_ms()
         rows = (
             alert_row(a, self._context.mesh, (), alerts.admin_state, now_ms)
-            for a in alerts.book.alerts.values()
+            for a in alerts.known_alerts.alerts.values()
         )
         return Counter(row["node"] for row in rows if row["state"] == "firing")
 

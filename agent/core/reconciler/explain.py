@@ -25,7 +25,7 @@ class ExplainedAction(msgspec.Struct, frozen=True):
 
 def explain(state: EngineState, action: Action, name_of: Callable[[Id], str]) -> ExplainedAction | None:
     """Returns the event for an action. Returns None for daemons and maintenance, which have their own events, and for
-    actions that may have to wait for others (a drop, one more holder): `agent.engine.copies` reports those when they are done."""
+    actions that may have to wait for others (a drop, one more holder): those are reported when they are done."""
     match action:
         case RequestEviction(chain=chain, victim=victim, by_score=True):
             return ExplainedAction(

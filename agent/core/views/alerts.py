@@ -74,13 +74,13 @@ class AlertRow(ReportedRow):
         said = self.operator + until
         return ": ".join(filter(None, (said, clean(self.data.get("note"))))) if self.operator else ""
 
-    def notified_text(self, scene: CellContext | None = None) -> str:
+    def notified_text(self, context: CellContext | None = None) -> str:
         """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
         at_ms = self.figure("told_at_ms")
         return (
             ""
             if at_ms is None
-            else " ".join(filter(None, (self.to, (scene or CellContext()).time_text(at_ms))))
+            else " ".join(filter(None, (self.to, (context or CellContext()).time_text(at_ms))))
         )
 
     def paragraph(self, now: float) -> str:
@@ -144,17 +144,17 @@ def alert_lead(alert: AlertRow, glyphs: Glyphs = UNICODE) -> Line:
     return [(glyphs.state(STATE_ROLES.get(alert.state, "leaving")), STATE_ROLES.get(alert.state, "text"))]
 
 
-def _state(alert: AlertRow, scene: CellContext, cells: int) -> Line:
+def _state(alert: AlertRow, context: CellContext, cells: int) -> Line:
     return [(pad(alert.state or formatting.UNKNOWN, 8), STATE_ROLES.get(alert.state, "text"))]
 
 
-def _notified(alert: AlertRow, scene: CellContext, cells: int) -> Line:
-    text = alert.notified_text(scene)
-    return [(elide(text, cells, scene.glyphs.ellipsis), "text")] if text else [(formatting.UNKNOWN, "soft")]
+def _notified(alert: AlertRow, context: CellContext, cells: int) -> Line:
+    text = alert.notified_text(context)
+    return [(elide(text, cells, context.glyphs.ellipsis), "text")] if text else [(formatting.UNKNOWN, "soft")]
 
 
-def _age(alert: AlertRow, scene: CellContext, cells: int) -> Line:
-    return [(formatting.age(alert.age_ms(scene.now)), "text")]
+def _age(alert: AlertRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.age(alert.age_ms(context.now)), "text")]
 
 
 ALERTS: tuple[Column[AlertRow], ...] = (

@@ -232,28 +232,30 @@ class Audit(FleetAnswers[AuditRow]):
         return [(text, "hot")] if text else []
 
 
-def audit_lead(entry: AuditRow, scene: CellContext) -> Line:
+def audit_lead(entry: AuditRow, context: CellContext) -> Line:
     """Sign before an op: `!` if it needs attention."""
     return (
         [("!", "dead" if entry.verified is False else "hot")]
         if entry.needs_attention
-        else [(scene.glyphs.bullet, "text")]
+        else [(context.glyphs.bullet, "text")]
     )
 
 
-def _when(entry: AuditRow, scene: CellContext, cells: int) -> Line:
-    text = scene.time_text(entry.at_ms) if scene.wall_ms is None else formatting.date(entry.at_ms)
+def _when(entry: AuditRow, context: CellContext, cells: int) -> Line:
+    text = context.time_text(entry.at_ms) if context.wall_ms is None else formatting.date(entry.at_ms)
     return [(text if width(text) <= cells else formatting.date(entry.at_ms, year=False), "text")]
 
 
-def _result(entry: AuditRow, scene: CellContext, cells: int) -> Line:
+def _result(entry: AuditRow, context: CellContext, cells: int) -> Line:
     word = entry.outcome
     return (
-        [(elide(word, cells, scene.glyphs.ellipsis), entry.role)] if word else [(formatting.UNKNOWN, "soft")]
+        [(elide(word, cells, context.glyphs.ellipsis), entry.role)]
+        if word
+        else [(formatting.UNKNOWN, "soft")]
     )
 
 
-def _signature(entry: AuditRow, scene: CellContext, cells: int) -> Line:
+def _signature(entry: AuditRow, context: CellContext, cells: int) -> Line:
     role = {None: "soft", True: "text", False: "dead"}[entry.verified]
     return [(entry.signature, role)]
 

@@ -200,30 +200,32 @@ def chain_height(chain: ChainRow) -> int:
     return 2 if chain.detail(chain.received) else 1
 
 
-def chain_lead(chain: ChainRow, scene: CellContext) -> Line:
+def chain_lead(chain: ChainRow, context: CellContext) -> Line:
     """Sign before a chain: missing replicas, a copy under way, or all well."""
     if chain.missing:
-        return [(scene.glyphs.state("degraded") if chain.held else "!", "degraded" if chain.held else "dead")]
+        return [
+            (context.glyphs.state("degraded") if chain.held else "!", "degraded" if chain.held else "dead")
+        ]
     if chain.pulls:
-        return [(scene.glyphs.state("updating"), "updating")]
-    return [(scene.glyphs.state("alive"), "alive")] if chain.held is not None else [("?", "soft")]
+        return [(context.glyphs.state("updating"), "updating")]
+    return [(context.glyphs.state("alive"), "alive")] if chain.held is not None else [("?", "soft")]
 
 
-def _held(chain: ChainRow, scene: CellContext, cells: int) -> Line:
+def _held(chain: ChainRow, context: CellContext, cells: int) -> Line:
     return [(chain.held_text, "hot" if chain.missing else "text")]
 
 
-def _size(chain: ChainRow, scene: CellContext, cells: int) -> Line:
+def _size(chain: ChainRow, context: CellContext, cells: int) -> Line:
     return [(formatting.size(chain.size), "soft" if chain.size is None else "text")]
 
 
-def _settles(chain: ChainRow, scene: CellContext, cells: int) -> Line:
-    left = chain.left_ms(scene.now)
+def _settles(chain: ChainRow, context: CellContext, cells: int) -> Line:
+    left = chain.left_ms(context.now)
     return [] if left is None else [(formatting.countdown(left), "hot")]
 
 
-def _coming(chain: ChainRow, scene: CellContext, cells: int) -> Line:
-    return [(shorten(chain.pulls_text(), cells, scene.glyphs.ellipsis), "updating")] if chain.pulls else []
+def _coming(chain: ChainRow, context: CellContext, cells: int) -> Line:
+    return [(shorten(chain.pulls_text(), cells, context.glyphs.ellipsis), "updating")] if chain.pulls else []
 
 
 def _held_by(chain: ChainRow) -> str:

@@ -62,7 +62,7 @@ class Changes(FleetAnswers[ChangeRow]):
         super().__init__(ChangeRow)
 
 
-def _when(change: ChangeRow, scene: CellContext, cells: int) -> Line:
+def _when(change: ChangeRow, context: CellContext, cells: int) -> Line:
     return [(formatting.date(change.at_ms), "text")]
 
 
@@ -103,6 +103,6 @@ def change_facts(rows: list[ChangeRow]) -> frozenset[str]:
     return frozenset(facts | ({"by"} if any(change.by for change in rows) else set()))
 
 
-def change_lead(change: ChangeRow, scene: CellContext) -> Line:
+def change_lead(change: ChangeRow, context: CellContext) -> Line:
     """Sign before a change."""
-    return [(scene.glyphs.bullet, "text")]
+    return [(context.glyphs.bullet, "text")]

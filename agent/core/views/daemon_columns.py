@@ -25,58 +25,58 @@ def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
     return [("!" if daemon.wanted is not None else glyphs.daemon(daemon.state), daemon.role)]
 
 
-def _name(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(daemon.name, cells, scene.glyphs.ellipsis), "name")]
+def _name(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    return [(elide(daemon.name, cells, context.glyphs.ellipsis), "name")]
 
 
-def _state(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(daemon.word, cells, scene.glyphs.ellipsis), STATE_ROLES.get(daemon.state, daemon.role))]
+def _state(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    return [(elide(daemon.word, cells, context.glyphs.ellipsis), STATE_ROLES.get(daemon.state, daemon.role))]
 
 
-def _age(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
-    return [(formatting.age(daemon.age_ms(scene.now)), "text")]
+def _age(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.age(daemon.age_ms(context.now)), "text")]
 
 
-def _health(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _health(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     if not daemon.health:
         return [(formatting.UNKNOWN, "soft")]
     return [
-        (elide(daemon.health, cells, scene.glyphs.ellipsis), daemon.role if daemon.is_unhealthy else "text")
+        (elide(daemon.health, cells, context.glyphs.ellipsis), daemon.role if daemon.is_unhealthy else "text")
     ]
 
 
-def _next(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
-    text = daemon.restart_text(scene.now).removeprefix("in ")
+def _next(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    text = daemon.restart_text(context.now).removeprefix("in ")
     return [(text, "hot")] if text else []
 
 
-def _restarts(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _restarts(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = daemon.figure("restarts")
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
 
 
-def _errors(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _errors(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = daemon.figure("errors_per_min")
     role = "soft" if value is None else "hot" if daemon.last_error else "text"
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", role)]
 
 
-def _full(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _full(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = saturation(daemon)
     return [(formatting.share(value), load_role(value))]
 
 
-def _cpu(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _cpu(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = daemon.figure("cpu")
     return [(formatting.share(value), load_role(value))]
 
 
-def _memory(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = daemon.figure("mem_bytes")
     return [(formatting.UNKNOWN if value is None else size_text(int(value)), "text")]
 
 
-def _pid(daemon: DaemonRow, scene: CellContext, cells: int) -> Line:
+def _pid(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = daemon.figure("pid")
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "soft" if value is None else "text")]
 

@@ -15,25 +15,25 @@ def event_sign(event: EventRow, glyphs: Glyphs) -> str:
     return {"text": glyphs.bullet, "hot": "!"}.get(event.role) or glyphs.state(event.role)
 
 
-def event_lead(event: EventRow, scene: CellContext) -> Line:
-    return [(event_sign(event, scene.glyphs), event.role)]
+def event_lead(event: EventRow, context: CellContext) -> Line:
+    return [(event_sign(event, context.glyphs), event.role)]
 
 
-def _event_node(event: EventRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(event.node, cells, scene.glyphs.ellipsis), "name")] if event.node else []
+def _event_node(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(elide(event.node, cells, context.glyphs.ellipsis), "name")] if event.node else []
 
 
-def _event_mesh(event: EventRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(event.mesh, cells, scene.glyphs.ellipsis), "text")] if event.mesh else []
+def _event_mesh(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(elide(event.mesh, cells, context.glyphs.ellipsis), "text")] if event.mesh else []
 
 
-def _said(event: EventRow, scene: CellContext, cells: int) -> Line:
-    return [(shorten_reason(event.sentence, cells, scene.glyphs.ellipsis), event.role)]
+def _said(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(shorten_reason(event.sentence, cells, context.glyphs.ellipsis), event.role)]
 
 
-def _kind(event: EventRow, scene: CellContext, cells: int) -> Line:
+def _kind(event: EventRow, context: CellContext, cells: int) -> Line:
     role = event.role if event.role == "hot" else "text"
-    return [(elide(event.kind, cells, scene.glyphs.ellipsis), role)]
+    return [(elide(event.kind, cells, context.glyphs.ellipsis), role)]
 
 
 EVENTS: tuple[Column[EventRow], ...] = (

@@ -94,12 +94,12 @@ def drop_old_rests(failures: Iterable[FailureRow]) -> None:
         failure.is_superseded = newest[failure.node_id, failure.node, failure.target] is not failure
 
 
-def _age(failure: FailureRow, scene: CellContext, cells: int) -> Line:
-    return [(formatting.age(failure.age_ms(scene.now)), "text")]
+def _age(failure: FailureRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.age(failure.age_ms(context.now)), "text")]
 
 
-def _then(failure: FailureRow, scene: CellContext, cells: int) -> Line:
-    return [(failure.retry_text(scene.now), "hot")] if failure.retry_text(scene.now) else []
+def _then(failure: FailureRow, context: CellContext, cells: int) -> Line:
+    return [(failure.retry_text(context.now), "hot")] if failure.retry_text(context.now) else []
 
 
 FAILURES: tuple[Column[FailureRow], ...] = (
@@ -154,8 +154,12 @@ def failure_facts(rows: list[FailureRow]) -> frozenset[str]:
     return frozenset(facts | ({"next"} if any(f.retry_text(f.received) for f in rows) else set()))
 
 
-def failure_lead(failure: FailureRow, scene: CellContext) -> Line:
+def failure_lead(failure: FailureRow, context: CellContext) -> Line:
     """Sign before a failure: an attempt is due, its node is dead, or neither."""
-    if failure.retry_text(scene.now):
+    if failure.retry_text(context.now):
         return [("!", "hot")]
-    return [(scene.glyphs.state("dead"), "dead")] if failure.from_replica else [(scene.glyphs.bullet, "text")]
+    return (
+        [(context.glyphs.state("dead"), "dead")]
+        if failure.from_replica
+        else [(context.glyphs.bullet, "text")]
+    )

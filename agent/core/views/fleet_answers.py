@@ -116,8 +116,8 @@ class FleetAnswers(Generic[T]):
     @classmethod
     def read(cls, documents: Iterable[object], now: float = 0.0) -> list[T]:
         """Returns rows from documents that are read once, as commands print them."""
-        book: Any = cls
-        made: FleetAnswers[T] = book()
+        model: Any = cls
+        made: FleetAnswers[T] = model()
         made.fold({"rows": list(documents)}, now)
         return list(made.rows.values())
 

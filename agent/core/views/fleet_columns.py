@@ -60,23 +60,23 @@ def _coloured(signs: str) -> Line:
     return [*line, (said, role)] if said else line
 
 
-def _name(row: NodeRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(row.name, cells, scene.glyphs.ellipsis), "name")]
+def _name(row: NodeRow, context: CellContext, cells: int) -> Line:
+    return [(elide(row.name, cells, context.glyphs.ellipsis), "name")]
 
 
-def _state(row: NodeRow, scene: CellContext, cells: int) -> Line:
-    age = formatting.age(row.since_ms(scene.now))
+def _state(row: NodeRow, context: CellContext, cells: int) -> Line:
+    age = formatting.age(row.since_ms(context.now))
     word = row.word or "unknown"
     if cells < 14:
         return [(elide(word, cells), row.state)]
     return [(pad(word, 9), row.state), (age.rjust(5), "text")]
 
 
-def _host(row: NodeRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(row.host, cells, scene.glyphs.ellipsis) if row.host else formatting.UNKNOWN, "text")]
+def _host(row: NodeRow, context: CellContext, cells: int) -> Line:
+    return [(elide(row.host, cells, context.glyphs.ellipsis) if row.host else formatting.UNKNOWN, "text")]
 
 
-def _cpu(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
     cpu = row.figure("cpu") if row.state != "dead" else None
     figure: Line = [(formatting.share(cpu).rjust(4), load_role(cpu))]
     if cells < 13:
@@ -84,49 +84,49 @@ def _cpu(row: NodeRow, scene: CellContext, cells: int) -> Line:
     trend_cells = cells - 5
     out: Line = []
     if cells >= 24:
-        filled, rest = bar(cpu, 9, scene.glyphs)
+        filled, rest = bar(cpu, 9, context.glyphs)
         out = [(filled, load_role(cpu, row.state)), (rest, "track"), (" ", "text")]
         trend_cells -= 10
     if cpu is None and row.state == "dead":
         return [(" " * (cells - 4), "text"), *figure]
-    return [*out, *sparkline(row.history, trend_cells, scene.glyphs), (" ", "text"), *figure]
+    return [*out, *sparkline(row.history, trend_cells, context.glyphs), (" ", "text"), *figure]
 
 
 def _share(key: str) -> tuple[RowCell, RowValue]:
-    def cell(row: NodeRow, scene: CellContext, cells: int) -> Line:
+    def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
         value = row.figure(key) if row.state != "dead" else None
         return [(formatting.share(value), load_role(value))]
 
     return cell, lambda row, now: row.figure(key)
 
 
-def _rtt(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _rtt(row: NodeRow, context: CellContext, cells: int) -> Line:
     value = row.figure("rtt_ms") if row.state != "dead" else None
     return [(formatting.rtt(value), "soft" if value is None else "text")]
 
 
-def _daemons(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _daemons(row: NodeRow, context: CellContext, cells: int) -> Line:
     if row.daemons is None:
         return [(formatting.UNKNOWN, "soft")]
     running, total = row.daemons
     return [(f"{running}/{total}", "text" if running == total else "hot")]
 
 
-def _failures(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _failures(row: NodeRow, context: CellContext, cells: int) -> Line:
     value = row.figure("failures")
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
 
 
-def _age(row: NodeRow, scene: CellContext, cells: int) -> Line:
-    return [(formatting.age(row.age_ms(scene.now)), "text")]
+def _age(row: NodeRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.age(row.age_ms(context.now)), "text")]
 
 
-def _notes(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _notes(row: NodeRow, context: CellContext, cells: int) -> Line:
     out: Line = []
     room = cells
-    for word, role, _ in node_marks(row, scene.me, scene.holders, scene.glyphs.lease):
-        if len(word) + (1 if out else 0) > room and word.startswith(scene.glyphs.lease):
-            word = scene.glyphs.lease
+    for word, role, _ in node_marks(row, context.me, context.holders, context.glyphs.lease):
+        if len(word) + (1 if out else 0) > room and word.startswith(context.glyphs.lease):
+            word = context.glyphs.lease
         size = len(word) + (1 if out else 0)
         if size > room:
             continue
@@ -137,27 +137,27 @@ def _notes(row: NodeRow, scene: CellContext, cells: int) -> Line:
     return out
 
 
-def _notes_ideal(row: NodeRow, scene: CellContext) -> int:
-    return sum(len(word) + 1 for word, _, _ in node_marks(row, scene.me, scene.holders)) - 1
+def _notes_ideal(row: NodeRow, context: CellContext) -> int:
+    return sum(len(word) + 1 for word, _, _ in node_marks(row, context.me, context.holders)) - 1
 
 
 _SHORT = {"entering_maintenance": "entering", "exiting_maintenance": "exiting", "drain_failed": "failed"}
 
 
-def _maintenance(row: NodeRow, scene: CellContext, cells: int) -> Line:
+def _maintenance(row: NodeRow, context: CellContext, cells: int) -> Line:
     word = row.maintenance.replace("_", " ")
-    left = row.left_ms(scene.now)
+    left = row.left_ms(context.now)
     count = f" {formatting.countdown(left)}" if left is not None and left > 0 else ""
     if width(word) > cells - len(count):
         word = _SHORT.get(row.maintenance, word)
     role = "dead" if row.maintenance == "drain_failed" else "draining"
-    return [(elide(word, cells - len(count), scene.glyphs.ellipsis) + count, role)] if word else []
+    return [(elide(word, cells - len(count), context.glyphs.ellipsis) + count, role)] if word else []
 
 
 def _text(key: str, role: str = "text") -> tuple[RowCell, RowValue]:
-    def cell(row: NodeRow, scene: CellContext, cells: int) -> Line:
+    def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
         value = row.text(key)
-        return [(elide(value, cells, scene.glyphs.ellipsis) if value else formatting.UNKNOWN, role)]
+        return [(elide(value, cells, context.glyphs.ellipsis) if value else formatting.UNKNOWN, role)]
 
     return cell, lambda row, now: row.text(key) or None
 
@@ -175,7 +175,7 @@ def _plain(
 ) -> Column[NodeRow]:
     cell, value = _text(key)
     ideal: Callable[[NodeRow, CellContext], int] | None = (
-        (lambda row, scene: width(row.text(key))) if fit else None
+        (lambda row, context: width(row.text(key))) if fit else None
     )
     return Column(
         key, title, kind, widths, priority, cell, value, about, needs=needs, ideal=ideal, urgent=urgent

@@ -142,15 +142,15 @@ def counts_line(found: Counter[str]) -> Line:
     return out[:-1]
 
 
-def _state(job: JobRow, scene: CellContext, cells: int) -> Line:
+def _state(job: JobRow, context: CellContext, cells: int) -> Line:
     return [(job.state or formatting.UNKNOWN, STATE_ROLES.get(job.state, "text"))]
 
 
-def _started(job: JobRow, scene: CellContext, cells: int) -> Line:
+def _started(job: JobRow, context: CellContext, cells: int) -> Line:
     return [(formatting.date(job.figure("started_at_ms"), year=False), "text")]
 
 
-def _failed(job: JobRow, scene: CellContext, cells: int) -> Line:
+def _failed(job: JobRow, context: CellContext, cells: int) -> Line:
     failed = job.figure("failed")
     return [(f"{failed:.0f}", "dead")] if failed else []
 

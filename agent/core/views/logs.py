@@ -110,7 +110,7 @@ def item_text(source: LogSource, item: Mapping[str, Any], limit: int = LINE_LIMI
     return "  ".join(part for part in (about, event.sentence, f"[{event.kind}]") if part)[:LINE_LIMIT]
 
 
-class LogBook:
+class LogBuffer:
     """Holds the latest lines of all sources, sorted by time."""
 
     def __init__(self, kept: int = LINES_MAX) -> None:
@@ -191,13 +191,13 @@ def log_lines(documents: Iterable[object], now: float = 0.0) -> list[LogLine]:
 
     An event of a node is in `event` instead, and may be about another node or about a daemon.
     """
-    book = LogBook()
+    buffer = LogBuffer()
     for data in documents:
         if isinstance(data, Mapping):
             names = [clean(data.get(key)) for key in ("node_id", "node", "mesh", "daemon")]
             event = data.get("event")
-            book.add(LogSource(*names), event if isinstance(event, Mapping) else data)
-    return book.newest()
+            buffer.add(LogSource(*names), event if isinstance(event, Mapping) else data)
+    return buffer.newest()
 
 
 def selected_sources(locator: Locator) -> list[str]:
@@ -240,28 +240,28 @@ def _loudness(level: str) -> int:
     return LEVELS.index(level) if level in LEVELS else -1
 
 
-def _source(line: LogLine, scene: CellContext, cells: int) -> Line:
+def _source(line: LogLine, context: CellContext, cells: int) -> Line:
     source = line.source
     if source.daemon and width(source.name) > cells:
         node = elide(source.node.removeprefix(f"{source.mesh}."), max(4, cells - width(source.daemon) - 1))
-        return [(elide(f"{node}/{source.daemon}", cells, scene.glyphs.ellipsis), "name")]
-    return [(elide(source.name, cells, scene.glyphs.ellipsis), "name")]
+        return [(elide(f"{node}/{source.daemon}", cells, context.glyphs.ellipsis), "name")]
+    return [(elide(source.name, cells, context.glyphs.ellipsis), "name")]
 
 
-def _level(line: LogLine, scene: CellContext, cells: int) -> Line:
+def _level(line: LogLine, context: CellContext, cells: int) -> Line:
     return [(line.level, line.role)] if line.level else []
 
 
-def _line(line: LogLine, scene: CellContext, cells: int) -> Line:
-    if WRAPPED in scene.facts:
-        return wrapped_part(line, 0, scene, cells)
-    return highlight(shorten(line.text, cells, scene.glyphs.ellipsis), scene.search_text, line.role)
+def _line(line: LogLine, context: CellContext, cells: int) -> Line:
+    if WRAPPED in context.facts:
+        return wrapped_part(line, 0, context, cells)
+    return highlight(shorten(line.text, cells, context.glyphs.ellipsis), context.search_text, line.role)
 
 
-def wrapped_part(line: LogLine, which: int, scene: CellContext, cells: int) -> Line:
+def wrapped_part(line: LogLine, which: int, context: CellContext, cells: int) -> Line:
     """Returns one part of a long line that is wrapped."""
     pieces = fold(line.text, cells)
-    return highlight(pieces[which], scene.search_text, line.role) if which < len(pieces) else []
+    return highlight(pieces[which], context.search_text, line.role) if which < len(pieces) else []
 
 
 def highlight(text: str, find: str, role: str) -> Line:
@@ -307,6 +307,6 @@ def log_facts(lines: list[LogLine]) -> frozenset[str]:
     return frozenset(facts | ({"levels"} if any(line.level for line in lines) else set()))
 
 
-def log_lead(line: LogLine, scene: CellContext) -> Line:
+def log_lead(line: LogLine, context: CellContext) -> Line:
     """Sign before a line, which shows its level without colour too."""
-    return [({"error": scene.glyphs.state("dead"), "warn": "!"}.get(line.level, " "), line.role)]
+    return [({"error": context.glyphs.state("dead"), "warn": "!"}.get(line.level, " "), line.role)]

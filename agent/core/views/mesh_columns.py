@@ -35,37 +35,37 @@ def state_counts(row: MeshRow, glyphs: Glyphs = UNICODE) -> Line:
     return out[:-1]
 
 
-def _name(row: MeshRow, scene: CellContext, cells: int) -> Line:
-    return [(elide(row.name, cells, scene.glyphs.ellipsis), "name")]
+def _name(row: MeshRow, context: CellContext, cells: int) -> Line:
+    return [(elide(row.name, cells, context.glyphs.ellipsis), "name")]
 
 
-def _nodes(row: MeshRow, scene: CellContext, cells: int) -> Line:
+def _nodes(row: MeshRow, context: CellContext, cells: int) -> Line:
     total = row.total
     return [(formatting.UNKNOWN if total is None else f"{total:.0f}", "soft" if total is None else "text")]
 
 
-def _states(row: MeshRow, scene: CellContext, cells: int) -> Line:
-    found = state_counts(row, scene.glyphs)
+def _states(row: MeshRow, context: CellContext, cells: int) -> Line:
+    found = state_counts(row, context.glyphs)
     while found and line_width(found) > cells:  # drops healthy states first; troubled ones stand last
         found = found[2:]
     return found or [(formatting.UNKNOWN, "soft")]
 
 
-def _publisher(row: MeshRow, scene: CellContext, cells: int) -> Line:
+def _publisher(row: MeshRow, context: CellContext, cells: int) -> Line:
     if not row.publisher:
         return [(formatting.UNKNOWN, "soft")]
-    return [(elide(row.publisher_short, cells, scene.glyphs.ellipsis), "text")]
+    return [(elide(row.publisher_short, cells, context.glyphs.ellipsis), "text")]
 
 
-def _lease(row: MeshRow, scene: CellContext, cells: int) -> Line:
-    text = row.lease_text(scene.now)
+def _lease(row: MeshRow, context: CellContext, cells: int) -> Line:
+    text = row.lease_text(context.now)
     plain = text[:1].isdigit()
     role = "text" if plain else "soft" if text == formatting.UNKNOWN else "hot"
-    return [(elide(f"{scene.glyphs.lease} {text}" if plain else text, cells), role)]
+    return [(elide(f"{context.glyphs.lease} {text}" if plain else text, cells), role)]
 
 
 def _figure(key: str) -> MeshCell:
-    def cell(row: MeshRow, scene: CellContext, cells: int) -> Line:
+    def cell(row: MeshRow, context: CellContext, cells: int) -> Line:
         value = row.figure(key)
         return [
             (formatting.UNKNOWN if value is None else f"{value:.0f}", "soft" if value is None else "text")
@@ -75,24 +75,24 @@ def _figure(key: str) -> MeshCell:
 
 
 def _load(key: str) -> MeshCell:
-    def cell(row: MeshRow, scene: CellContext, cells: int) -> Line:
+    def cell(row: MeshRow, context: CellContext, cells: int) -> Line:
         value = None if row.expired else row.figure(key)
         return [(formatting.share(value), load_role(value))]
 
     return cell
 
 
-def _rtt(row: MeshRow, scene: CellContext, cells: int) -> Line:
+def _rtt(row: MeshRow, context: CellContext, cells: int) -> Line:
     value = row.figure("rtt_ms")
     return [(formatting.rtt(value), "soft" if value is None else "text")]
 
 
 def _word(key: str) -> MeshCell:
-    def cell(row: MeshRow, scene: CellContext, cells: int) -> Line:
+    def cell(row: MeshRow, context: CellContext, cells: int) -> Line:
         text = "" if key == "route" and row.expired else row.text(key)
         return [
             (
-                elide(text, cells, scene.glyphs.ellipsis) if text else formatting.UNKNOWN,
+                elide(text, cells, context.glyphs.ellipsis) if text else formatting.UNKNOWN,
                 "text" if text else "soft",
             )
         ]
@@ -100,18 +100,18 @@ def _word(key: str) -> MeshCell:
     return cell
 
 
-def _age(row: MeshRow, scene: CellContext, cells: int) -> Line:
-    return [(formatting.age(row.age_ms(scene.now)), "text")]
+def _age(row: MeshRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.age(row.age_ms(context.now)), "text")]
 
 
-def _mine(row: MeshRow, scene: CellContext) -> bool:
-    return bool(scene.own_mesh) and row.name == scene.own_mesh
+def _mine(row: MeshRow, context: CellContext) -> bool:
+    return bool(context.own_mesh) and row.name == context.own_mesh
 
 
-def _notes(row: MeshRow, scene: CellContext, cells: int) -> Line:
+def _notes(row: MeshRow, context: CellContext, cells: int) -> Line:
     out: Line = []
     room = cells
-    for mark in row.marks(scene.now, _mine(row, scene)):
+    for mark in row.marks(context.now, _mine(row, context)):
         if mark.word in ("EXPIRED", "no publisher"):
             continue  # the lease column shows it
         size = width(mark.word) + (2 if out else 0)
@@ -122,9 +122,11 @@ def _notes(row: MeshRow, scene: CellContext, cells: int) -> Line:
     return out
 
 
-def _notes_ideal(row: MeshRow, scene: CellContext) -> int:
+def _notes_ideal(row: MeshRow, context: CellContext) -> int:
     words = [
-        m.word for m in row.marks(scene.now, _mine(row, scene)) if m.word not in ("EXPIRED", "no publisher")
+        m.word
+        for m in row.marks(context.now, _mine(row, context))
+        if m.word not in ("EXPIRED", "no publisher")
     ]
     return sum(width(word) + 2 for word in words) - 2
 

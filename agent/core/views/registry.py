@@ -148,10 +148,10 @@ class ViewSpec(msgspec.Struct, frozen=True):
         their zone. `wall_ms`: the time now, without which every time has its date."""
         model = _SOURCE_MODELS[self.source]
         facts = model.facts(list(items), me)
-        scene = CellContext(now, me, None, facts=facts, zoned=zoned, wall_ms=wall_ms)
+        context = CellContext(now, me, None, facts=facts, zoned=zoned, wall_ms=wall_ms)
         shown = [c for c in self.columns if not c.needs or c.needs in facts]
         titles = [column.title or column.key.upper() for column in shown]
-        rows = [[_cell(column, item, scene) for column in shown] for item in items]
+        rows = [[_cell(column, item, context) for column in shown] for item in items]
         details = [model.detail(item, now) for item in items] if explained else []
         if any(details):
             titles.append(EXPLANATION)
@@ -176,9 +176,9 @@ EXPLANATION = "REASON"
 """Title of the column for the line that the console shows below a row."""
 
 
-def _cell(column: Column[Any], item: Any, scene: CellContext) -> str:
+def _cell(column: Column[Any], item: Any, context: CellContext) -> str:
     cells = column.widths[0] if column.key == "cpu" else 4096 if column.ideal else column.widths[-1]
-    return " ".join(line_text(column.cell(item, scene, cells)).split())
+    return " ".join(line_text(column.cell(item, context, cells)).split())
 
 
 VIEWS: dict[str, ViewSpec] = {

@@ -88,7 +88,7 @@ class Column(Generic[T]):
 
 def hidden(key: str, kind: Kind, about: str, value: Callable[[T, float], Value]) -> Column[T]:
     """Returns a column for filters and sorting that the table doesn't show."""
-    return Column(key, "", kind, (1,), 99, lambda item, scene, cells: [], value, about, needs=HIDDEN_FACT)
+    return Column(key, "", kind, (1,), 99, lambda item, context, cells: [], value, about, needs=HIDDEN_FACT)
 
 
 def shown_column(column: Column[T]) -> Column[T]:
@@ -111,10 +111,10 @@ def shown_column(column: Column[T]) -> Column[T]:
         column,
         title=column.key.upper(),
         widths=(max(4, len(column.key)),) if figure else (max(8, len(column.key)), 40),
-        cell=lambda item, scene, cells: [
-            (elide(said(item, scene.now), cells, scene.glyphs.ellipsis), "text")
+        cell=lambda item, context, cells: [
+            (elide(said(item, context.now), cells, context.glyphs.ellipsis), "text")
         ],
-        ideal=None if figure else lambda item, scene: width(said(item, scene.now)),
+        ideal=None if figure else lambda item, context: width(said(item, context.now)),
         right=figure,
     )
 
@@ -140,9 +140,9 @@ def text_cell(
 ) -> Callable[[T, CellContext, int], Line]:
     """Returns a cell of one text, `–` if it is empty. `cut` shortens it."""
 
-    def cell(item: T, scene: CellContext, cells: int) -> Line:
+    def cell(item: T, context: CellContext, cells: int) -> Line:
         text = of(item)
-        return [(cut(text, cells, scene.glyphs.ellipsis), role)] if text else [(formatting.UNKNOWN, "soft")]
+        return [(cut(text, cells, context.glyphs.ellipsis), role)] if text else [(formatting.UNKNOWN, "soft")]
 
     return cell
 
@@ -152,14 +152,14 @@ def time_column(
 ) -> Column[T]:
     """Returns the column TIME. It has room for dates if a row needs one."""
 
-    def cell(item: T, scene: CellContext, cells: int) -> Line:
+    def cell(item: T, context: CellContext, cells: int) -> Line:
         at = at_ms(item)
-        text = scene.time_text(at)
+        text = context.time_text(at)
         return [(text.rjust(min(cells, DATED_CELLS)) if width(text) <= cells else formatting.clock(at), role)]
 
     return Column(
         "time", "TIME", "number", (8, DATED_CELLS), priority, cell, lambda item, now: at_ms(item), about,
-        ideal=lambda item, scene: width(scene.time_text(at_ms(item))), grows=(priority,),
+        ideal=lambda item, context: width(context.time_text(at_ms(item))), grows=(priority,),
     )  # fmt: skip
 
 
@@ -181,7 +181,7 @@ _LAST = 1000
 def layout(
     columns: Sequence[Column[T]],
     cells: int,
-    scene: CellContext,
+    context: CellContext,
     sample: Iterable[T],
     left: int = 3,
     gap: int = 1,
@@ -191,11 +191,11 @@ def layout(
 
     No column displaces one with a lower priority number. The order on screen is that of `columns`.
     """
-    wanted = [column for column in columns if not column.needs or column.needs in scene.facts]
+    wanted = [column for column in columns if not column.needs or column.needs in context.facts]
     items = list(sample)
     room = cells - left
     chosen: dict[str, int] = {}
-    turns = {c.key: min(c.priority, 1) if c.urgent in scene.facts else c.priority for c in wanted}
+    turns = {c.key: min(c.priority, 1) if c.urgent in context.facts else c.priority for c in wanted}
     levels = sorted({_LAST, *turns.values()} | {turn for column in wanted for turn in column.grows})
     for level in levels:
         for column in wanted:
@@ -215,7 +215,7 @@ def layout(
                 if turn != level or have is None:
                     continue
                 if column.ideal is not None:
-                    content = max((column.ideal(item, scene) for item in items), default=have)
+                    content = max((column.ideal(item, context) for item in items), default=have)
                     target = max(have, min(target, content, have + room))
                 if have < target <= have + room:
                     room -= target - have

@@ -25,7 +25,7 @@ from agent.engine.node_chains import NodeChains
 from agent.exec.jobs.job_state import (
     STEP_KIND,
     HostStep,
-    JobBook,
+    KnownJobs,
     Progress,
     next_hosts,
     pick_carrier,
@@ -85,7 +85,7 @@ class JobManager:
         self._chains = chains
         self._host_services = host_services
         self.folder = context.place.path / "jobs"
-        self._book = JobBook()
+        self._known_jobs = KnownJobs()
         self._read_ids: dict[bytes, int] = {}
         self._round: HostRound | None = None
         self._carrying: asyncio.Task[None] | None = None
@@ -103,9 +103,9 @@ class JobManager:
         return self._round is not None and self._round.is_rebooting
 
     @property
-    def progress(self) -> JobBook:
+    def progress(self) -> KnownJobs:
         self._read_chain()
-        return self._book
+        return self._known_jobs
 
     # --- news
 
@@ -158,7 +158,7 @@ class JobManager:
                 if stored.record.kind == STEP_KIND:
                     with contextlib.suppress(RemoteError):
                         stamp = parse_stamp(body.get("hlc"))
-                        self._book.apply(Position(*stamp, node_id(feed.writer), stored.record.id), body)
+                        self._known_jobs.apply(Position(*stamp, node_id(feed.writer), stored.record.id), body)
             self._read_ids[feed.writer] = feed.head.id
 
     async def _commit(self, step: HostStep) -> None:

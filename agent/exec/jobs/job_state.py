@@ -62,7 +62,7 @@ class Progress(msgspec.Struct):
         return {host for host, step in self.steps.items() if not step.ended and host not in self.failed}
 
 
-class JobBook:
+class KnownJobs:
     """Progress of all jobs, by id."""
 
     def __init__(self) -> None:

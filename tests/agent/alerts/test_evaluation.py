@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_record import CLOSED_KEPT_MS, Alert, AlertBook, Match, new_alert_id
+from agent.alerts.alert_record import CLOSED_KEPT_MS, Alert, KnownAlerts, Match, new_alert_id
 from agent.alerts.evaluation import FIRING, FLAPPING_CALM_S, OVER, Evaluation, Now, Rule, mark_notified
 from agent.core.chain.hlc import Position
 
@@ -17,10 +17,10 @@ START_MS = 1_750_000_000_000
 
 
 class Play:
-    """One node that tells, its book, and a clock."""
+    """One node that tells, its known_alerts, and a clock."""
 
     def __init__(self, **rule: Any) -> None:
-        self.book = AlertBook()
+        self.known_alerts = KnownAlerts()
         self.now_s = 100.0
         self.hushed = False
         self.acked: Collection[str] = ()
@@ -30,7 +30,9 @@ class Play:
 
     def another(self, node: int = 1, **rule: Any) -> Evaluation:
         """A node that knows what the chain says."""
-        self.due = Evaluation(self.book, lambda key, began_ms: new_alert_id("alpha", key, began_ms, node))
+        self.due = Evaluation(
+            self.known_alerts, lambda key, began_ms: new_alert_id("alpha", key, began_ms, node)
+        )
         self.due.set_rules([Rule(DOWN[0], **rule)])
         return self.due
 
@@ -49,25 +51,27 @@ class Play:
         self.now_s += after_s
         said: list[str] = []
         for alert in self.due.due_changes(self.now, lambda name: True, lambda key, match: self.hushed):
-            self.book.put(alert)
+            self.known_alerts.put(alert)
         while True:
             words, changed = self.due.due_notifications(
                 self.now, lambda name: True, lambda alert: self.hushed, self.acked
             )
             for alert in changed:
-                self.book.put(alert)
+                self.known_alerts.put(alert)
             if fails or not words:
                 return said
             for alert, word in words:
                 said.append(word)
                 self.words.append((alert.id, word))
                 now_ms = self.now.ms
-                self.book.put(mark_notified(self.book.alerts[alert.id], word, by="a", left=(), now_ms=now_ms))
+                self.known_alerts.put(
+                    mark_notified(self.known_alerts.alerts[alert.id], word, by="a", left=(), now_ms=now_ms)
+                )
 
     @property
     def alert(self) -> Alert:
         """The newest one."""
-        found = self.book.latest(DOWN)
+        found = self.known_alerts.latest(DOWN)
         assert found is not None
         return found
 
@@ -226,21 +230,21 @@ def test_partly_failed_notification_is_retried_for_the_missing_receivers() -> No
     play = Play()
     play.dead()
     play.turn(fails=True)
-    play.book.put(mark_notified(play.alert, FIRING, by="a", left=["mail"], now_ms=play.now.ms))
+    play.known_alerts.put(mark_notified(play.alert, FIRING, by="a", left=["mail"], now_ms=play.now.ms))
     words, _ = play.due.due_notifications(play.now, lambda name: True, lambda alert: False, ())
     assert [(alert.left, word) for alert, word in words] == [(["mail"], FIRING)]
 
 
 def test_alert_book_with_unordered_records_keeps_the_newest() -> None:
-    book = AlertBook()
+    known_alerts = KnownAlerts()
     first = Alert(id="a1", name="x", row="r", subject="s", began_ms=1)
     later = msgspec.structs.replace(first, told_ms=5)
     for at, alert in ((2, later), (1, first)):
-        book.apply(Position(at, 0, 1, at), {"alerts": [msgspec.to_builtins(alert), {"nonsense": 1}]})
-    assert book.alerts["a1"].told_ms == 5
-    book.put(msgspec.structs.replace(later, over_ms=6, told_over_ms=7))
-    book.prune(CLOSED_KEPT_MS + 100)
-    assert book.alerts == {} and book.all_firing() == []
+        known_alerts.apply(Position(at, 0, 1, at), {"alerts": [msgspec.to_builtins(alert), {"nonsense": 1}]})
+    assert known_alerts.alerts["a1"].told_ms == 5
+    known_alerts.put(msgspec.structs.replace(later, over_ms=6, told_over_ms=7))
+    known_alerts.prune(CLOSED_KEPT_MS + 100)
+    assert known_alerts.alerts == {} and known_alerts.all_firing() == []
 
 
 def test_lasting_alert_is_written_again_before_chains_drop_it() -> None:
@@ -248,12 +252,14 @@ def test_lasting_alert_is_written_again_before_chains_drop_it() -> None:
     play.dead()
     play.turn()
     hour_ms = 3600 * 1000
-    play.book.apply(Position(play.now.ms, 0, 1, 1), {"alerts": [msgspec.to_builtins(play.alert)]})
+    play.known_alerts.apply(Position(play.now.ms, 0, 1, 1), {"alerts": [msgspec.to_builtins(play.alert)]})
     written = []
     for hour in range(1, 60):
         now = Now(play.now_s + 3600 * hour, play.now.ms + hour_ms * hour)
         _, changed = play.due.due_notifications(now, lambda name: True, lambda alert: False, ())
         for alert in changed:
             written.append(hour)
-            play.book.apply(Position(now.ms, 0, 1, 1 + hour), {"alerts": [msgspec.to_builtins(alert)]})
+            play.known_alerts.apply(
+                Position(now.ms, 0, 1, 1 + hour), {"alerts": [msgspec.to_builtins(alert)]}
+            )
     assert written == [25, 50]

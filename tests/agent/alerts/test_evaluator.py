@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from agent.alerts import delivery, evaluator, recent_starts
-from agent.alerts.alert_record import Alert, AlertBook
+from agent.alerts.alert_record import Alert, KnownAlerts
 from agent.alerts.alert_silence import alert_locator
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.partition import MeshSight
@@ -59,7 +59,7 @@ class Mesh:
         self.answers = True
         pool = SimpleNamespace(swim=self.swim, flush=lambda: None)
         self.spec = {alert.name: alert for alert in read_spec(spec).alert}
-        self.book, self.contacts = AlertBook(), Receivers(tmp_path)
+        self.known_alerts, self.contacts = KnownAlerts(), Receivers(tmp_path)
         self.is_settled, self.start_timeouts_s = True, dict[str, float]()
         monkeypatch.setattr(evaluator, "POLL_EVERY_S", dict.fromkeys(VIEWS, 0.01))
         monkeypatch.setattr(evaluator, "ENDS_WAIT_S", 0.05)
@@ -157,7 +157,7 @@ class Mesh:
 
     async def commit(self, alerts: Iterable[Any]) -> None:
         for alert in alerts:
-            self.book.put(alert)
+            self.known_alerts.put(alert)
 
     def emit(self, *about: Any) -> None: ...
 
@@ -297,7 +297,7 @@ async def test_host_that_is_missed_after_maintenance_is_one_message(
         mesh.planned = {id_text(2)}
         mesh.run_daemons(2, *NAMES, state="failed")
         mesh.change("draining", 2)
-        while not mesh.book.all_firing():  # noqa: ASYNC110
+        while not mesh.known_alerts.all_firing():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         assert await mesh.messages(0) == []
         mesh.daemons.clear()
@@ -350,7 +350,7 @@ async def test_crashing_daemon_is_one_message_whatever_shows_it(
         mesh.crash(2, "web")
         ((_, state, text),) = await mesh.messages(1)
         assert state == "firing" and "web" in text
-        assert len(mesh.book.all_firing()) == 3
+        assert len(mesh.known_alerts.all_firing()) == 3
 
 
 @in_loop
@@ -424,13 +424,13 @@ async def test_end_that_others_are_sending_is_not_sent_again_by_a_node_that_was_
         mesh.answers = True
         about: Any = {"name": "host down", "row": id_text(2), "subject": "n2", "node": "n2", "cause": "dead"}
         dead = Alert(id="theirs", node_id=id_text(2), began_ms=1, told_ms=1, by="n3", owed=True, **about)
-        mesh.book.put(dead)  # the others have sent this
+        mesh.known_alerts.put(dead)  # the others have sent this
         mesh.change("alive", 2)
         assert await mesh.messages(0) == []
         mesh.change("alive", 3, 4, 5)
         await asyncio.sleep(0.1)
         if sent_by_others:
-            mesh.book.put(msgspec.structs.replace(dead, over_ms=2, told_over_ms=3, by="n3"))
+            mesh.known_alerts.put(msgspec.structs.replace(dead, over_ms=2, told_over_ms=3, by="n3"))
         ends = [text.partition(" after ")[0] for _, _, text in await mesh.messages(2 - sent_by_others)]
         assert sorted(ends) == ["n1 sees its mesh again", "n2 is back"][: 2 - sent_by_others]
 
@@ -448,7 +448,7 @@ async def test_node_alone_that_reaches_nobody_drops_what_it_had_to_say_of_others
         mesh.answers = mesh.receivers_work = True
         mesh.change("alive", *others)
         assert await mesh.messages(0) == []
-        assert mesh.book.all_firing() == []
+        assert mesh.known_alerts.all_firing() == []
 
 
 def mute(mesh: Mesh, alert: Alert, how: str) -> None:
@@ -472,7 +472,7 @@ async def test_muted_death_of_a_host_does_not_mute_the_crash_of_its_daemon(
         mesh.lose_daemons(2)
         mesh.change("dead", 2)
         assert len(await mesh.messages(1)) == 1
-        (alert,) = mesh.book.all_firing()
+        (alert,) = mesh.known_alerts.all_firing()
         mute(mesh, alert, how)
         await mesh.messages(0)
         mesh.run_daemons(2, "api", state="starting")
@@ -494,11 +494,11 @@ async def test_silenced_death_of_a_host_is_not_told_again_by_its_daemons(
         assert await mesh.messages(0) == []
         mesh.change("dead", 2)
         assert len(await mesh.messages(1)) == 1
-        (alert,) = mesh.book.all_firing()
+        (alert,) = mesh.known_alerts.all_firing()
         mute(mesh, alert, how)
         mesh.lose_daemons(2)  # the others find out later what ran there
         assert await mesh.messages(0) == []
-        assert len(mesh.book.all_firing()) == 2
+        assert len(mesh.known_alerts.all_firing()) == 2
 
 
 @pytest.mark.parametrize("how", ["ack", "silence"])
@@ -509,13 +509,13 @@ async def test_muted_trouble_of_a_host_does_not_mute_its_death(
     async with Mesh(monkeypatch, tmp_path, rule("not alive", "fleet !state:alive")) as mesh:
         mesh.change("degraded", 2)
         assert len(await mesh.messages(1)) == 1
-        (alert,) = mesh.book.all_firing()
+        (alert,) = mesh.known_alerts.all_firing()
         mute(mesh, alert, how)
         assert await mesh.messages(0) == []
         mesh.change("dead", 2)
         said = [text for _, state, text in await mesh.messages(1) if state == "firing"]
         assert said == ["n2 is dead: no answer"]
-        (new,) = mesh.book.all_firing()
+        (new,) = mesh.known_alerts.all_firing()
         assert new.id != alert.id and not new.quiet
         mute(mesh, new, "silence")
         mesh.change("dead", 2)

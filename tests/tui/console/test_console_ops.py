@@ -186,7 +186,7 @@ def test_refusal_is_shown_in_full_and_stays_until_looked_at(tmp_path: Path) -> N
             await here.shows("1 rows saved to")
             [kept] = json.loads(next(tmp_path.iterdir()).read_text("utf-8"))
             assert (kept["op"], kept["result"]) == ("kill", "refused") and kept["at_ms"] > 10**12
-            assert all(entry.seen for entry in here.app.ops.book.entries)
+            assert all(entry.seen for entry in here.app.ops.sent.entries)
 
     asyncio.run(main())
 

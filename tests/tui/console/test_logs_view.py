@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.views.logs import LogBook, LogSource
+from agent.core.views.logs import LogBuffer, LogSource
 from agent.core.views.safe_text import fold, width
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import event
@@ -27,7 +27,7 @@ from tests.tui.console.fake_client import event
     ],
 )
 def test_colours_of_a_log_are_not_shown(line: str, shown: str, esc: str) -> None:
-    book = LogBook()
+    book = LogBuffer()
     book.add(LogSource("a", "n", daemon="web"), {"at_ms": 1, "line": line.format(esc=esc)})
     assert book.newest()[0].text == shown
 

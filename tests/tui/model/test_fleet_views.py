@@ -18,7 +18,7 @@ from agent.core.views.glyphs import ASCII, UNICODE
 from agent.core.views.locator import Locator
 from agent.core.views.logs import (
     LEVELS,
-    LogBook,
+    LogBuffer,
     LogSource,
     highlight,
     min_level,
@@ -231,14 +231,14 @@ def test_level_is_empty_without_one_in_the_line(line: str, level: str) -> None:
 
 
 def test_lines_of_several_logs_stand_in_order_of_time() -> None:
-    book, cache = LogBook(), LogSource("a1", "alpha.broker.a1", "alpha", "cache")
+    book, cache = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha", "cache")
     for at, source in ((5, WEB), (1, cache), (3, WEB), (2, cache), (4, cache)):
         book.add(source, {"at_ms": at, "line": str(at)})
     assert [line.text for line in book.newest()] == ["1", "2", "3", "4", "5"]
 
 
 def test_log_keeps_its_bound_and_the_newest_lines() -> None:
-    book = LogBook(kept=100)
+    book = LogBuffer(kept=100)
     for at in range(1_000):
         book.add(WEB, {"at_ms": at, "line": str(at)})
     assert len(book.lines) <= 113 and [line.text for line in book.newest()] == [
@@ -247,7 +247,7 @@ def test_log_keeps_its_bound_and_the_newest_lines() -> None:
 
 
 def test_log_followed_again_repeats_and_loses_no_line() -> None:
-    book = LogBook()
+    book = LogBuffer()
     lines = [{"at_ms": at // 2, "line": "same" if at < 4 else f"{at}"} for at in range(8)]
     for line in lines[:6]:
         book.add(WEB, line)
@@ -257,7 +257,7 @@ def test_log_followed_again_repeats_and_loses_no_line() -> None:
 
 
 def test_hostile_line_moves_no_cursor_and_is_bounded() -> None:
-    book = LogBook()
+    book = LogBuffer()
     book.add(WEB, {"at_ms": 1, "line": "\x1b[2J\x1b]0;x\x07[bold]red\u202e\r\n\x1b[31mz" + "a" * 100_000})
     [line] = book.newest()
     assert "\x1b" not in line.text and "\u202e" not in line.text and "\n" not in line.text
@@ -280,7 +280,7 @@ def test_locator_of_logs_names_what_is_followed_and_narrows_by_level() -> None:
 
 
 def test_log_of_a_node_names_the_daemons_and_nodes_of_its_events() -> None:
-    book, node = LogBook(), LogSource("a1", "alpha.broker.a1", "alpha")
+    book, node = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha")
     began = {"at_ms": 1, "kind": "daemon.started", "node": node.node, "node_id": "a1", "daemon": "web"}
     book.add(node, began)
     book.add(WEB, began)

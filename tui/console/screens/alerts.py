@@ -23,18 +23,18 @@ class AlertsView(FleetAnswersView):
     noun = ("alert", "alerts")
     unknown = "is too old for alerts: update it"
     beats = 2
-    book: alerts.Alerts
+    model: alerts.Alerts
     facts = staticmethod(alerts.alert_facts)
 
     @staticmethod
-    def lead(item: AlertRow, scene: CellContext) -> Line:
-        return alerts.alert_lead(item, scene.glyphs)
+    def lead(item: AlertRow, context: CellContext) -> Line:
+        return alerts.alert_lead(item, context.glyphs)
 
-    def new_book(self, deck: QuarterdeckApp) -> alerts.Alerts:
+    def new_model(self, app: QuarterdeckApp) -> alerts.Alerts:
         return alerts.Alerts()
 
     def summary(self) -> Line:
-        return alerts.counts_line(self.book.counts(self._mesh()))
+        return alerts.counts_line(self.model.counts(self._mesh()))
 
     def nothing(self) -> list[Line]:
         return [
@@ -44,6 +44,6 @@ class AlertsView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return AlertsView(deck)
+    return AlertsView(app)

@@ -29,15 +29,15 @@ class AuditView(FleetAnswersView):
     lead = staticmethod(audit.audit_lead)
     facts = staticmethod(audit.audit_facts)
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self._records: dict[str, AuditHistory] = {}
 
     async def ask(self, client: Any) -> dict[str, Any]:
         """Loads the newest records of every mesh and joins them to the ones that are there; loads all if there is a
         gap."""
-        names = {row.id: row.name for row in self.deck.fleet.rows.values()}
-        told, quiet = await ask_meshes(self.deck, client, self._mesh(), self._of)
+        names = {row.id: row.name for row in self.app.fleet.rows.values()}
+        told, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
         held = [record for mesh, record in self._records.items() if mesh in told or mesh in quiet]
         by = next(iter(told.values())).answered_by if len(told) == 1 else ""
         return {
@@ -56,31 +56,31 @@ class AuditView(FleetAnswersView):
 
     def other_mesh(self) -> None:
         """Called when another mesh is shown."""
-        self.deck.audit.clear()
+        self.app.audit.clear()
         self._fresh()
 
     def _alone(self) -> str:
         """Returns the attached mesh where other meshes can't be asked and none is named."""
-        deck = self.deck
-        return deck.fleet.mesh if deck.options.elsewhere is None and self._mesh() is None else ""
+        app = self.app
+        return app.fleet.mesh if app.options.elsewhere is None and self._mesh() is None else ""
 
     def summary(self) -> Line:
-        out = self.deck.audit.summary()
-        if (mesh := self._alone()) and self.deck.audit.answered_at is not None:
+        out = self.app.audit.summary()
+        if (mesh := self._alone()) and self.app.audit.answered_at is not None:
             return [(f"of {mesh}", "accent"), *([("  ", "text"), *out] if out else [])]
         return out
 
     def row(self) -> NodeRow | None:
         entry: audit.AuditRow | None = self.table.current
-        return None if entry is None else self.deck.fleet.rows.get(entry.text("target"))
+        return None if entry is None else self.app.fleet.rows.get(entry.text("target"))
 
     def do_open(self) -> None:
         """Shows what an applied spec changed, or what a failed command printed; for any other op the page of its node."""
         entry: audit.AuditRow | None = self.table.current
         if entry is not None and entry.spec_id:
-            self.deck.specs.applied.show(entry.mesh, entry.spec_id)
+            self.app.specs.applied.show(entry.mesh, entry.spec_id)
         elif entry is not None and entry.output_log:
-            self.deck.visit("logs", sources_locator([entry.output_log]))
+            self.app.visit("logs", sources_locator([entry.output_log]))
         else:
             super().do_open()
 
@@ -98,6 +98,6 @@ class AuditView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return AuditView(deck)
+    return AuditView(app)

@@ -40,12 +40,17 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
     view = ""
     """The name in the registry of views."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         super().__init__(id=f"view-{self.view}")
-        self.deck = deck
+
+    @property
+    def app(self) -> QuarterdeckApp:  # type: ignore[override]
+        """The console that this view belongs to, also before the view is mounted."""
+        return self._app
 
     def on_mount(self) -> None:
-        self.call_after_refresh(self.deck.arrive)
+        self.call_after_refresh(self.app.arrive)
 
     @property
     def locator(self) -> Locator:
@@ -110,11 +115,11 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         """Opens what the selected row stands for."""
         row = self.row()
         if (place := self.opens()) is not None:
-            self.deck.led.open(place.view or self.view, place)
+            self.app.led.open(place.view or self.view, place)
         elif row is None:
-            self.deck.say("nothing selected to open")
+            self.app.say("nothing selected to open")
         else:
-            self.deck.visit(self.deck.view_name, node=row.id)
+            self.app.visit(self.app.view_name, node=row.id)
 
     def targets(self) -> list[NodeRow]:
         """Returns the nodes that an op acts on, without missing ones, which can't receive it."""
@@ -176,7 +181,7 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
 
     def _copy(self, text: str) -> None:
         if text:
-            self.deck.say(f"{copy(self.deck, text)}: {shorten(' '.join(text.split()), 60)}")
+            self.app.say(f"{copy(self.app, text)}: {shorten(' '.join(text.split()), 60)}")
 
     def name_text(self) -> str:
         """Returns the text that `y` copies: the name of the selected row."""

@@ -28,14 +28,14 @@ class ChainsView(FleetAnswersView):
     facts = staticmethod(chains.chain_facts)
 
     @staticmethod
-    def detail(item: chains.ChainRow, scene: CellContext) -> str:
-        return item.detail(scene.now)
+    def detail(item: chains.ChainRow, context: CellContext) -> str:
+        return item.detail(context.now)
 
     async def ask(self, client: Any) -> dict[str, Any]:
-        return await ask_chains(self.deck, client, self._mesh())
+        return await ask_chains(self.app, client, self._mesh())
 
     def summary(self) -> Line:
-        return self.deck.chains.summary()
+        return self.app.chains.summary()
 
     def opens(self) -> Locator | None:
         chain: chains.ChainRow | None = self.table.current
@@ -45,7 +45,7 @@ class ChainsView(FleetAnswersView):
         """Returns None: a chain has several nodes."""
 
     def nothing(self) -> list[Line]:
-        mesh = self._mesh() or self.deck.fleet.mesh
+        mesh = self._mesh() or self.app.fleet.mesh
         return [
             [(f"   {mesh or 'this mesh'} stores no chains or files", "text")],
             [("   qd put FILE", "name"), (" stores a file,  ", "soft"), ("[[chain]]", "name"),
@@ -53,6 +53,6 @@ class ChainsView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return ChainsView(deck)
+    return ChainsView(app)

@@ -24,12 +24,12 @@ class ChangesView(FleetAnswersView):
     lead = staticmethod(changes.change_lead)
     facts = staticmethod(changes.change_facts)
 
-    def new_book(self, deck: QuarterdeckApp) -> Any:
+    def new_model(self, app: QuarterdeckApp) -> Any:
         return changes.Changes()
 
     async def ask(self, client: Any) -> dict[str, Any]:
         """Asks every mesh: only its own nodes know its changes."""
-        told, quiet = await ask_meshes(self.deck, client, self._mesh(), lambda of, mesh: of.changes(mesh))
+        told, quiet = await ask_meshes(self.app, client, self._mesh(), lambda of, mesh: of.changes(mesh))
         silent = [name for answer in told.values() for name in answer["silent"]]
         by = next(iter(told.values()))["answered_by"] if len(told) == 1 else ""
         return {
@@ -45,6 +45,6 @@ class ChangesView(FleetAnswersView):
         ]
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return ChangesView(deck)
+    return ChangesView(app)

@@ -34,16 +34,16 @@ class DaemonsView(FleetAnswersView):
     facts = staticmethod(daemon_columns.daemon_facts)
 
     @staticmethod
-    def lead(item: DaemonRow, scene: CellContext) -> Line:
-        return daemon_columns.daemon_lead(item, scene.glyphs)
+    def lead(item: DaemonRow, context: CellContext) -> Line:
+        return daemon_columns.daemon_lead(item, context.glyphs)
 
     @staticmethod
-    def detail(item: DaemonRow, scene: CellContext) -> str:
-        return item.detail(scene.now)
+    def detail(item: DaemonRow, context: CellContext) -> str:
+        return item.detail(context.now)
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
-        self.services = ServicePoll(deck, lambda: self.poll.beat(now_please=True))
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
+        self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
 
     async def ask(self, client: Any) -> Any:
         """Returns the daemons at once, with the services that were last reported."""
@@ -59,7 +59,7 @@ class DaemonsView(FleetAnswersView):
         """Switches between all services, and daemons and trouble only."""
         self.services.every = not self.services.every
         self.services.forget()
-        self.deck.say(
+        self.app.say(
             "loading everything that runs…"
             if self.services.every
             else "daemons, and other services in trouble"
@@ -76,8 +76,8 @@ class DaemonsView(FleetAnswersView):
     def summary(self) -> Line:
         """Returns how many rows begin with each sign: `●30 ◐1 ✕1`."""
         found: dict[str, tuple[int, str]] = {}
-        for group in self.deck.daemons.by_state(self._mesh()):
-            [(sign, role)] = daemon_columns.daemon_lead(group[0], self.deck.glyphs)
+        for group in self.app.daemons.by_state(self._mesh()):
+            [(sign, role)] = daemon_columns.daemon_lead(group[0], self.app.glyphs)
             found[sign] = found.get(sign, (0, role))[0] + len(group), role
         out: Line = []
         for sign, (count, role) in found.items():
@@ -107,10 +107,10 @@ class DaemonsView(FleetAnswersView):
         """Opens the page of the daemon's node, or of the first one that should run it and can't."""
         daemon: DaemonRow | None = self.table.current
         nodes = (daemon.node_id, *daemon.barred_nodes) if daemon is not None else ()
-        if (row := next(filter(None, map(self.deck.fleet.find, nodes)), None)) is None:
-            self.deck.say("its node is not shown")
+        if (row := next(filter(None, map(self.app.fleet.find, nodes)), None)) is None:
+            self.app.say("its node is not shown")
         else:
-            self.deck.visit(self.view, node=row.id)
+            self.app.visit(self.view, node=row.id)
 
     def daemon_targets(self) -> list[DaemonRow]:
         return [daemon for daemon in self.table.targets() if daemon.state]
@@ -120,7 +120,7 @@ class DaemonsView(FleetAnswersView):
         return f"{daemon.node}/{daemon.op_name}"
 
     def nothing(self) -> list[Line]:
-        key = self.deck.key_of
+        key = self.app.key_of
         if self.services.every:
             return [[("   no services run on the nodes that answer", "text")]]
         return [
@@ -130,6 +130,6 @@ class DaemonsView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return DaemonsView(deck)
+    return DaemonsView(app)

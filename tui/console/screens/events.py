@@ -44,21 +44,21 @@ class EventsView(JumpingTable):
 
     view = "events"
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.table = VIEWS["events"].new_table()
         self.times = []
         self._known = 0
         self.grid = TableView(
             self.table,
             lead=event_lead,
-            detail=lambda event, scene: "",
+            detail=lambda event, context: "",
             facts=lambda found: frozenset({"meshes"} if len({event.mesh for event in found}) > 1 else ()),
             old=lambda event, now: False,
             empty=self._empty,
         )
-        self.grid.clock, self.grid.wall_ms = deck.now, deck.wall_ms
-        self.grid.glyphs = deck.glyphs
+        self.grid.clock, self.grid.wall_ms = app.now, app.wall_ms
+        self.grid.glyphs = app.glyphs
 
         self.whole = Lines(self._whole, "panel")
         self.then = PageView(self._past, ground="panel")
@@ -66,10 +66,10 @@ class EventsView(JumpingTable):
         self._asked_of = ""
         """The agent that was asked for earlier events."""
         self._request: asyncio.Task[None] | None = None
-        self.overheard = RemoteEvents(deck.fleet.events)
-        self.poll = FleetPoll(deck, self, self.overheard, self.overheard.ask, self._others_told, beats=2)
+        self.overheard = RemoteEvents(app.fleet.events)
+        self.poll = FleetPoll(app, self, self.overheard, self.overheard.ask, self._others_told, beats=2)
         self.loads = PastLoads()
-        self.rewinding = LoadRewind(deck, self.loads, self._loads_came)
+        self.rewinding = LoadRewind(app, self.loads, self._loads_came)
 
     def compose(self) -> ComposeResult:
         self.body = Container(self.grid, self.then)
@@ -98,7 +98,7 @@ class EventsView(JumpingTable):
 
     def _fit(self) -> None:
         """Places that pane beside the events if there is room, else below them."""
-        beside = self.deck.size.width >= WIDE
+        beside = self.app.size.width >= WIDE
         self.body.styles.layout = "horizontal" if beside else "vertical"
         self.then.styles.width = PAST_CELLS if beside else "1fr"
         self.then.styles.height = "1fr"
@@ -113,7 +113,7 @@ class EventsView(JumpingTable):
         """Moves to the previous (-1) or next (1) event that changed the fleet; after the newest one, back to live."""
         if not self.scrubbing:
             if step > 0:
-                self.deck.say("this is the present: there is no later change")
+                self.app.say("this is the present: there is no later change")
                 return
             self._fill()
         items, order = self.table.items, self.table.order
@@ -128,7 +128,7 @@ class EventsView(JumpingTable):
             if step > 0:
                 self.move("last")
             else:
-                self.deck.say("no earlier change is stored")
+                self.app.say("no earlier change is stored")
             return
         self.follow = False
         self._show_past(True)
@@ -161,7 +161,7 @@ class EventsView(JumpingTable):
 
     def _past(self, cells: int) -> list[Line]:
         event = self.table.current
-        log = self.deck.fleet.events
+        log = self.app.fleet.events
         if event is None:
             return []
         found, moment = fleet_at_time.fleet_at(list(log.items), event.key, self._now())
@@ -171,23 +171,23 @@ class EventsView(JumpingTable):
         loads, standing = {}, ""
         if moment is not None:
             loads, standing = self.loads.at(moment, mesh), self.loads.status_text(moment, mesh)
-        agent, glyphs = self.deck.session.agent, self.deck.glyphs
+        agent, glyphs = self.app.session.agent, self.app.glyphs
         return fleet_at_time.past_lines(found, moment, agent, cells, room, glyphs, loads, standing)
 
     def _rewind(self) -> None:
         """Asks for the loads at the selected moment, unless they are known."""
         event = self.table.current
-        shown = self.scrubbing and event is not None and self.deck.view_shown() is self
+        shown = self.scrubbing and event is not None and self.app.view_shown() is self
         self.rewinding.look(event.at_ms if shown and event is not None else None, self.table.locator.mesh)
 
     def _loads_came(self) -> None:
         self.then.remake()
-        self.deck.changed()
+        self.app.changed()
 
     def _others_told(self) -> None:
-        if self.deck.fleet.events.next_key != self._known:
+        if self.app.fleet.events.next_key != self._known:
             self._take()
-            self.deck.changed()
+            self.app.changed()
 
     def tick(self) -> None:
         self.poll.beat()
@@ -197,10 +197,10 @@ class EventsView(JumpingTable):
     def _now(self) -> dict[str, fleet_at_time.LiveNode]:
         """Returns the nodes in view and since when they are in their state, by the wall clock of the attached
         agent."""
-        deck = self.deck
-        now, wall_ms = deck.now(), deck.wall_ms()
+        app = self.app
+        now, wall_ms = app.now(), app.wall_ms()
         found = {}
-        for row in deck.fleet.rows.values():
+        for row in app.fleet.rows.values():
             since = row.since_ms(now)
             began = None if since is None or row.expired else wall_ms - since
             found[row.id] = fleet_at_time.LiveNode(row.name, row.mesh, row.state, began)
@@ -214,7 +214,7 @@ class EventsView(JumpingTable):
 
     def _fill(self) -> None:
         """Asks the agent, once, for events from before the stream began."""
-        client, agent = self.deck.session.client, self.deck.session.agent
+        client, agent = self.app.session.client, self.app.session.agent
         if client is not None and self._asked_of != agent:
             self._asked_of = agent
             self._request = asyncio.create_task(self._filling(client))
@@ -224,15 +224,15 @@ class EventsView(JumpingTable):
             kept = await client.events(EVENTS_MAX)
         except QuarterdeckError as why:
             self._asked_of = ""
-            self.deck.say(f"earlier events of {self.deck.session.agent}: {why}", "error")
+            self.app.say(f"earlier events of {self.app.session.agent}: {why}", "error")
             return
-        if self.deck.fleet.events.backfill(kept):
+        if self.app.fleet.events.backfill(kept):
             self._take()
             self._moved()
-            self.deck.changed()
+            self.app.changed()
 
     def _empty(self) -> list[Line]:
-        if self.deck.fleet.received is None:
+        if self.app.fleet.received is None:
             return [[("   waiting for the first answer of an agent", "soft")]]
         if self.table.items:
             return [
@@ -244,7 +244,7 @@ class EventsView(JumpingTable):
     def _whole(self, cells: int) -> list[Line]:
         """Returns the selected event in full if the table had to shorten it."""
         event = self.table.current
-        if event is None or self.deck.size.height < 14:
+        if event is None or self.app.size.height < 14:
             return []
         op_id = event.text("op_id")
         parts = [
@@ -259,12 +259,12 @@ class EventsView(JumpingTable):
         return [[(f" {line}", "text")] for line in lines]
 
     def _take(self) -> None:
-        log = self.deck.fleet.events
+        log = self.app.fleet.events
         fresh, self._known = log.next_key - self._known, log.next_key
         self.renew({event.id: event for event in log.items}, fresh)
 
     def set_locator(self, locator: Locator) -> None:
-        self.table.items = {event.id: event for event in self.deck.fleet.events.items}
+        self.table.items = {event.id: event for event in self.app.fleet.events.items}
         super().set_locator(locator)
         if self.follow:
             self.table.move_to(len(self.table.order) - 1)
@@ -277,13 +277,13 @@ class EventsView(JumpingTable):
 
     def row(self) -> NodeRow | None:
         event = self.table.current
-        return self.deck.fleet.rows.get(event.node_id) if event is not None else None
+        return self.app.fleet.rows.get(event.node_id) if event is not None else None
 
     def do_open(self) -> None:
         """Shows what a spec changed if the event is about one; else the page of the event's node."""
         event: EventRow | None = self.table.current
         if event is not None and event.spec_id:
-            self.deck.specs.applied.show(event.mesh, event.spec_id)
+            self.app.specs.applied.show(event.mesh, event.spec_id)
         else:
             super().do_open()
 
@@ -297,7 +297,7 @@ class EventsView(JumpingTable):
         total, shown = len(table.items), len(table.order)
         left: Line = [(" events", "title")]
         if self.scrubbing and table.current is not None:
-            left.append((f" as of {formatting.moment(table.current.at_ms, self.deck.wall_ms())}", "hot"))
+            left.append((f" as of {formatting.moment(table.current.at_ms, self.app.wall_ms())}", "hot"))
         mesh = table.locator.mesh
         if mesh:
             left.append((f" @{mesh}", "accent"))
@@ -305,13 +305,13 @@ class EventsView(JumpingTable):
             left.append((f" {table.locator.filter_text()}", "accent"))
         count = f"{total}" if total == shown else f"{shown} of {total}"
         left.append((f"  {count} event{'s' * (total != 1)}", "text"))
-        agent = self.deck.session.agent
+        agent = self.app.session.agent
         told = "of the whole fleet" if self.overheard.known else f"reported by {agent}"
         order = self.sort_text() or (f"from events stored by {agent}" if self.scrubbing else told)
-        right: Line = [(f"{order} {self.deck.glyphs.separator} ", "soft"), *self.following()]
+        right: Line = [(f"{order} {self.app.glyphs.separator} ", "soft"), *self.following()]
         return justify(left, right, cells)
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return EventsView(deck)
+    return EventsView(app)

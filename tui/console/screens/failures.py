@@ -47,15 +47,15 @@ class FailuresView(FleetAnswersView):
         """Returns the daemon that a failure concerns; None for other failures, or if the node is gone."""
         if failure.from_replica or not (failure.source == "daemon" or failure.action.endswith("_daemon")):
             return None
-        known = self.deck.daemons.rows.get(f"{failure.node_id}/{failure.target}")
+        known = self.app.daemons.rows.get(f"{failure.node_id}/{failure.target}")
         if known is not None:
             return known
-        waits = failure.left_ms(self.deck.now()) or 0
+        waits = failure.left_ms(self.app.now()) or 0
         told = {"name": failure.target, "state": "backing_off" if waits > 0 else "unknown"}
         return DaemonRow({**failure.data, **told}, failure.received)
 
     def nothing(self) -> list[Line]:
-        key = self.deck.key_of
+        key = self.app.key_of
         return [
             [("   no recent failures on any node that answers", "text")],
             [("   ", "text"), (key("view_daemons"), "key"), (" shows the services,  ", "soft"),
@@ -63,6 +63,6 @@ class FailuresView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return FailuresView(deck)
+    return FailuresView(app)

@@ -39,29 +39,27 @@ class FleetView(PanedTable):
     view = "fleet"
     sort_columns = ("state", "name", "cpu", "mem", "rtt", "age")
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.table = VIEWS["fleet"].new_table()
         self.table.items = self._items()
         self.grid = TableView(
             self.table,
-            lead=lambda row, scene: [(scene.glyphs.state(row.state), row.state)],
-            detail=lambda row, scene: fleet_columns.node_detail(row, scene.now, deck.fleet.mesh_of(row)),
-            facts=lambda rows: fleet_columns.fleet_facts(
-                rows, deck.fleet.my_id, deck.fleet.directory.holders
-            ),
-            old=lambda row, now: row.expired or row.is_stale(now) or deck.blind(),
+            lead=lambda row, context: [(context.glyphs.state(row.state), row.state)],
+            detail=lambda row, context: fleet_columns.node_detail(row, context.now, app.fleet.mesh_of(row)),
+            facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, app.fleet.directory.holders),
+            old=lambda row, now: row.expired or row.is_stale(now) or app.blind(),
             empty=self._empty,
         )
-        self.grid.clock = deck.now
-        self.grid.me = lambda: deck.fleet.my_id
-        self.grid.holders = lambda: deck.fleet.directory.holders
-        self.grid.glyphs = deck.glyphs
+        self.grid.clock = app.now
+        self.grid.me = lambda: app.fleet.my_id
+        self.grid.holders = lambda: app.fleet.directory.holders
+        self.grid.glyphs = app.glyphs
         self.troubles: list[Trouble] = []
         self._trouble_of_line: list[Trouble] = []
         self._looked_at = float("-inf")
-        self.lookout = TroublePoll(deck, self, self._look)
-        self.peek = PanePoll(deck, lambda: self.pane.remake())
+        self.lookout = TroublePoll(app, self, self._look)
+        self.peek = PanePoll(app, lambda: self.pane.remake())
         self.summary = Lines(self._summary, "panel")
         self.summary.pick = self._pick
 
@@ -80,8 +78,8 @@ class FleetView(PanedTable):
 
     def _look(self) -> None:
         """Updates the list of trouble."""
-        deck, now = self.deck, self.deck.now()
-        fleet, self._looked_at = deck.fleet, now
+        app, now = self.app, self.app.now()
+        fleet, self._looked_at = app.fleet, now
         mesh = self.table.locator.mesh
         troubles = overview(
             (row for row in self.table.items.values() if mesh in (None, row.mesh)),
@@ -90,31 +88,29 @@ class FleetView(PanedTable):
             daemons=(d for d in self.lookout.daemons.rows.values() if mesh in (None, d.mesh)),
             chains=(c for c in self.lookout.chains.rows.values() if mesh in (None, c.mesh)),
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
-            notes=ranked_notices(fleet, deck.wall_ms(), deck.key_of("op_update"), now),
+            notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
-        looked_ms = deck.looks.ago_ms
+        looked_ms = app.looks.ago_ms
         over = (
-            None
-            if looked_ms is None
-            else recovered(fleet.events.items, fleet.rows, deck.wall_ms(), looked_ms)
+            None if looked_ms is None else recovered(fleet.events.items, fleet.rows, app.wall_ms(), looked_ms)
         )
         self.troubles = [*troubles, *([over] if over else [])]
         if self.summary.is_mounted:
             self.summary.remake()
 
     def _summary(self, cells: int) -> list[Line]:
-        deck = self.deck
-        if deck.fleet.received is None or deck.size.height < LEAST_LINES:
+        app = self.app
+        if app.fleet.received is None or app.size.height < LEAST_LINES:
             return []
         found = trouble_lines(
-            self.troubles, cells, min(LINES_MAX, deck.size.height // 5), looked_ms=deck.looks.ago_ms,
-            key_of=partial(self._key_of, cells >= WIDE), glyphs=deck.glyphs,
+            self.troubles, cells, min(LINES_MAX, app.size.height // 5), looked_ms=app.looks.ago_ms,
+            key_of=partial(self._key_of, cells >= WIDE), glyphs=app.glyphs,
         )  # fmt: skip
         self._trouble_of_line = [trouble for _, trouble in found]
-        return [[(text, "dim") for text, _ in line] if deck.blind() else line for line, _ in found]
+        return [[(text, "dim") for text, _ in line] if app.blind() else line for line, _ in found]
 
     def _key_of(self, wide: bool, view: str) -> str:
-        key = self.deck.key_of(f"view_{view}")
+        key = self.app.key_of(f"view_{view}")
         return f"{key} {VIEWS[view].title:8}" if wide else key
 
     def _pick(self, _x: int, y: int) -> None:
@@ -122,17 +118,17 @@ class FleetView(PanedTable):
         if y < len(self._trouble_of_line) and (trouble := self._trouble_of_line[y]).view:
             self._lead(trouble.view)
             if trouble.ids:
-                self.deck.call_after_refresh(self.deck.view_shown().reach, trouble.ids[0])
+                self.app.call_after_refresh(self.app.view_shown().reach, trouble.ids[0])
 
     def _lead(self, name: str) -> None:
         """Opens a view with its worst row selected. In this view, the same key again selects the next one."""
-        deck = self.deck
+        app = self.app
         ids = [node for trouble in self.troubles if trouble.view == name for node in trouble.ids]
-        before = deck.led.before(name)
+        before = app.led.before(name)
         if name != self.view or before is not None:
-            deck.visit(name, before)
+            app.visit(name, before)
             if ids:
-                deck.call_after_refresh(deck.view_shown().reach, ids[0])
+                app.call_after_refresh(app.view_shown().reach, ids[0])
         elif ids:
             at = self.cursor_id()
             self.reach(ids[(ids.index(at) + 1) % len(ids)] if at in ids else ids[0])
@@ -154,31 +150,31 @@ class FleetView(PanedTable):
 
     def _items(self) -> dict[str, NodeRow]:
         """Returns all nodes in view and the missing ones."""
-        fleet = self.deck.fleet
+        fleet = self.app.fleet
         return {**fleet.away, **fleet.rows}
 
     def pane_lines(self, cells: int) -> list[Line]:
-        row, deck = self.row(), self.deck
+        row, app = self.row(), self.app
         if row is None:
             return []
         services = [one for one in self.lookout.daemons.rows.values() if one.node_id == row.id]
         return node_page.node_pane(
-            row, deck.fleet, deck.now(), cells, deck.glyphs, services, self.peek.look(row, services)
+            row, app.fleet, app.now(), cells, app.glyphs, services, self.peek.look(row, services)
         )
 
     def _empty(self) -> list[Line]:
-        deck = self.deck
-        if deck.fleet.received is None:
+        app = self.app
+        if app.fleet.received is None:
             return [[("   waiting for the first answer of an agent", "soft")]]
         locator = self.table.locator
         if self.table.items:
-            mesh = deck.fleet.directory.rows.get(locator.mesh or "")
+            mesh = app.fleet.directory.rows.get(locator.mesh or "")
             said: list[Line] = [
                 [("   no node matches ", "text"), (locator.filter_text() or f"@{locator.mesh}", "name")]
             ]
             if mesh is not None and not locator.terms:
-                why = mesh.detail(deck.now()) or "its nodes are not known here yet"
-                said = [[(f"   {part}", "text")] for part in wrap(f"{mesh.name}: {why}", deck.size.width - 8)]
+                why = mesh.detail(app.now()) or "its nodes are not known here yet"
+                said = [[(f"   {part}", "text")] for part in wrap(f"{mesh.name}: {why}", app.size.width - 8)]
             return [*said, [("   Esc", "key"), (" clears the filter", "soft")]]
         return [[("   this agent has just started and knows no nodes yet", "soft")]]
 
@@ -193,14 +189,14 @@ class FleetView(PanedTable):
         return self.table.targets()
 
     def do_mark_all(self) -> None:
-        self.table.mark_all(self.deck.starting.workstations())
+        self.table.mark_all(self.app.starting.workstations())
         self.grid.repaint()
 
     def log_names(self) -> list[str]:
         return [row.name for row in self.table.targets()] if self.table.marks else []
 
     def folded(self, change: FleetChange) -> None:
-        now = self.deck.now()
+        now = self.app.now()
         if change.full or change.has_news:
             # A copy: between a frame and its paint the fleet goes on, and the screen may still be asked to draw.
             self.table.items = self._items()
@@ -228,7 +224,7 @@ class FleetView(PanedTable):
         self._look()
 
     def title(self, cells: int) -> Line:
-        table, fleet = self.table, self.deck.fleet
+        table, fleet = self.table, self.app.fleet
         mesh = table.locator.mesh
         total, shown = len(table.items), len(table.order)
         left: Line = [(" fleet", "title")]
@@ -240,19 +236,19 @@ class FleetView(PanedTable):
         if fleet.received is not None:
             count = f"{total}" if shown == total else f"{shown} of {total}"
             left.append((f"  {count} {noun}  ", "text"))
-        left += state_counts(fleet, mesh, self.deck.glyphs)
+        left += state_counts(fleet, mesh, self.app.glyphs)
         if missed := sum(mesh in (None, row.mesh) for row in fleet.away.values()):
             left.append((f"  {missed} away", "dead"))
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))
-        lease = lease_text(fleet.directory.rows.get(mesh or ""), self.deck.now(), self.deck.glyphs)
+        lease = lease_text(fleet.directory.rows.get(mesh or ""), self.app.now(), self.app.glyphs)
         parts = [self.sort_text() or "trouble first", lease, build_text(fleet)]
         pieces: list[Line] = [[(part, "soft")] for part in parts if part]
         room = cells - line_width(left) - 2
-        right = fit_pieces(pieces, room, (f" {self.deck.glyphs.separator} ", "soft"))
+        right = fit_pieces(pieces, room, (f" {self.app.glyphs.separator} ", "soft"))
         return justify(left, [*right, (" ", "soft")], cells)
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return FleetView(deck)
+    return FleetView(app)

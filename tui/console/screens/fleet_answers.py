@@ -27,22 +27,22 @@ STANDING_CELLS = 22
 
 
 class FleetAnswersView(TableBased):
-    """A table of the rows in `deck.<view>`, filled by `client.<view>(mesh)`, with the selected row in full below."""
+    """A table of the rows in `app.<view>`, filled by `client.<view>(mesh)`, with the selected row in full below."""
 
     noun = ("row", "rows")
     unknown = "is too old for this view: update it"
     """Error for an agent that doesn't know the question."""
     beats = 1
     """Seconds between questions."""
-    book: FleetAnswers[Any]
+    model: FleetAnswers[Any]
 
     @staticmethod
-    def lead(item: Any, scene: CellContext, /) -> Line:
+    def lead(item: Any, context: CellContext, /) -> Line:
         """Returns the sign in front of a row."""
         return []
 
     @staticmethod
-    def detail(item: Any, scene: CellContext, /) -> str:
+    def detail(item: Any, context: CellContext, /) -> str:
         """Returns the line below a row; empty if there is nothing to say."""
         return ""
 
@@ -51,28 +51,28 @@ class FleetAnswersView(TableBased):
         """Returns the optional columns that have anything to show."""
         return frozenset()
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
-        book = self.book = self.new_book(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
+        model = self.model = self.new_model(app)
         self.table = VIEWS[self.view].new_table()
         self._shown = -1
-        """The version of the book that the table holds."""
-        self.poll = FleetPoll(deck, self, book, self.ask, self._fresh, self.beats, self.unknown)
+        """The version of the model that the table holds."""
+        self.poll = FleetPoll(app, self, model, self.ask, self._fresh, self.beats, self.unknown)
         self.grid = TableView(
             self.table,
             lead=self.lead,
             detail=self.detail,
             facts=self.facts,
-            old=lambda item, now: book.is_stale(item, now) or deck.blind(),
+            old=lambda item, now: model.is_stale(item, now) or app.blind(),
             empty=self._empty,
         )
-        self.grid.clock, self.grid.wall_ms = deck.now, deck.wall_ms
-        self.grid.glyphs = deck.glyphs
+        self.grid.clock, self.grid.wall_ms = app.now, app.wall_ms
+        self.grid.glyphs = app.glyphs
         self.whole = Lines(self._whole, "panel")
 
-    def new_book(self, deck: QuarterdeckApp) -> Any:
+    def new_model(self, app: QuarterdeckApp) -> Any:
         """Returns the store for the answers. Where other views use them too, that is the console's own."""
-        return getattr(deck, self.view)
+        return getattr(app, self.view)
 
     def compose(self) -> ComposeResult:
         yield self.grid
@@ -94,17 +94,17 @@ class FleetAnswersView(TableBased):
 
     def _fresh(self) -> None:
         """Called when an answer or an error has come."""
-        if self._shown != self.book.version:
-            self._shown = self.book.version
-            self.table.items = dict(self.book.rows)
-            self.table.rebuild(self.deck.now())
+        if self._shown != self.model.version:
+            self._shown = self.model.version
+            self.table.items = dict(self.model.rows)
+            self.table.rebuild(self.app.now())
             if self.grid.is_mounted:
                 self.grid.relayout()
                 self.select_sought()
         if self.grid.is_mounted:
             self.grid.repaint()
             self.whole.remake()
-            self.deck.changed()
+            self.app.changed()
 
     def set_locator(self, locator: Any) -> None:
         before = self._mesh()
@@ -134,12 +134,12 @@ class FleetAnswersView(TableBased):
 
     def row(self) -> NodeRow | None:
         item = self.table.current
-        return None if item is None else self.deck.fleet.rows.get(item.node_id)
+        return None if item is None else self.app.fleet.rows.get(item.node_id)
 
     def chosen_nodes(self) -> list[NodeRow]:
         if not self.table.marks:
             return super().chosen_nodes()
-        rows = self.deck.fleet.rows
+        rows = self.app.fleet.rows
         found = dict.fromkeys(item.node_id for item in self.table.targets())
         return [rows[node] for node in found if node in rows]
 
@@ -156,7 +156,7 @@ class FleetAnswersView(TableBased):
             left.append((f" {table.locator.filter_text()}", "accent"))
         total, shown = len(table.items), len(table.order)
         noun = self.noun[total != 1]
-        if self.book.answered_at is not None:
+        if self.model.answered_at is not None:
             left.append((f"  {total} {noun}" if shown == total else f"  {shown} of {total} {noun}", "text"))
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))
@@ -164,25 +164,25 @@ class FleetAnswersView(TableBased):
             left += [("  ", "text"), *summary]
         # How old all of it is stands nowhere else: for it the order leaves, which the head of its column shows too, and
         # then the end of a long filter.
-        now, order = self.deck.now(), self.sort_text()
+        now, order = self.app.now(), self.sort_text()
         ordered: Line = [*left, (f"  {order}", "soft")] if order else left
         for said in (ordered, left):
-            if right := self.book.status_line(now, cells - line_width(said) - 3):
+            if right := self.model.status_line(now, cells - line_width(said) - 3):
                 return justify(said, [*right, (" ", "text")], cells)
-        right = self.book.status_line(now, STANDING_CELLS)
+        right = self.model.status_line(now, STANDING_CELLS)
         return [*fit(left, max(0, cells - line_width(right) - 2)), (" ", "text"), *right, (" ", "text")]
 
     def _whole(self, cells: int) -> list[Line]:
         """Names nodes that didn't answer; then returns the selected row in full if the table had to shorten it."""
-        if self.deck.size.height < 14:
+        if self.app.size.height < 14:
             return []
-        missing = wrap(self.book.silent_text(), cells - 4)[:2] if self.book.silent else []
+        missing = wrap(self.model.silent_text(), cells - 4)[:2] if self.model.silent else []
         lines: list[Line] = [
             [(" ! " if not at else "   ", "hot"), (part, "text")] for at, part in enumerate(missing)
         ]
         item = self.table.current
         if item is not None:
-            parts = wrap(item.paragraph(self.deck.now()), cells - 2)[: WHOLE_LINES - len(lines)]
+            parts = wrap(item.paragraph(self.app.now()), cells - 2)[: WHOLE_LINES - len(lines)]
             lines += [[(f" {part}", "text")] for part in parts]
         return lines
 
@@ -191,12 +191,12 @@ class FleetAnswersView(TableBased):
         return []
 
     def _empty(self) -> list[Line]:
-        deck = self.deck
-        if self.book.answered_at is None:
-            said = self.book.error or (
-                "asking all nodes…" if deck.session.client else "waiting for the first answer of an agent"
+        app = self.app
+        if self.model.answered_at is None:
+            said = self.model.error or (
+                "asking all nodes…" if app.session.client else "waiting for the first answer of an agent"
             )
-            return [[(f"   {part}", "soft")] for part in wrap(said, deck.size.width - 8)]
+            return [[(f"   {part}", "soft")] for part in wrap(said, app.size.width - 8)]
         if self.table.items:
             wanted = self.table.locator.filter_text() or f"@{self.table.locator.mesh}"
             return [

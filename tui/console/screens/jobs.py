@@ -23,18 +23,18 @@ class JobsView(FleetAnswersView):
     view = "jobs"
     noun = ("job", "jobs")
     unknown = "is too old for jobs: update it"
-    book: jobs.Jobs
+    model: jobs.Jobs
     facts = staticmethod(jobs.job_facts)
 
     @staticmethod
-    def lead(item: JobRow, scene: CellContext) -> Line:
-        return jobs.job_lead(item, scene.glyphs)
+    def lead(item: JobRow, context: CellContext) -> Line:
+        return jobs.job_lead(item, context.glyphs)
 
-    def new_book(self, deck: QuarterdeckApp) -> jobs.Jobs:
+    def new_model(self, app: QuarterdeckApp) -> jobs.Jobs:
         return jobs.Jobs()
 
     def summary(self) -> Line:
-        return jobs.counts_line(Counter(row.state for row in self.book.rows.values()))
+        return jobs.counts_line(Counter(row.state for row in self.model.rows.values()))
 
     def opens(self) -> Locator | None:
         job: JobRow | None = self.table.current
@@ -48,6 +48,6 @@ class JobsView(FleetAnswersView):
         ]  # fmt: skip
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return JobsView(deck)
+    return JobsView(app)

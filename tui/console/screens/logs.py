@@ -15,7 +15,7 @@ from textual.timer import Timer
 from agent.core.views import logs
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.locator import Locator
-from agent.core.views.logs import WRAPPED, LogBook, LogLine
+from agent.core.views.logs import WRAPPED, LogBuffer, LogLine
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import elide, fold, wrap
 from agent.core.views.spans import Line
@@ -44,11 +44,11 @@ class LogsView(JumpingTable):
 
     view = "logs"
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.table = VIEWS["logs"].new_table()
-        self.book = LogBook()
-        self.tails = LogPoll(deck, self.book, self._soon)
+        self.buffer = LogBuffer()
+        self.tails = LogPoll(app, self.buffer, self._soon)
         self.find = ""
         self._finds: list[str] = []
         """Earlier search texts."""
@@ -57,7 +57,7 @@ class LogsView(JumpingTable):
         self._past: LogHistory | None = None
         """The lines shown, if they were read from disk; None while new lines are shown as they come."""
         self._gaps: list[tuple[LogLine, LogLine, int]] = []
-        """Where older lines are only on disk (`LogBook.gaps`)."""
+        """Where older lines are only on disk (`LogBuffer.gaps`)."""
         self._opening = False
         """True until the lines are shown that the logs had when they were opened."""
         self._wish: Callable[[], None] | None = None
@@ -74,13 +74,13 @@ class LogsView(JumpingTable):
         self.grid = TableView(
             self.table,
             lead=logs.log_lead,
-            detail=lambda line, scene: "",
+            detail=lambda line, context: "",
             facts=self._facts,
-            old=lambda line, now: deck.blind(),
+            old=lambda line, now: app.blind(),
             empty=self._empty,
         )
-        self.grid.clock, self.grid.wall_ms = deck.now, deck.wall_ms
-        self.grid.glyphs = deck.glyphs
+        self.grid.clock, self.grid.wall_ms = app.now, app.wall_ms
+        self.grid.glyphs = app.glyphs
         self.grid.find = lambda: self.find
         self.grid.placed_anew = self._fold
         self.whole = Lines(self._whole, "panel")
@@ -114,25 +114,25 @@ class LogsView(JumpingTable):
         )
 
     def set_locator(self, locator: Locator) -> None:
-        self.table.set_locator(logs.without_sources(locator), self.deck.now())
+        self.table.set_locator(logs.without_sources(locator), self.app.now())
         self._locator = locator
         if names := logs.selected_sources(locator):
-            if names != self._names or self.deck.view_shown() is not self:
+            if names != self._names or self.app.view_shown() is not self:
                 self._leave_past()  # whoever opens a log wants its newest line, however the last one was left
             self._names = names
-        self._aim()
+        self._follow_named()
         self.folded(FleetChange())
         if self.follow:
             self.table.move_to(len(self.table.order) - 1)
             if self.grid.is_mounted:
                 self.grid.show_cursor()
 
-    def _aim(self) -> None:
+    def _follow_named(self) -> None:
         """Follows the named logs whose nodes are known."""
         if self.tails.want(self._names):
             self._opening = bool(self.tails.sources)
             self._soon()
-        if self.deck.view_shown() is self:
+        if self.app.view_shown() is self:
             self.tails.beat()
 
     def left(self) -> None:
@@ -209,13 +209,13 @@ class LogsView(JumpingTable):
     ) -> None:
         """Reads lines from the hosts' disks and shows them. If the filter hides the line to select, the next one in the
         direction of `step` is selected. Without `again`, a key that is held down waits for the reading before."""
-        client = self.deck.session.client
+        client = self.app.session.client
         if self._reading is not None and not self._reading.done():
             if not again:
                 return
             self._reading.cancel()
         if client is None or not self.tails.sources:
-            self.deck.say("no log selected, or no agent connected")
+            self.app.say("no log selected, or no agent connected")
             return
         past = self._past or LogHistory(client, self.tails.sources)
         self.follow = False
@@ -229,10 +229,10 @@ class LogsView(JumpingTable):
             if to is not None:
                 to = await past.find(self._wanted(), step, to) or to
         except QuarterdeckError as why:
-            self.deck.say(f"older lines can't be read: {why}", "error")
+            self.app.say(f"older lines can't be read: {why}", "error")
             return
         if to is None and missing:
-            self.deck.say(missing)
+            self.app.say(missing)
             return
         self._past = past
         self.renew({line.id: line for line in past.lines}, 0)
@@ -241,13 +241,13 @@ class LogsView(JumpingTable):
         if self.table.current is not None and self.table.current.ends_run:
             self._reveal_above()
         super().move("")
-        self.deck.changed()
+        self.app.changed()
 
     def _wanted(self, text: str = "") -> Wanted:
         """Describes the lines with a text that the filter shows."""
         words = [term.value for term in self.table.locator.terms if term.kind == "word" and not term.negated]
         return Wanted(
-            lambda line: self.table.accepts(line, self.deck.now()),
+            lambda line: self.table.accepts(line, self.app.now()),
             text,
             max(words, key=len, default=""),
             logs.min_level(self.table.locator),
@@ -271,10 +271,10 @@ class LogsView(JumpingTable):
 
     def _take(self) -> None:
         self._timer = None
-        fresh, self._came = self.book.taken - self._came, self.book.taken
+        fresh, self._came = self.buffer.taken - self._came, self.buffer.taken
         if self._past is None:
-            self._gaps = self.book.gaps()
-            lines = [*self.book.newest(), *(gap for gap, _, _ in self._gaps)]
+            self._gaps = self.buffer.gaps()
+            lines = [*self.buffer.newest(), *(gap for gap, _, _ in self._gaps)]
             self.renew({line.id: line for line in lines}, fresh)
         else:
             self.unseen += fresh
@@ -282,17 +282,17 @@ class LogsView(JumpingTable):
         if self._wish is not None and not self._opening:
             act, self._wish = self._wish, None
             act()
-        self.deck.changed()
+        self.app.changed()
 
     def folded(self, change: FleetChange) -> None:
         if change.full or change.has_news or change.gone:
-            self._aim()
+            self._follow_named()
         if self.grid.is_mounted:
             self.grid.repaint()
             self.whole.remake()
 
     def tick(self) -> None:
-        self._aim()
+        self._follow_named()
         if self._opening:
             self._soon()
         self.grid.repaint()
@@ -322,8 +322,8 @@ class LogsView(JumpingTable):
 
     def do_escape(self) -> None:
         """Clears the filter of the lines; without one, goes back to the view that opened the log."""
-        if self.table.locator.terms or not self.deck.go_back():
-            self.deck.everywhere.do_escape()
+        if self.table.locator.terms or not self.app.go_back():
+            self.app.everywhere.do_escape()
 
     # -- finding
 
@@ -363,7 +363,7 @@ class LogsView(JumpingTable):
         """Switches between warnings and errors, errors only, and all lines."""
         level = NEXT_LEVEL.get(logs.min_level(self._locator), "")
         self.set_locator(logs.with_min_level(self._locator, level))
-        self.deck.say(
+        self.app.say(
             f"only {level} and worse; lines without a level are hidden" if level else "lines of all levels"
         )
 
@@ -376,7 +376,7 @@ class LogsView(JumpingTable):
                 self._go_on(-1, here=True)
 
         undo = partial(self._set_find, self.find)
-        self.deck.prompt = Prompt("find ", self._set_find, done, undo, lambda text: (), self._finds)
+        self.app.prompt = Prompt("find ", self._set_find, done, undo, lambda text: (), self._finds)
 
     def do_search_next(self) -> None:
         self._go_on(1)
@@ -405,7 +405,7 @@ class LogsView(JumpingTable):
                 missing=f"no {'older' if step < 0 else 'newer'} line has {self.find!r}",
             )
         else:
-            self.deck.say(f"{self.find!r} not found in the lines shown")
+            self.app.say(f"{self.find!r} not found in the lines shown")
 
     async def _find_on_disk(self, step: int, past: LogHistory) -> str | None:
         begin = None
@@ -429,7 +429,7 @@ class LogsView(JumpingTable):
                 return False
             if needle in line.text.lower():
                 if turn and (to - at) * step <= 0:
-                    self.deck.say("search continued from the other end")
+                    self.app.say("search continued from the other end")
                 self.follow = False
                 table.move_to(to)
                 self.grid.show_cursor()
@@ -440,11 +440,11 @@ class LogsView(JumpingTable):
 
     def save_all(self) -> None:
         """Writes all lines that the hosts have of these logs to a file, in the background."""
-        client = self.deck.session.client
+        client = self.app.session.client
         if client is None or not self.tails.sources:
-            self.deck.say("no log selected, or no agent connected")
+            self.app.say("no log selected, or no agent connected")
             return
-        self._saving = asyncio.create_task(save_logs(self.deck, client, list(self.tails.sources)))
+        self._saving = asyncio.create_task(save_logs(self.app, client, list(self.tails.sources)))
 
     # -- the screen
 
@@ -454,11 +454,11 @@ class LogsView(JumpingTable):
 
     def row(self) -> NodeRow | None:
         line: LogLine | None = self.table.current
-        return None if line is None else self.deck.fleet.rows.get(line.source.node_id)
+        return None if line is None else self.app.fleet.rows.get(line.source.node_id)
 
     def _whole(self, cells: int) -> list[Line]:
         """Names logs that aren't followed and why, then shows the selected line in full."""
-        if self.deck.size.height < 14:
+        if self.app.size.height < 14:
             return []
         complaints = self.tails.complaints(self._names)[:2]
         lines: list[Line] = [[(" ! ", "hot"), (elide(text, cells - 4), "text")] for text in complaints]
@@ -470,25 +470,25 @@ class LogsView(JumpingTable):
         return lines
 
     def _empty(self) -> list[Line]:
-        key = self.deck.key_of
+        key = self.app.key_of
         if not self._names:
             return log_words.no_log_selected(key)
         if self.table.items:
             return log_words.no_line_matches(self.table.locator, key("up") if self._gaps else "")
-        cells = self.deck.size.width - 8
+        cells = self.app.size.width - 8
         if complaints := self.tails.complaints(self._names):
             return [[(f"   {elide(text, cells)}", "text")] for text in complaints[:8]]
         return [[(f"   {elide(log_words.describe_logs(self._names), cells)}: nothing written yet", "soft")]]
 
     def title(self, cells: int) -> Line:
         newest = bool(self._gaps) and not self._past
-        oldest: Line = [(self.deck.key_of("first"), "key"), (" oldest  ", "text")] if newest else []
+        oldest: Line = [(self.app.key_of("first"), "key"), (" oldest  ", "text")] if newest else []
         numbers = self._past.numbers if self._past else None
         count = log_words.lines_shown(len(self.table.items), len(self.table.order), newest, numbers)
         right = [*oldest, *self.following()]
         return log_words.title(self._names, self.table.locator, self.find, count, right, cells)
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return LogsView(deck)
+    return LogsView(app)

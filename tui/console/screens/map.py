@@ -67,15 +67,15 @@ class MapView(ConsoleView):
 
     view = "map"
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.table = VIEWS["map"].new_table()
-        self.table.items = dict(deck.fleet.rows)
-        self.table.rebuild(deck.now())
+        self.table.items = dict(app.fleet.rows)
+        self.table.rebuild(app.now())
         self.chart = MeshMap([], [])
         self.cursor: str | None = None
         self.sheet = ChartView(self)
-        self.survey = MapPoll(deck, self, self._surveyed)
+        self.survey = MapPoll(app, self, self._surveyed)
         self.cuts: dict[str, list[str]] = {}
         self.pane = PageView(self._pane, ground="panel")
         self.below = Lines(self._below, "panel")
@@ -100,34 +100,34 @@ class MapView(ConsoleView):
         self.survey.stop()
 
     def _fit(self) -> None:
-        self.pane.display = self.deck.size.width >= WIDE
+        self.pane.display = self.app.size.width >= WIDE
 
     # -- what hangs together
 
     def _surveyed(self) -> None:
-        rows = self.deck.fleet.rows
+        rows = self.app.fleet.rows
         self.cuts = dependencies.cut_off_nodes(rows, dependencies.unreached_peers(rows, self.survey.pages))
         self._redraw()
 
     def _hangs(self, row: NodeRow) -> list[str]:
-        deck, survey = self.deck, self.survey
+        app, survey = self.app, self.survey
         return dependencies.dependent_texts(
-            row, [other for other in deck.fleet.rows.values() if other.mesh == row.mesh], me=deck.fleet.my_id,
-            now=deck.now(), meshes=deck.fleet.directory.rows.values(), daemons=list(survey.lookout.daemons.rows.values()),
-            holdings=survey.chains.recent(deck.now()), after=survey.after,
+            row, [other for other in app.fleet.rows.values() if other.mesh == row.mesh], me=app.fleet.my_id,
+            now=app.now(), meshes=app.fleet.directory.rows.values(), daemons=list(survey.lookout.daemons.rows.values()),
+            holdings=survey.chains.recent(app.now()), after=survey.after,
         )  # fmt: skip
 
     def _pane(self, cells: int) -> list[Line]:
-        row, deck = self.row(), self.deck
+        row, app = self.row(), self.app
         if row is None:
             return []
-        mesh, cut = deck.fleet.mesh_of(row), self.cuts.get(row.id, ())
-        return dependencies.dependency_pane(row, cells, deck.now(), deck.glyphs, mesh, self._hangs(row), cut)
+        mesh, cut = app.fleet.mesh_of(row), self.cuts.get(row.id, ())
+        return dependencies.dependency_pane(row, cells, app.now(), app.glyphs, mesh, self._hangs(row), cut)
 
     def _below(self, cells: int) -> list[Line]:
         """Returns the dependencies in a few lines, where there is no room for a pane."""
         row = self.row()
-        if row is None or self.deck.size.width >= WIDE or self.deck.size.height < 20:
+        if row is None or self.app.size.width >= WIDE or self.app.size.height < 20:
             return []
         cut = self.cuts.get(row.id, ())
         said = [(f"disconnected from {', '.join(cut)}", "hot")] if cut else []
@@ -145,23 +145,23 @@ class MapView(ConsoleView):
         return self.table.locator
 
     def set_locator(self, locator: Locator) -> None:
-        self.table.set_locator(locator, self.deck.now())
+        self.table.set_locator(locator, self.app.now())
         self._redraw()
 
     def lines(self, cells: int) -> list[Line]:
         """Returns the map for this width, or says why it is empty."""
-        deck = self.deck
+        app = self.app
         marked = frozenset(self.table.marks)
-        drawn = (cells, self._changes, int(deck.now()), deck.blind(), marked, deck.glyphs.name)
+        drawn = (cells, self._changes, int(app.now()), app.blind(), marked, app.glyphs.name)
         if drawn == self._drawn and self.chart.lines:
             return self.chart.lines
         self._drawn = drawn
         rows = [self.table.items[node] for node in self.table.order]
-        directory = deck.fleet.directory.rows
+        directory = app.fleet.directory.rows
         locator = self.table.locator
         bare = [m for m in directory if not locator.terms and locator.mesh in (None, m)]
         if not rows and not bare:
-            if deck.fleet.received is None:
+            if app.fleet.received is None:
                 return [[], [("   waiting for the first answer of an agent", "soft")]]
             return [
                 [],
@@ -169,12 +169,12 @@ class MapView(ConsoleView):
                 [("   Esc", "key"), (" clears it", "soft")],
             ]
         self.chart = chart_model.draw_map(
-            rows, deck.fleet.my_id, cells, deck.now(), self.table.marks, deck.glyphs, self._origin(), directory, bare,
+            rows, app.fleet.my_id, cells, app.now(), self.table.marks, app.glyphs, self._origin(), directory, bare,
             self.cuts,
         )  # fmt: skip
         if self.chart.card_of(self.cursor) is None:
             self.cursor = self.chart.cards[0].node if self.chart.cards else None
-        if deck.blind():
+        if app.blind():
             self.chart.lines = [[(text, "dim") for text, _ in line] for line in self.chart.lines]
         return self.chart.lines
 
@@ -191,11 +191,11 @@ class MapView(ConsoleView):
 
     def folded(self, change: FleetChange) -> None:
         if change.full or change.has_news:
-            self.table.items = dict(self.deck.fleet.rows)
+            self.table.items = dict(self.app.fleet.rows)
         if change.full:
-            self.table.rebuild(self.deck.now())
+            self.table.rebuild(self.app.now())
         else:
-            self.table.apply_changes(change.rows, change.gone, self.deck.now())
+            self.table.apply_changes(change.rows, change.gone, self.app.now())
         self.survey.beat()
         if change.full or change.has_news or len(self.table.items) <= MANY:
             self._redraw()
@@ -208,7 +208,7 @@ class MapView(ConsoleView):
         self.sheet.remake(force=True)
 
     def row(self) -> NodeRow | None:
-        return self.deck.fleet.rows.get(self.cursor or "")
+        return self.app.fleet.rows.get(self.cursor or "")
 
     def targets(self) -> list[NodeRow]:
         if self.table.marks:
@@ -236,7 +236,7 @@ class MapView(ConsoleView):
             self._redraw()
 
     def do_mark_all(self) -> None:
-        self.table.mark_all(self.deck.starting.workstations())
+        self.table.mark_all(self.app.starting.workstations())
         self._redraw()
 
     def place(self) -> tuple[str | None, float]:
@@ -249,7 +249,7 @@ class MapView(ConsoleView):
 
     def move(self, key: str) -> None:
         if not self.chart.cards:  # typed before it was drawn
-            self.lines(self.deck.size.width)
+            self.lines(self.app.size.width)
         before = self.chart.card_of(self.cursor)
         self.cursor = self.chart.step(self.cursor, key)
         card = self.chart.card_of(self.cursor)
@@ -269,10 +269,10 @@ class MapView(ConsoleView):
         return f"{row.name}  {row.id}  {row.word}" if row else ""
 
     def shown_rows(self) -> Export | None:
-        return export_of("map", self.table, self.deck)
+        return export_of("map", self.table, self.app)
 
     def title(self, cells: int) -> Line:
-        deck = self.deck
+        app = self.app
         left: Line = [(" map", "title")]
         mesh = self.table.locator.mesh
         if mesh:
@@ -282,16 +282,16 @@ class MapView(ConsoleView):
         total, shown = len(self.table.items), len(self.table.order)
         noun = "node" if total == 1 else "nodes"
         left.append((f"  {total} {noun}  " if total == shown else f"  {shown} of {total} {noun}  ", "text"))
-        left += state_counts(deck.fleet, mesh, deck.glyphs)
+        left += state_counts(app.fleet, mesh, app.glyphs)
         if self.table.marks:
             left.append((f"  {len(self.table.marks)} marked", "accent"))
         return justify(left, [(f"round trips from {elide(self._origin(), 32)} ", "soft")], cells)
 
     def _origin(self) -> str:
-        me = self.deck.fleet.rows.get(self.deck.fleet.my_id)
-        return me.name if me else self.deck.session.agent
+        me = self.app.fleet.rows.get(self.app.fleet.my_id)
+        return me.name if me else self.app.session.agent
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return MapView(deck)
+    return MapView(app)

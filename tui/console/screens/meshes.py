@@ -25,32 +25,32 @@ class MeshesView(PanedTable):
 
     view = "meshes"
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.table = VIEWS["meshes"].new_table()
-        self.table.items = dict(deck.fleet.directory.rows)
+        self.table.items = dict(app.fleet.directory.rows)
         self.grid = TableView(
             self.table,
-            lead=lambda mesh, scene: mesh_columns.mesh_lead(mesh, scene.glyphs),
-            detail=lambda mesh, scene: mesh.detail(scene.now),
-            facts=lambda found: mesh_columns.mesh_facts(found, deck.fleet.mesh),
-            old=lambda mesh, now: mesh.expired or deck.blind(),
+            lead=lambda mesh, context: mesh_columns.mesh_lead(mesh, context.glyphs),
+            detail=lambda mesh, context: mesh.detail(context.now),
+            facts=lambda found: mesh_columns.mesh_facts(found, app.fleet.mesh),
+            old=lambda mesh, now: mesh.expired or app.blind(),
             empty=self._empty,
         )
-        self.grid.clock = deck.now
-        self.grid.here = lambda: deck.fleet.mesh
-        self.grid.glyphs = deck.glyphs
+        self.grid.clock = app.now
+        self.grid.here = lambda: app.fleet.mesh
+        self.grid.glyphs = app.glyphs
 
     def pane_lines(self, cells: int) -> list[Line]:
         mesh = self.mesh()
         if mesh is None:
             return []
-        deck = self.deck
-        return mesh_page.mesh_pane(mesh, deck.fleet, deck.now(), cells, deck.glyphs)
+        app = self.app
+        return mesh_page.mesh_pane(mesh, app.fleet, app.now(), cells, app.glyphs)
 
     def _empty(self) -> list[Line]:
-        deck = self.deck
-        if deck.fleet.received is None:
+        app = self.app
+        if app.fleet.received is None:
             return [[("   waiting for the first answer of an agent", "soft")]]
         if self.table.items:
             wanted = self.table.locator.filter_text() or f"@{self.table.locator.mesh}"
@@ -59,8 +59,8 @@ class MeshesView(PanedTable):
                 [("   Esc", "key"), (" clears the filter", "soft")],
             ]
         return [
-            [(f"   {deck.session.agent} reports no meshes, not even its own: update it", "text")],
-            [("   ", "text"), (deck.key_of("view_fleet"), "key"), (" shows its nodes", "soft")],
+            [(f"   {app.session.agent} reports no meshes, not even its own: update it", "text")],
+            [("   ", "text"), (app.key_of("view_fleet"), "key"), (" shows its nodes", "soft")],
         ]
 
     def mesh(self) -> MeshRow | None:
@@ -75,11 +75,11 @@ class MeshesView(PanedTable):
         mesh = self.mesh()
         if mesh is None or not mesh.has_valid_name:
             return None
-        return Locator("fleet", (), self.deck.views["fleet"].locator.sort, mesh.name)
+        return Locator("fleet", (), self.app.views["fleet"].locator.sort, mesh.name)
 
     def folded(self, change: FleetChange) -> None:
-        now = self.deck.now()
-        before, self.table.items = self.table.items, dict(self.deck.fleet.directory.rows)
+        now = self.app.now()
+        before, self.table.items = self.table.items, dict(self.app.fleet.directory.rows)
         if change.full or change.has_news or before.keys() != self.table.items.keys():
             self.table.rebuild(now)
             self.grid.relayout()
@@ -102,10 +102,10 @@ class MeshesView(PanedTable):
         nodes = sum(int(mesh.total or 0) for mesh in table.items.values())
         left.append((f"  {live} live" if live != total else "", "text"))
         left.append((f"  {nodes} nodes", "text"))
-        said = f"{self.sort_text() or 'trouble first'}, as {self.deck.session.agent} sees them "
+        said = f"{self.sort_text() or 'trouble first'}, as {self.app.session.agent} sees them "
         return justify(left, [(said, "soft")], cells)
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return MeshesView(deck)
+    return MeshesView(app)

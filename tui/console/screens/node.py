@@ -41,8 +41,8 @@ class NodeView(ConsoleView):
 
     view = "node"
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.sheet = RowsView(self._lines)
         self.span = 0
         self.everything = False
@@ -72,7 +72,7 @@ class NodeView(ConsoleView):
 
     def restore(self, cursor: str | None, scroll: float) -> None:
         """Opens the page of another node at its beginning."""
-        node = self.deck.node_id
+        node = self.app.node_id
         if node != self._node:
             self._node, self._doc, self._error, self._asked_at = node, None, "", float("-inf")
             self._told, self._looked_at = {}, float("-inf")
@@ -86,7 +86,7 @@ class NodeView(ConsoleView):
                 self.sheet.scroll_to(y=0, animate=False, immediate=True)
 
     def row(self) -> NodeRow | None:
-        return self.deck.fleet.find(self.deck.node_id)
+        return self.app.fleet.find(self.app.node_id)
 
     def service(self) -> DaemonRow | None:
         """Returns the daemon, unit or container of the selected row; for a process, the one it belongs to."""
@@ -130,7 +130,7 @@ class NodeView(ConsoleView):
 
     def _ask(self) -> None:
         """Loads the details, one question at a time, every two seconds while the page is open."""
-        client, now = self.deck.session.client, self.deck.now()
+        client, now = self.app.session.client, self.app.now()
         if client is None or not self._node:
             return
         if now - self._looked_at >= LOOK_EVERY_S and (self._looking is None or self._looking.done()):
@@ -158,7 +158,7 @@ class NodeView(ConsoleView):
         if node != self._node:
             return
         if isinstance(doc, dict):
-            self._doc, self._doc_at, self._error = doc, self.deck.now(), ""
+            self._doc, self._doc_at, self._error = doc, self.app.now(), ""
         else:
             self._error = error or "invalid answer from the agent"
         self.sheet.remake()
@@ -180,7 +180,7 @@ class NodeView(ConsoleView):
         old."""
         if (row := self.row()) is not None:
             with contextlib.suppress(QuarterdeckError):
-                client = await client_for(self.deck, client, row.mesh)
+                client = await client_for(self.app, client, row.mesh)
         found = await asyncio.gather(
             client.services(None, [node], every=self.everything),
             client.processes(None, [node], limit=PROCESSES),
@@ -196,7 +196,7 @@ class NodeView(ConsoleView):
     async def _trace(self, client: Any, node: str) -> None:
         """Loads the recorded loads. If nobody has them, the page shows what this console has seen."""
         over, hours = SPANS[self.span]
-        now_ms = int(self.deck.wall_ms())
+        now_ms = int(self.app.wall_ms())
         try:
             told = await client.history(node, now_ms - hours * 3_600_000, now_ms, now_ms, STEPS)
             course = told.get("course")
@@ -210,7 +210,7 @@ class NodeView(ConsoleView):
         self.span = max(0, min(len(SPANS) - 1, self.span + by))
         self._traced_at = float("-inf")
         self._ask()
-        self.deck.say(f"loads of the last {SPANS[self.span][0]}")
+        self.app.say(f"loads of the last {SPANS[self.span][0]}")
 
     def do_span_more(self) -> None:
         self._stretch(1)
@@ -223,13 +223,13 @@ class NodeView(ConsoleView):
         self.everything = not self.everything
         self._looked_at = float("-inf")
         self._ask()
-        self.deck.say(
+        self.app.say(
             "loading everything that runs…" if self.everything else "units and containers in trouble"
         )
 
     def _lines(self, cells: int) -> list[Line]:
-        deck = self.deck
-        now = deck.now()
+        app = self.app
+        now = app.now()
         age = None if self._doc is None else (now - self._doc_at) * 1000
         doc = None if self._doc is None else {**self._doc, **self._told, **self._course}
         return node_page.node_page(
@@ -237,11 +237,11 @@ class NodeView(ConsoleView):
             doc,
             age,
             self._error,
-            deck.fleet,
+            app.fleet,
             now,
             min(cells, MOST_CELLS),
-            deck.glyphs,
-            deck.wall_ms(),
+            app.glyphs,
+            app.wall_ms(),
         )
 
     def move(self, key: str) -> None:
@@ -252,12 +252,12 @@ class NodeView(ConsoleView):
 
     def title(self, cells: int) -> Line:
         row = self.row()
-        name = row.name if row else self.deck.node_id
+        name = row.name if row else self.app.node_id
         return justify(
             [(" node", "title"), (f" {name}", "accent")], [("Esc", "key"), (" goes back ", "soft")], cells
         )
 
 
-def make(deck: QuarterdeckApp) -> ConsoleView:
+def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return NodeView(deck)
+    return NodeView(app)

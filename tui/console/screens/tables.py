@@ -40,12 +40,12 @@ def is_hit(item: Any, hit: Hit) -> bool:
     return bool(item.node == (hit["node"] or "") if at_ms is None else at_ms == hit["at_ms"])
 
 
-def export_of(view: str, table: Table[Any], deck: QuarterdeckApp) -> Export | None:
+def export_of(view: str, table: Table[Any], app: QuarterdeckApp) -> Export | None:
     """Returns the rows that a table shows, to save them; None if there are none."""
     items = [table.items[node] for node in table.order]
     if not items:
         return None
-    titles, rows = VIEWS[view].row_texts(items, deck.now(), deck.fleet.my_id, explained=True, zoned=True)
+    titles, rows = VIEWS[view].row_texts(items, app.now(), app.fleet.my_id, explained=True, zoned=True)
     about = f"{table.locator.text() or view}: {len(items)} of {len(table.items)} rows"
     read_at = [getattr(item, "received", None) for item in items]
     return Export(view, about, titles, rows, [item.data for item in items], read_at)
@@ -63,18 +63,18 @@ class TableBased(ConsoleView):
         return self.table.locator
 
     def set_locator(self, locator: Locator) -> None:
-        self.table.set_locator(locator, self.deck.now())
+        self.table.set_locator(locator, self.app.now())
         if self.grid.is_mounted:
             self.grid.repaint()
             self.grid.show_cursor()
 
     def tick(self) -> None:
         if self.table.depends_on_time:
-            self.table.rebuild(self.deck.now())
+            self.table.rebuild(self.app.now())
         self.grid.repaint()
 
     def restyle(self) -> None:
-        self.grid.glyphs = self.deck.glyphs
+        self.grid.glyphs = self.app.glyphs
         self.grid.relayout()
 
     def cursor_id(self) -> str | None:
@@ -175,19 +175,19 @@ class TableBased(ConsoleView):
         item, schema = self.table.current, self.table.schema
         if item is None:
             return ""
-        return str(schema[next(key for key in NAMES if key in schema)].value(item, self.deck.now()) or "")
+        return str(schema[next(key for key in NAMES if key in schema)].value(item, self.app.now()) or "")
 
     def copy_text(self) -> str:
         item = self.table.current
         if item is None:
             return ""
         _, [cells] = VIEWS[self.view].row_texts(
-            [item], self.deck.now(), self.deck.fleet.my_id, explained=True, zoned=True
+            [item], self.app.now(), self.app.fleet.my_id, explained=True, zoned=True
         )
         return "  ".join(cell for cell in cells if cell not in ("", formatting.UNKNOWN))
 
     def shown_rows(self) -> Export | None:
-        return export_of(self.view, self.table, self.deck)
+        return export_of(self.view, self.table, self.app)
 
     def sort_text(self) -> str:
         sort = self.table.locator.sort
@@ -197,8 +197,8 @@ class TableBased(ConsoleView):
 class PanedTable(TableBased):
     """A table with a pane beside it that shows the selected row in detail, if there is room."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.pane = PageView(self.pane_lines, ground="panel")
 
     def pane_lines(self, cells: int) -> list[Line]:
@@ -213,13 +213,13 @@ class PanedTable(TableBased):
     def on_mount(self) -> None:
         self.pane.styles.width = PANE
         self._fit()
-        self.table.rebuild(self.deck.now())
+        self.table.rebuild(self.app.now())
 
     def on_resize(self) -> None:
         self._fit()
 
     def _fit(self) -> None:
-        self.pane.display = self.deck.size.width >= WIDE
+        self.pane.display = self.app.size.width >= WIDE
 
     def tick(self) -> None:
         super().tick()
@@ -245,8 +245,8 @@ class FollowingTable(TableBased):
     whole: Lines
     """The selected row in full, below the table."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        super().__init__(deck)
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app)
         self.follow = True
         self.unseen = 0
         """Rows that came while it wasn't following."""
@@ -272,13 +272,13 @@ class FollowingTable(TableBased):
         if self.follow:
             return [("following ", "text")]
         new = f"{self.unseen} new below, " if self.unseen else ""
-        return [(new, "hot"), (self.deck.key_of("follow"), "key"), (" follows ", "text")]
+        return [(new, "hot"), (self.app.key_of("follow"), "key"), (" follows ", "text")]
 
     def renew(self, items: Mapping[str, Any], fresh: int) -> None:
         """Shows these rows, of which `fresh` are new."""
         self.table.items = items
         self.table.cursor_moved = True
-        self.table.rebuild(self.deck.now())
+        self.table.rebuild(self.app.now())
         if self.follow:
             self.unseen = 0
             self.table.move_to(len(self.table.order) - 1)

@@ -58,19 +58,19 @@ class JumpingTable(FollowingTable):
         def done(text: str) -> None:
             if not text.strip():
                 return
-            at_ms = parse_time_ms(text, self.deck.wall_ms())
+            at_ms = parse_time_ms(text, self.app.wall_ms())
             if at_ms is None:
                 raise LocatorError(0, f"not a time; write {TIME_FORMS}")
             self.jump(at_ms)
 
-        self.deck.prompt = Prompt("time ", None, done, lambda: None, lambda text: (), self.times)
+        self.app.prompt = Prompt("time ", None, done, lambda: None, lambda text: (), self.times)
 
     def jump(self, at_ms: float) -> None:
         """Selects the first of the rows here from a time on."""
         to = first_from(self.table, at_ms)
         if to is None:
             self.move("last")
-            self.deck.say("nothing is that new: this is the last line")
+            self.app.say("nothing is that new: this is the last line")
             return
         self.follow = False
         self.table.select(to)

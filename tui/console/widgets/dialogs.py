@@ -17,7 +17,7 @@ from tui.console.keymap import GROUPS, Action, key_sign
 from tui.console.widgets.panel import Dialog, highlight
 from tui.model.blast import Forecast, age_text
 from tui.model.lineedit import LineEdit
-from tui.model.op_list import OpBook
+from tui.model.op_list import SentOps
 
 MANY = 8
 """With more targets than this, those that differ from the rest come first."""
@@ -333,31 +333,31 @@ class OpList(Dialog):
 
     def __init__(
         self,
-        book: OpBook,
+        sent: SentOps,
         clock: Callable[[], float],
         wall_ms: Callable[[], float],
         save: Callable[[], None],
     ) -> None:
         """`save` saves the list to a file."""
-        self._book = book
+        self._sent = sent
         self._clock = clock
         self._wall_ms = wall_ms
         self._save = save
 
     def body(self, cells: int) -> list[Line]:
-        self._book.mark_seen()
+        self._sent.mark_seen()
         now, wall_ms = self._clock(), self._wall_ms()
         lines: list[Line] = []
-        for entry in self._book.entries:
+        for entry in self._sent.entries:
             at = formatting.moment(wall_ms - (now - entry.started) * 1000, wall_ms)
-            lines += self._book.entry_lines(entry, now, cells, at)
+            lines += self._sent.entry_lines(entry, now, cells, at)
             if entry.op_id:
                 where = f", route {entry.route}" if entry.route else ""
                 lines.append([(f"     id {entry.op_id}{where}, target {entry.target}", "soft")])
         return lines or [[("no commands yet", "soft")]]
 
     def foot(self, cells: int) -> list[Line]:
-        save: Line = [("e", "key"), (" saves them   ", "soft")] if self._book.entries else []
+        save: Line = [("e", "key"), (" saves them   ", "soft")] if self._sent.entries else []
         return [[*save, ("Esc", "key"), (" closes", "soft")]]
 
     def key(self, key: str, character: str | None) -> bool:

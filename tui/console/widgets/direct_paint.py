@@ -36,17 +36,17 @@ class Strokes(CompositorUpdate):
 class DirectPaint:
     """Collects changes until the event loop's next turn, or until Textual draws."""
 
-    def __init__(self, deck: QuarterdeckApp) -> None:
-        self._deck = deck
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
         self._strokes: list[str] = []
         self._codes: dict[tuple[str, str], tuple[str, str]] = {}
 
     def place(self, widget: Widget) -> Region | None:
         """Returns the position of a widget on the screen; None while it is new, cut off or covered."""
-        if self._deck.panel.display:
+        if self._app.panel.display:
             return None
         try:
-            found = self._deck.screen.find_widget(widget)
+            found = self._app.screen.find_widget(widget)
         except NoWidget:
             return None
         return found.region if found.clip.contains_region(found.region) else None
@@ -55,7 +55,7 @@ class DirectPaint:
         """Adds pieces of a line from a screen position on."""
         if not self._strokes:
             asyncio.get_running_loop().call_soon(self.flush)
-        signs = self._deck.look.signs
+        signs = self._app.look.signs
         out = [f"\x1b[{y + 1};{x + 1}H"]
         for text, role in merge_spans(part):
             before, after = self._codes.get((role, ground)) or self._code(role, ground)
@@ -64,10 +64,10 @@ class DirectPaint:
 
     def _code(self, role: str, ground: str) -> tuple[str, str]:
         """Returns what Textual writes before and after text in that style."""
-        strip = Strip([self._deck.look.segment("x", role, ground)])
-        for each in self._deck.get_line_filters():
-            strip = strip.apply_filter(each, self._deck.screen.background_colors[1])
-        before, _, after = strip.render(self._deck.console).partition("x")
+        strip = Strip([self._app.look.segment("x", role, ground)])
+        for each in self._app.get_line_filters():
+            strip = strip.apply_filter(each, self._app.screen.background_colors[1])
+        before, _, after = strip.render(self._app.console).partition("x")
         self._codes[role, ground] = before, after
         return before, after
 
@@ -76,4 +76,4 @@ class DirectPaint:
         if self._strokes:
             text = "".join(self._strokes)
             self._strokes.clear()
-            self._deck.draw(Strokes(text))
+            self._app.draw(Strokes(text))

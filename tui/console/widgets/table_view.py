@@ -58,7 +58,7 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         self.facts = facts
         self.old = old
         self.empty = empty
-        self.scene = CellContext()
+        self.context = CellContext()
         self.placed: list[PlacedColumn[Any]] = []
         self.clock: Callable[[], float] = lambda: 0.0
         self.wall_ms: Callable[[], float | None] = lambda: None
@@ -67,7 +67,7 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         self.holders: Callable[[], Collection[str]] = tuple
         self.find: Callable[[], str] = str
         self.further: Callable[[Any, int, CellContext, int], Line] | None = None
-        """(item, index, scene, cells) → a further line of an item, below its last column; None: one line of detail."""
+        """(item, index, context, cells) → a further line of an item, below its last column; None: one line of detail."""
         self.placed_anew: Callable[[], None] = lambda: None
         """Called when column widths have changed, for items whose height depends on them."""
         self.glyphs: Glyphs = UNICODE
@@ -85,19 +85,19 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
     def relayout(self) -> None:
         """Places the columns again after a change of the size, the rows or their content."""
         rows = [self.table.items[node] for node in self.table.order[:SAMPLE]]
-        self.scene = CellContext(
+        self.context = CellContext(
             self.clock(), self.me(), self.table.locator.mesh, self.glyphs, self.facts(rows), self.here(), self.holders(),
             self.find(), self.wall_ms(),
         )  # fmt: skip
         width, columns = self.cells, self.table.chosen_columns or self.table.columns
         for _ in range(2):  # items as high as their text needs may bring a scrollbar, which takes a cell
-            self.placed = layout(columns, width, self.scene, rows, gap=2 if width >= 110 else 1)
+            self.placed = layout(columns, width, self.context, rows, gap=2 if width >= 110 else 1)
             self.placed_anew()
             before, width = width, self.cells
             if before == width:
                 break
         self._drawn_width = width
-        self._revision, self._hour = self.table.revision, (self.scene.wall_ms or 0.0) // HOUR_MS
+        self._revision, self._hour = self.table.revision, (self.context.wall_ms or 0.0) // HOUR_MS
         self.virtual_size = Size(width, self.table.lines + 1)
         self.refresh()
 
@@ -107,7 +107,9 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         if (self.table.revision, self.cells, hour) != (self._revision, self._drawn_width, self._hour):
             self.relayout()
             return
-        self.scene = replace(self.scene, now=self.clock(), holders=self.holders(), search_text=self.find())
+        self.context = replace(
+            self.context, now=self.clock(), holders=self.holders(), search_text=self.find()
+        )
         changed = []
         top = round(self.scroll_y)
         for y in range(self.size.height):
@@ -149,7 +151,7 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         item = self.table.items[node]
         ground = "cursor" if node == self.table.cursor else "base"
         line = self._row(node, item) if inner == 0 else self._below(item, inner)
-        if self.old(item, self.scene.now):
+        if self.old(item, self.context.now):
             line = [(text, "dim") for text, _ in line]
         return line, ground
 
@@ -176,10 +178,10 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
 
     def _row(self, node: str, item: Any) -> Line:
         mark = self.glyphs.mark if node in self.table.marks else " "
-        out: Line = [(mark, "accent"), *self.lead(item, self.scene), (" ", "text")]
+        out: Line = [(mark, "accent"), *self.lead(item, self.context), (" ", "text")]
         x, blanks = 3, 0
         for place in self.placed:
-            cell = place.column.cell(item, self.scene, place.width)
+            cell = place.column.cell(item, self.context, place.width)
             spare = place.width - line_width(cell)
             blanks += place.x - x + (spare if place.column.right else 0)
             if blanks > 0:
@@ -192,8 +194,8 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
     def _below(self, item: Any, inner: int) -> Line:
         if self.further is not None:
             last = self.placed[-1]
-            return [(" " * last.x, "text"), *self.further(item, inner, self.scene, last.width)]
-        text = shorten_reason(self.detail(item, self.scene), self.cells - 6, self.glyphs.ellipsis)
+            return [(" " * last.x, "text"), *self.further(item, inner, self.context, last.width)]
+        text = shorten_reason(self.detail(item, self.context), self.cells - 6, self.glyphs.ellipsis)
         return [("     ", "text"), (text, "text")]
 
     def render_line(self, y: int) -> Strip:

@@ -24,7 +24,7 @@ from tui.model import mesh_map
 from tui.model.blast import forecast
 from tui.model.lineedit import LineEdit
 from tui.model.node_page import node_page, node_pane
-from tui.model.op_list import OpBook, OpEntry
+from tui.model.op_list import OpEntry, SentOps
 from tui.model.status_lines import alarms, notices
 
 # A shared machine may stop for longer than any example takes.
@@ -414,7 +414,7 @@ def test_unexpected_op_result_is_unknown() -> None:
 
 
 def test_tray_keeps_failed_ops_until_seen() -> None:
-    book = OpBook([OpEntry("kill", "X", "1", "n", 0.0), OpEntry("kill", "X", "2", "m", 0.0)])
+    book = SentOps([OpEntry("kill", "X", "1", "n", 0.0), OpEntry("kill", "X", "2", "m", 0.0)])
     book.entries[0].finish({"result": "done"}, 1.0)
     book.entries[1].finish({"result": "refused", "reason": "no"}, 1.0)
     assert len(book.tray_entries(2.0)) == 2
@@ -441,7 +441,7 @@ def test_failed_op_leaves_the_tray_once_what_it_was_for_is_so(
 ) -> None:
     model = Fleet()
     model.fold({"full": True, "rows": [row("a.b.c", 7, **later)]}, 0.0)
-    book = OpBook([OpEntry(verb, "x", f"{7:016x}", name, 0.0)])
+    book = SentOps([OpEntry(verb, "x", f"{7:016x}", name, 0.0)])
     book.entries[0].finish({"result": "refused", "reason": "no"}, 1.0)
     book.settle(model, 2.0, 2000.0)
     assert len(book.tray_entries(2.0)) == 1, "it is shown for a while in any case"
@@ -450,8 +450,8 @@ def test_failed_op_leaves_the_tray_once_what_it_was_for_is_so(
 
 
 def test_failed_apply_leaves_the_tray_once_it_was_done_here_or_elsewhere() -> None:
-    def refused() -> OpBook:
-        book = OpBook([OpEntry("apply", "E", "1", "mesh alpha", 0.0)])
+    def refused() -> SentOps:
+        book = SentOps([OpEntry("apply", "E", "1", "mesh alpha", 0.0)])
         book.entries[0].finish({"result": "refused", "reason": "superseded"}, 1.0)
         return book
 
@@ -470,7 +470,7 @@ def test_failed_apply_leaves_the_tray_once_it_was_done_here_or_elsewhere() -> No
 
 
 def test_tray_with_many_ops_counts_them_and_lists_failures_first() -> None:
-    book = OpBook([OpEntry("kill", "X", str(at), f"alpha.broker.{at}", 0.0) for at in range(9)])
+    book = SentOps([OpEntry("kill", "X", str(at), f"alpha.broker.{at}", 0.0) for at in range(9)])
     book.entries[7].finish({"result": "refused", "reason": "role"}, 0.1)
     book.entries[3].finish({"result": "done", "took_ms": 7}, 0.1)
     lines = [line_text(line) for line in book.tray_lines(1.0, 80, 4)]

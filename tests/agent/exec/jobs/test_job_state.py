@@ -13,7 +13,7 @@ from agent.core.chain.hlc import Position
 from agent.core.ops.job_args import JobArgs
 from agent.exec.jobs.job_state import (
     HostStep,
-    JobBook,
+    KnownJobs,
     Progress,
     Sight,
     next_hosts,
@@ -37,8 +37,8 @@ def step(host: str, stage: str, **more: Any) -> dict[str, Any]:
     return {"job": ID, "host": host, "stage": stage, "began_ms": 1, "at_ms": 2, **more}
 
 
-def book(*steps: dict[str, Any], by: str | None = None) -> JobBook:
-    found = JobBook()
+def book(*steps: dict[str, Any], by: str | None = None) -> KnownJobs:
+    found = KnownJobs()
     for number, each in enumerate(steps, 1):
         found.apply(Position(number, 0, int(by or each["host"], 16), number), each)
     return found
@@ -124,7 +124,7 @@ def test_host_that_comes_back_late_does_not_start_a_failed_job_again() -> None:
 
 
 def test_record_of_another_form_changes_nothing() -> None:
-    found = JobBook()
+    found = KnownJobs()
     assert not found.apply(Position(1, 0, 1, 1), {"job": ID, "host": A, "stage": "dance"})
     assert not found.apply(Position(1, 0, 1, 1), {})
     assert found.jobs == {}
@@ -152,7 +152,7 @@ def test_hosts_of_two_batches_never_work_at_the_same_time(seed: int) -> None:
                 now[host] = "failed" if chance.random() < 0.02 else stages[now[host]]
                 records.append((Position(tick, 0, int(host, 16), tick), step(host, now[host])))
             continue
-        view = JobBook()
+        view = KnownJobs()
         for position, body in records:
             if chance.random() < 0.9:
                 view.apply(position, body)
