@@ -5,6 +5,7 @@
 - `output.N`: the output in frames, see `append_frame`. Old files are deleted when there are too many.
 - `monitor`: the pid of this process, which locks the file while it lives.
 - `end`: how the command ended, as `Ending` has it.
+- `errors`: the standard error of this process, which the agent opens for it. Empty unless the monitor itself fails.
 
 An agent that reads the output locks `reader`. The command then waits for it when it is slow. Without a reader the oldest
 output is deleted, and the command goes on.
@@ -22,14 +23,11 @@ import fcntl
 import os
 import select
 import signal
+import subprocess
 import sys
 import time
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-OUTPUT, MONITOR, READER, END = "output", "monitor", "reader", "end"
+OUTPUT, MONITOR, READER, END, ERRORS = "output", "monitor", "reader", "end", "errors"
 STDOUT, STDERR, LOST = "out", "err", "lost"
 """Kinds of a frame. A frame LOST has the number of bytes that could not be written, as on a full disk."""
 KINDS = (STDOUT, STDERR, LOST)
@@ -128,18 +126,17 @@ class Command:
 
     def __init__(self, argv: list[str], limit_s: float) -> None:
         self.pipes: dict[int, str] = {}
-        actions: list[tuple[Any, ...]] = [(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)]
         ends = []
-        for number, kind in ((1, STDOUT), (2, STDERR)):
+        for kind in (STDOUT, STDERR):
             read, write = os.pipe()
             self.pipes[read] = kind
-            actions.append((os.POSIX_SPAWN_DUP2, write, number))
             ends.append(write)
-        ignored = [signal.SIGPIPE, signal.SIGXFSZ]
         env = {name: value for name, value in os.environ.items() if name != "INVOCATION_ID"}
-        self.pid = os.posix_spawnp(
-            argv[0], argv, env, file_actions=actions, setsid=True, setsigmask=[], setsigdef=ignored
+        # Not posix_spawn: a Python that is built for old C libraries, as uv's and conda-forge's are, lacks its `setsid`.
+        self._process = subprocess.Popen(
+            argv, stdin=subprocess.DEVNULL, stdout=ends[0], stderr=ends[1], env=env, start_new_session=True
         )
+        self.pid = self._process.pid
         for write in ends:
             os.close(write)
         self.exit = end_of_child(self.pid)
@@ -259,6 +256,7 @@ def main(folder: str, limit_s: float) -> None:
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
     signal.signal(signal.SIGTERM, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])  # the command inherits the mask
     output = Output(folder)
     os.write(1, READY)
     words = b""
@@ -275,7 +273,7 @@ def main(folder: str, limit_s: float) -> None:
         return
     os.write(1, STARTED)
     null = os.open(os.devnull, os.O_RDWR)
-    for number in (0, 1, 2):
+    for number in (0, 1):
         os.dup2(null, number)
     os.chdir("/")
     read_output(command, output, wake_read)

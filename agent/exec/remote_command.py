@@ -37,6 +37,7 @@ KEPT_BEHIND = 2
 POLL_MIN_S, POLL_MAX_S = 0.002, 0.05
 SCOPE_TIMEOUT_S = 5.0
 """Time for systemd to make a scope. Without an answer the command starts in the agent's own unit."""
+ERROR_CHARS_MAX = 200
 RECORD = "command.json"
 SHELL_COMMANDS = frozenset(
     [
@@ -66,6 +67,8 @@ class Ending(msgspec.Struct, frozen=True):
     status: int | None
     timed_out: bool
     at_ms: int
+    monitor_error: str = ""
+    """Last line of a monitor that failed by itself."""
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -122,16 +125,18 @@ class RemoteCommand:
             (folder / RECORD).write_bytes(msgspec.json.encode(record))
             request = monitor.request(list(argv))
             words = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(limit_s or 0)]
-            process = await asyncio.to_thread(_start_monitor, words, record.op_id, env, cwd)
-            answer = await asyncio.to_thread(_send_request, process, request)
+            process = await asyncio.to_thread(_start_monitor, words, folder, record.op_id, env, cwd)
+            answer = b"" if process is None else await asyncio.to_thread(_send_request, process, request)
         except (OSError, ValueError) as why:
             shutil.rmtree(folder, ignore_errors=True)
             explanation = resource_error(why) if isinstance(why, OSError) else why
             raise Refused("no_program", f"{argv[0]}: {explanation}") from why
         if answer != monitor.STARTED:
+            last_line = _monitor_error(folder)
             shutil.rmtree(folder, ignore_errors=True)
             if not answer:
-                raise Refused("no_program", f"{argv[0]}: the process that starts it was ended; try again")
+                cause = f"failed: {last_line}" if last_line else "was ended; try again"
+                raise Refused("no_program", f"{argv[0]}: the process that starts it {cause}")
             error = OSError(int(answer), os.strerror(int(answer)), argv[0])
             explanation = _needs_shell(argv) or exec_error(argv, env, cwd, error)
             raise Refused("no_program", f"{argv[0]}: {explanation}")
@@ -153,7 +158,7 @@ class RemoteCommand:
             lives = self._monitor_pid() is not None  # first: a monitor writes the end before its own
             self.ending = self._read_ending()
             if self.ending is None and not lives:
-                self.ending = Ending(None, False, time.time_ns() // 1_000_000)
+                self.ending = Ending(None, False, time.time_ns() // 1_000_000, _monitor_error(self.folder))
             if self.ending is None:
                 await asyncio.sleep(pause_s)
                 pause_s = min(POLL_MAX_S, pause_s * 1.5)
@@ -237,40 +242,50 @@ def _file_numbers(folder: Path) -> list[int]:
     return sorted(int(name.rpartition(".")[2]) for name in names if name.startswith(monitor.OUTPUT))
 
 
+def _monitor_error(folder: Path) -> str:
+    """Returns the last line that the monitor wrote to its standard error; empty if there is none."""
+    try:
+        lines = (folder / monitor.ERRORS).read_text("utf-8", "backslashreplace").strip().splitlines()
+    except OSError:
+        return ""
+    return lines[-1].strip()[:ERROR_CHARS_MAX] if lines else ""
+
+
 def _start_monitor(
-    words: Sequence[str], op_id: str, env: Mapping[str, str], cwd: str
-) -> subprocess.Popen[bytes]:
+    words: Sequence[str], folder: Path, op_id: str, env: Mapping[str, str], cwd: str
+) -> subprocess.Popen[bytes] | None:
     """Starts the monitor: in a scope of its own if this agent is a service, because systemd may end everything that is in
-    the unit of a service."""
+    the unit of a service. Returns None if the monitor ends at once."""
     systemd_run = shutil.which("systemd-run")
     if systemd_run is not None and (own_unit() or "").endswith(".service"):
         whose = () if os.geteuid() == 0 else ("--user",)
         unit = f"--unit=quarterdeck-run-{op_id.lower()}"
         process = _popen(
-            [systemd_run, *whose, "--scope", "--quiet", "--collect", unit, "--", *words], env, cwd
+            [systemd_run, *whose, "--scope", "--quiet", "--collect", unit, "--", *words], folder, env, cwd
         )
         if _read_answer(process, SCOPE_TIMEOUT_S) == monitor.READY:
             return process
         _abandon(process)
-    process = _popen(words, env, cwd)
+    process = _popen(words, folder, env, cwd)
     if _read_answer(process, None) == monitor.READY:
         return process
     _abandon(process)
-    raise OSError("the process that watches over commands does not start")
+    return None
 
 
-def _popen(words: Sequence[str], env: Mapping[str, str], cwd: str) -> subprocess.Popen[bytes]:
+def _popen(words: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str) -> subprocess.Popen[bytes]:
     pipe = subprocess.PIPE
-    return subprocess.Popen(
-        list(words),
-        stdin=pipe,
-        stdout=pipe,
-        stderr=subprocess.DEVNULL,
-        bufsize=0,
-        cwd=cwd,
-        env=dict(env),
-        start_new_session=True,
-    )
+    with (folder / monitor.ERRORS).open("wb") as errors:
+        return subprocess.Popen(
+            list(words),
+            stdin=pipe,
+            stdout=pipe,
+            stderr=errors,
+            bufsize=0,
+            cwd=cwd,
+            env=dict(env),
+            start_new_session=True,
+        )
 
 
 def _read_answer(process: subprocess.Popen[bytes], timeout_s: float | None) -> bytes:
@@ -285,8 +300,9 @@ def _send_request(process: subprocess.Popen[bytes], request: bytes) -> bytes:
     assert process.stdin is not None and process.stdout is not None
     with process, process.stdin as stdin:
         view = memoryview(request)
-        while view:
-            view = view[stdin.write(view) :]
+        with contextlib.suppress(BrokenPipeError):  # the monitor has ended, and its answer is empty
+            while view:
+                view = view[stdin.write(view) :]
         stdin.close()
         return _read_answer(process, None)
 

@@ -189,6 +189,8 @@ def node_variables(context: NodeContext) -> dict[str, str]:
 def describe(ending: Ending, *, abandoned: bool) -> tuple[str, str, str | None]:
     """Returns result, reason and code of an ended command for its record. Whatever was ended from outside may have done half
     of its work."""
+    if ending.monitor_error:
+        return "unknown", f"its monitor failed: {ending.monitor_error}; its outcome is unknown", "interrupted"
     if ending.status is None:
         return "unknown", "ended with its host or from outside; its outcome is unknown", "interrupted"
     if ending.timed_out:

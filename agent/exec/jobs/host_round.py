@@ -215,6 +215,8 @@ class HostRound:
         command = RemoteCommand.find(self._command_folder) or await self._start_command(job)
         ending = await command.wait()
         self.state.status = ending.status
+        if ending.monitor_error:
+            raise RoundFailed("unreachable", f"the command's monitor failed: {ending.monitor_error}")
         if ending.status is None:
             raise RoundFailed("unreachable", "the command ended with its host or from outside")
         if ending.timed_out:

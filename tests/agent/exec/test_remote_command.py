@@ -18,6 +18,7 @@ from agent.daemons.failed_commands import BYTES_MAX, keep_lines, kept_lines
 from agent.exec import command_monitor
 from agent.exec.command_monitor import STDERR, STDOUT, Output
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output, program_environment
+from agent.exec.running_commands import describe
 from discovery.errors import Refused
 
 RECORD = CommandRecord("01ABC", "ops1", "SHA256:x", "token", 0)
@@ -225,5 +226,49 @@ def test_output_that_the_disk_has_no_room_for_is_counted(
         await command.wait()
         found = await read_output(command)
         assert found == {STDOUT: b"onethree", STDERR: b"[3 bytes of output could not be kept]\n"}
+
+    run_async(story)
+
+
+def change_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    """Has commands started by a copy of the monitor that runs this line before its `main`."""
+    source = Path(command_monitor.__file__).read_text()
+    (tmp_path / "monitor.py").write_text(source.replace("if __name__ ==", f"{line}\nif __name__ =="))
+    monkeypatch.setattr(command_monitor, "__file__", str(tmp_path / "monitor.py"))
+
+
+def test_command_leads_a_session_on_a_python_without_posix_spawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change_monitor(tmp_path, monkeypatch, "del os.posix_spawn, os.posix_spawnp")
+
+    async def story() -> None:
+        command = await start(tmp_path / "a", ["cat", "/proc/self/stat"])
+        pid, _, _, _, group, session, *_ = (await read_output(command))[STDOUT].split()
+        assert pid == group == session
+
+    run_async(story)
+
+
+@pytest.mark.parametrize("step", ["Output", "Command"])
+def test_monitor_that_fails_before_the_start_is_reported_with_its_last_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    change_monitor(tmp_path, monkeypatch, f"def {step}(*_): raise NotImplementedError('not here')")
+    with pytest.raises(Refused) as refused:
+        run_async(lambda: start(tmp_path / "a", ["true"]))
+    assert refused.value.sentence == "true: the process that starts it failed: NotImplementedError: not here"
+    assert not (tmp_path / "a").exists()
+
+
+def test_monitor_that_fails_after_the_start_is_reported_with_its_last_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change_monitor(tmp_path, monkeypatch, "def read_output(*_): raise NotImplementedError('not here')")
+
+    async def story() -> None:
+        ending = await (await start(tmp_path / "a", ["true"])).wait()
+        result, reason, _ = describe(ending, abandoned=False)
+        assert result == "unknown" and "NotImplementedError: not here" in reason
 
     run_async(story)
