@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from agent.daemons import safe_files
 from agent.daemons.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.daemons.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
+from agent.process.system.small_files import write_file
 from agent.process.system.textfiles import strip_colours
 
 MEMORY_LINES = 2048
@@ -262,7 +263,7 @@ class DaemonLog:
         try:
             if self._appended_marks is None or self._appended_marks >= MARKS_MAX:
                 self._appended_marks = None
-                safe_files.write_whole(self._timestamps_path, self._timestamps.dump(self.file))
+                write_file(self._timestamps_path, self._timestamps.dump(self.file), durable=False)
                 self._appended_marks = 0
             else:
                 fd = safe_files.open_file(self._timestamps_path, os.O_WRONLY | os.O_APPEND)
@@ -400,7 +401,7 @@ class DaemonLog:
                     timestamps_path(newer).replace(timestamps_path(older))
             info = paths[0].stat()
             times = self._timestamps.head(rotated.removed or rotated.data_begin, info.st_size)
-            safe_files.write_whole(timestamps_path(paths[0]), times.dump(_file_id(info)))
+            write_file(timestamps_path(paths[0]), times.dump(_file_id(info)), durable=False)
 
     def _shift_offsets(self, rotated: Rotated) -> None:
         """Adapts all offsets to the part of the file that is left."""

@@ -21,8 +21,8 @@ import msgspec
 
 from agent.core.reconciler.daemon_controls import DaemonControl, Shutdown
 from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons import safe_files
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES, MeshDaemon, condition_of, overrides
+from agent.process.system.small_files import write_file
 
 REPORT_INTERVAL_S = 0.5
 REPEAT_INTERVAL_S = 15.0
@@ -241,7 +241,7 @@ class DaemonRunner:
                     raise ValueError(
                         f"{len(state):,} bytes are more than {SNAPSHOT_MAX_BYTES:,}; make it smaller"
                     )
-                safe_files.write_whole(self._snapshot_file, state, durable=True)
+                write_file(self._snapshot_file, state, durable=True)
                 self._last_snapshot = state
                 self._snapshot_report = SNAPSHOT_SAVED
                 self._notify(self._snapshot_report)

@@ -12,7 +12,7 @@ import msgspec
 
 from agent.core.ops.message import is_op_id
 from agent.daemons.daemon_log import escaped
-from agent.daemons.safe_files import write_whole
+from agent.process.system.small_files import write_file
 
 LOG_PREFIX = "run:"
 """Stands before the id of a command where the name of a log is expected."""
@@ -32,7 +32,7 @@ def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
     with contextlib.suppress(OSError):
         folder = node_folder / FOLDER
         folder.mkdir(exist_ok=True, mode=0o700)
-        write_whole(folder / op_id, msgspec.json.encode(lines))
+        write_file(folder / op_id, msgspec.json.encode(lines), durable=False)
     delete_old(node_folder)
 
 

@@ -24,6 +24,7 @@ from agent.core.spec.spec_file import RESTARTING_KEYS, DaemonSpec
 from agent.daemons import safe_files
 from agent.daemons.log_timestamps import FileId
 from agent.process.process_id import ProcessId, boot_id
+from agent.process.system.small_files import write_file
 from discovery.errors import LocalError
 
 LOCK_TIMEOUT_S = 5.0
@@ -66,7 +67,7 @@ class RunFile(msgspec.Struct, kw_only=True):
         fields = msgspec.to_builtins(self)
         for key in LATER_KEYS:
             del fields["spec"][key]
-        safe_files.write_whole(path, msgspec.json.encode(fields))
+        write_file(path, msgspec.json.encode(fields), durable=False)
 
 
 def new_run(spec: DaemonSpec) -> RunFile:

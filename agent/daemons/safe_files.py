@@ -44,18 +44,6 @@ def open_new(path: Path, flags: int) -> int:
         return _open(path.name, flags | os.O_CREAT | os.O_EXCL, folder)
 
 
-def write_whole(path: Path, data: bytes, *, durable: bool = False) -> None:
-    """Replaces a file by a new one, whole or not at all. `durable` flushes it to the disk first. OSError."""
-    temporary = path.with_name(f".{path.name}")
-    with os.fdopen(open_new(temporary, os.O_WRONLY), "wb") as file:
-        file.write(data)
-        if durable:
-            file.flush()
-            os.fsync(file.fileno())
-    with _open_folder(path) as folder:
-        os.replace(temporary.name, path.name, src_dir_fd=folder, dst_dir_fd=folder)
-
-
 def size_of(path: Path) -> int:
     """Returns the size of a regular file; 0 for anything else."""
     try:

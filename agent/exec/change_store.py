@@ -18,10 +18,10 @@ from typing import IO, Any
 
 import msgspec
 
-from agent.engine.copies.atomic_files import sync_folder
 from agent.engine.copies.chunks import sha256
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
+from agent.process.system.small_files import sync_folder, write_file
 
 RECORD, BEFORE = "change.json", "before"
 
@@ -80,14 +80,7 @@ class ChangeStore:
         folder = self.place_of(change)
         folder.mkdir(parents=True, mode=0o700, exist_ok=True)
         self._folder.chmod(0o700)
-        new = folder / f"{RECORD}.new"
-        new.unlink(missing_ok=True)
-        with _create_private(new) as file:
-            file.write(msgspec.json.encode(change))
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(folder / RECORD)
-        sync_folder(folder)
+        write_file(folder / RECORD, msgspec.json.encode(change), durable=True)
         sync_folder(self._folder)
 
     def delete(self, change: Change) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.engine.copies import atomic_files
+from agent.engine.copies import disk_errors
 from agent.engine.copies.chunks import (
     CHUNK_BYTES,
     chunk_count,
@@ -33,6 +33,7 @@ from agent.engine.copies.chunks import (
 )
 from agent.engine.copies.partial_file import PartialFile
 from agent.engine.copies.put_op import Put, decode_put
+from agent.process.system.small_files import TEMPORARY_SUFFIX, sync_folder, write_file
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 
 RESERVE_BYTES = 256 * 2**20
@@ -101,7 +102,7 @@ class BlobStore:
 
     def _load(self) -> None:
         for folder in ("names", "lists"):
-            for leftover in (self.folder / folder).glob(f"*{atomic_files.TEMPORARY_SUFFIX}"):
+            for leftover in (self.folder / folder).glob(f"*{TEMPORARY_SUFFIX}"):
                 leftover.unlink(missing_ok=True)
         for path in sorted((self.folder / "names").glob("*.json")):
             try:
@@ -143,9 +144,9 @@ class BlobStore:
             if known is not None and known.stamp >= entry.stamp:
                 return
             try:
-                atomic_files.write_atomically(self._name_file(entry.name), msgspec.json.encode(entry))
+                write_file(self._name_file(entry.name), msgspec.json.encode(entry), durable=True)
             except OSError as why:
-                raise atomic_files.disk_refusal(why, f"artifact {entry.name}") from why
+                raise disk_errors.disk_refusal(why, f"artifact {entry.name}") from why
             self._entries[entry.name] = entry
             self.counters["kept"] += 1
             if known is not None and known.hash != entry.hash:
@@ -159,9 +160,9 @@ class BlobStore:
                 return
             try:
                 self._name_file(name).unlink(missing_ok=True)
-                atomic_files.sync_folder(self.folder / "names")
+                sync_folder(self.folder / "names")
             except OSError as why:
-                raise atomic_files.disk_refusal(why, f"artifact {name}") from why
+                raise disk_errors.disk_refusal(why, f"artifact {name}") from why
             del self._entries[name]
             self.counters["dropped"] += 1
             self._delete_if_unnamed(entry.hash)
@@ -189,7 +190,7 @@ class BlobStore:
         try:
             return (self.folder / "lists" / hash).read_bytes()
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "list of chunks") from why
+            raise disk_errors.disk_refusal(why, "list of chunks") from why
 
     def read(self, hash: str, offset: int, length: int) -> bytes:
         """Reads up to `length` bytes of a blob. Refused `unknown` if it is not here, `disk` if it can't be read."""
@@ -202,14 +203,14 @@ class BlobStore:
             finally:
                 os.close(handle)
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "blob") from why
+            raise disk_errors.disk_refusal(why, "blob") from why
 
     def check_space(self, more: int) -> None:
         """Refused `disk_full` if `more` further bytes would use up the reserve."""
         try:
-            free = atomic_files.free_bytes(self.folder)
+            free = disk_errors.free_bytes(self.folder)
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "artifacts") from why
+            raise disk_errors.disk_refusal(why, "artifacts") from why
         if free - more < self.reserve_bytes:
             raise Refused(
                 "disk_full",
@@ -235,11 +236,11 @@ class BlobStore:
         """
         part.finish()
         try:
-            atomic_files.write_atomically(self.folder / "lists" / part.hash, part.hashes)
+            write_file(self.folder / "lists" / part.hash, part.hashes, durable=True)
             part.path.replace(self.blob_file(part.hash))
-            atomic_files.sync_folder(self.folder / "blobs")
+            sync_folder(self.folder / "blobs")
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "blob") from why
+            raise disk_errors.disk_refusal(why, "blob") from why
         self._sizes[part.hash] = part.size
         seed = self.folder / "quarantine" / part.hash
         if seed.exists():
@@ -274,7 +275,7 @@ class BlobStore:
         if list_digest(hashes) != entry.list:
             raise Refused("corrupt", f"artifact {entry.name}: its content and its list of chunks are damaged")
         with contextlib.suppress(OSError):
-            atomic_files.write_atomically(self.folder / "lists" / entry.hash, hashes)
+            write_file(self.folder / "lists" / entry.hash, hashes, durable=True)
         return hashes
 
     def quarantine(self, hash: str) -> None:

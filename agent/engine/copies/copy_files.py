@@ -8,7 +8,8 @@ import shutil
 import time
 from pathlib import Path
 
-from agent.engine.copies.atomic_files import disk_refusal, free_bytes
+from agent.engine.copies.disk_errors import disk_refusal, free_bytes
+from agent.process.system.small_files import write_file
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 
@@ -42,17 +43,19 @@ class CopyFiles:
             if time.monotonic() - self._checked_at >= CHECK_AFTER_S or not path.exists():
                 self._make_room()
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            flags = os.O_RDWR | os.O_CREAT | (0 if append else os.O_TRUNC)
-            with os.fdopen(os.open(path, flags, 0o600), "r+b") as file:
+            if not append:
+                write_file(path, data, durable=False)
+                return
+            with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
                 size = file.seek(0, os.SEEK_END)
-                if append and data and size >= len(data):  # a call may be repeated over another link
+                if data and size >= len(data):  # a call may be repeated over another link
                     file.seek(size - len(data))
                     if file.read() == data:
                         return
                 file.write(data)
                 size = file.tell()
             if size > PART_BYTES + SLACK_BYTES:
-                path.write_bytes(path.read_bytes()[-PART_BYTES:].partition(b"\n")[2])
+                write_file(path, path.read_bytes()[-PART_BYTES:].partition(b"\n")[2], durable=False)
         except OSError as why:
             raise disk_refusal(why, "a copy for another node") from why
 

@@ -13,6 +13,7 @@ from agent.daemons import safe_files
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
 from agent.daemons.supervisor import Supervisor
 from agent.engine.copies.snapshot_version import SnapshotVersion
+from agent.process.system.small_files import write_file
 
 
 class _Known(msgspec.Struct, frozen=True):
@@ -81,7 +82,7 @@ class LocalSnapshots:
         path = self._daemons.snapshot_file(name)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if data:
-            safe_files.write_whole(path, data, durable=True)
+            write_file(path, data, durable=True)
         else:
             path.unlink(missing_ok=True)
         self._store(name, _Known(version, "", _identify(path)))
@@ -96,7 +97,7 @@ class LocalSnapshots:
             return
         self._known[name] = known
         with contextlib.suppress(OSError):  # a full disk: the version in memory counts until the agent ends
-            safe_files.write_whole(self._record_file(name), msgspec.json.encode(known))
+            write_file(self._record_file(name), msgspec.json.encode(known), durable=False)
 
     def _read(self, name: str) -> _Known:
         try:

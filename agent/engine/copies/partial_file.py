@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.engine.copies import atomic_files
+from agent.engine.copies import disk_errors
 from agent.engine.copies.chunks import CHUNK_BYTES, chunk_count, chunk_length, chunk_matches, sha256
 from discovery.errors import LocalError, RemoteError
 
@@ -100,7 +100,7 @@ class PartialFile:
                 with contextlib.suppress(OSError):
                     self._seed_handle = os.open(self._seed, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "file that is being copied here") from why
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
 
     def add_chunk(self, data: bytes | bytearray) -> None:
         """Appends the next chunk. BadChunk if it does not match; the file is then unchanged. Refused after a disk
@@ -125,7 +125,7 @@ class PartialFile:
         except OSError as why:
             with contextlib.suppress(OSError):
                 os.ftruncate(self._handle, self.verified)
-            raise atomic_files.disk_refusal(why, "file that is being copied here") from why
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
         self._hasher.update(data)
         self.verified = at
 
@@ -152,7 +152,7 @@ class PartialFile:
         try:
             os.fsync(self._handle)
         except OSError as why:
-            raise atomic_files.disk_refusal(why, "file that is being copied here") from why
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
         self.close()
 
     def close(self) -> None:

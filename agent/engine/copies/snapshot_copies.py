@@ -13,7 +13,7 @@ from typing import Any
 from agent.core.chain.replication import rendezvous
 from agent.core.spec.spec_file import FleetSpec
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
-from agent.engine.copies.atomic_files import disk_refusal
+from agent.engine.copies.disk_errors import disk_refusal
 from agent.engine.copies.local_snapshots import LocalSnapshots
 from agent.engine.copies.member_fitness import copy_keepers
 from agent.engine.copies.snapshot_files import SnapshotFiles

@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from agent.daemons import safe_files
-from agent.engine.copies.atomic_files import disk_refusal, free_bytes
 from agent.engine.copies.copy_files import FREE_MIN_BYTES
+from agent.engine.copies.disk_errors import disk_refusal, free_bytes
 from agent.engine.copies.snapshot_version import SnapshotVersion
+from agent.process.system.small_files import write_file
 from discovery.errors import Refused
 from discovery.identity import Identity
 
@@ -74,7 +74,7 @@ class SnapshotFiles:
             others = sum(path.stat().st_size for path in self._folder.iterdir() if path.name != daemon)
             if free_bytes(self._folder) < FREE_MIN_BYTES or others + len(sealed) > ALL_BYTES:
                 raise Refused("disk_full", "too little space to keep snapshots for other nodes")
-            safe_files.write_whole(self._folder / daemon, header + nonce + sealed, durable=True)
+            write_file(self._folder / daemon, header + nonce + sealed, durable=True)
         except OSError as why:
             raise disk_refusal(why, "a snapshot for another node") from why
 

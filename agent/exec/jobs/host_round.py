@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -28,6 +27,7 @@ from agent.exec.remote_command import CommandRecord, RemoteCommand
 from agent.host.services.host_services import HostServices
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
+from agent.process.system.small_files import sync_folder, write_file
 from discovery.errors import Refused
 from discovery.identity import id_text
 
@@ -133,12 +133,8 @@ class HostRound:
     def save(self) -> None:
         """Stores the state durably: power may be lost at any time."""
         self._folder.mkdir(parents=True, mode=0o700, exist_ok=True)
-        new = self._folder / f"{STATE_FILE}.new"
-        with new.open("wb") as file:
-            file.write(msgspec.json.encode(self.state))
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(self._folder / STATE_FILE)
+        write_file(self._folder / STATE_FILE, msgspec.json.encode(self.state), durable=True)
+        sync_folder(self._folder.parent)
 
     def note_stop(self) -> None:
         """Notes that the agent stops. During a reboot the host goes down then."""

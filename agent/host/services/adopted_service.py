@@ -14,7 +14,6 @@ import msgspec
 from agent.core.reconciler.actions import DispatchError
 from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec
-from agent.daemons import safe_files
 from agent.daemons.adopted import taken_over_text
 from agent.daemons.health_checks import run_checks
 from agent.daemons.launch import environment
@@ -34,6 +33,7 @@ from agent.host.services.manager_watch import ServiceManager
 from agent.host.services.timer_jobs import OVERDUE_MS, TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
+from agent.process.system.small_files import write_file
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 
 START_WAIT_S = 20.0
@@ -448,7 +448,7 @@ class AdoptedService:
         self._note = note
         try:
             self._file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            safe_files.write_whole(self._file, msgspec.json.encode(note))
+            write_file(self._file, msgspec.json.encode(note), durable=False)
         except OSError as why:
             self._context.report_problem(self.spec.name, f"its status could not be saved: {why.strerror}")
 

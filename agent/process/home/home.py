@@ -27,7 +27,8 @@ import msgspec
 import psutil
 
 from agent.process.process_id import TICKS_A_S, boot_id, stat_of
-from agent.process.system.file_access import access_of, move_into_place, resolve_guarded
+from agent.process.system.file_access import move_into_place, resolve_guarded
+from agent.process.system.small_files import sync_folder, write_file
 from discovery.errors import LocalError
 from discovery.identity import Identity, openssh_line
 
@@ -233,40 +234,14 @@ def write_edited(path: Path, data: bytes) -> None:
     new = target.with_name(f"{target.name}.new")
     write_private(new, data)
     move_into_place(new, target)
-    _sync_folder(target.parent)
+    sync_folder(target.parent)
 
 
 def write_private(path: Path, data: bytes) -> None:
     """Writes a whole file of mode 0600: after a crash there is the old content or the new one. It keeps its owner when root
     writes it."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    tmp = path.with_name(f".{path.name}.{os.getpid()}")
-    with contextlib.suppress(FileNotFoundError):
-        tmp.unlink()  # left by a killed process, or a link that somebody else made
-    fd = os.open(tmp, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with os.fdopen(fd, "wb") as f:
-            f.write(data)
-            f.flush()
-            if (access := access_of(path)) is not None and os.geteuid() == 0:
-                os.fchown(fd, access.uid, access.gid)
-            os.fsync(fd)
-        tmp.replace(path)
-        _sync_folder(path.parent)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            tmp.unlink()
-        raise
-
-
-def _sync_folder(path: Path) -> None:
-    """Syncs the entries of a folder: without that, a file that was written and synced can be gone after a crash of the
-    host."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    write_file(path, data, durable=True, shared=True)
 
 
 def read_private(path: Path, what: str) -> bytes:

@@ -10,7 +10,7 @@ import pytest
 
 from agent.daemons.daemon_log import DaemonLog
 from agent.daemons.log_rotation import rotate
-from agent.daemons.safe_files import write_whole
+from agent.process.system.small_files import write_file
 
 SECRET = b"root's own\n"
 
@@ -60,8 +60,8 @@ def test_rotation_with_links_writes_to_no_other_file(obstacle: tuple[CreateObsta
 
 def test_file_written_whole_replaces_links(obstacle: tuple[CreateObstacle, Path, Path]) -> None:
     create, folder, other = obstacle
-    for name in (".run.json", "run.json"):
+    for name in (".run.json.tmp", "run.json"):
         create(folder / name, other)
-    write_whole(folder / "run.json", b"{}")
+    write_file(folder / "run.json", b"{}", durable=False)
     assert is_unchanged(other) and (folder / "run.json").read_bytes() == b"{}"
     assert (folder / "run.json").stat().st_mode & 0o777 == 0o600

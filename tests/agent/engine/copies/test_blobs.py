@@ -215,7 +215,7 @@ def test_reserve_stays_free_and_received_chunks_are_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = {"bytes": 10 * CHUNK_BYTES}
-    monkeypatch.setattr(blobs.atomic_files, "free_bytes", lambda place: free["bytes"])
+    monkeypatch.setattr(blobs.disk_errors, "free_bytes", lambda place: free["bytes"])
     store = BlobStore(tmp_path, reserve_bytes=8 * CHUNK_BYTES)
     with pytest.raises(Refused) as told:
         part_of(store)
@@ -274,7 +274,7 @@ def test_full_file_system_refuses_chunk_and_download_resumes_with_free_space(tmp
 
 
 def test_disk_error_is_refused_as_disk() -> None:
-    why = blobs.atomic_files.disk_refusal(OSError(errno.EIO, "Input/output error"), "blob")
+    why = blobs.disk_errors.disk_refusal(OSError(errno.EIO, "Input/output error"), "blob")
     assert why.code == "disk" and "Input/output error" in why.sentence
 
 

@@ -146,7 +146,7 @@ def test_node_is_found_after_the_clock_was_set(home: Home) -> None:
 def test_private_file_is_never_written_through_a_link(tmp_path: Path) -> None:
     other, path = tmp_path / "other", tmp_path / "run.json"
     other.write_text("untouched")
-    (tmp_path / f".run.json.{os.getpid()}").symlink_to(other)
+    (tmp_path / f".run.json.{os.getpid()}.tmp").symlink_to(other)
     path.symlink_to(other)
     write_private(path, b"ours")
     assert other.read_text() == "untouched" and path.read_bytes() == b"ours" and not path.is_symlink()

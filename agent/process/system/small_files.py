@@ -1,0 +1,58 @@
+"""Writes a small file whole or not at all: a reader, also after a crash, finds the old content or the new one."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from pathlib import Path
+
+MODE = 0o600
+TEMPORARY_SUFFIX = ".tmp"
+
+
+def write_file(path: Path, data: bytes, *, durable: bool, shared: bool = False) -> None:
+    """Replaces a file by a new one of mode 0600. Never writes through a link. OSError if the disk can't.
+
+    `durable`: returns once the file and its name would outlast a power cut. `shared`: several processes may write the
+    file at the same time, and it keeps its owner when root is one of them."""
+    temporary = f".{path.name}{f'.{os.getpid()}' if shared else ''}{TEMPORARY_SUFFIX}"
+    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary, dir_fd=folder)  # left by a killed process, or somebody else's link
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE, dir_fd=folder)
+        with os.fdopen(fd, "wb") as file:
+            file.write(data)
+            file.flush()
+            if shared and os.geteuid() == 0:
+                _keep_owner(fd, path.name, folder)
+            if durable:
+                os.fsync(fd)
+        os.replace(temporary, path.name, src_dir_fd=folder, dst_dir_fd=folder)
+        if durable:
+            os.fsync(folder)
+    except BaseException as why:
+        with contextlib.suppress(OSError):
+            os.unlink(temporary, dir_fd=folder)
+        if isinstance(why, OSError) and why.filename == temporary:
+            why.filename = str(path)
+        raise
+    finally:
+        os.close(folder)
+
+
+def _keep_owner(fd: int, name: str, folder: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        old = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        if stat.S_ISREG(old.st_mode):
+            os.fchown(fd, old.st_uid, old.st_gid)
+
+
+def sync_folder(folder: Path) -> None:
+    """Makes new names in a folder outlast a power cut."""
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
