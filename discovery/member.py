@@ -86,6 +86,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     report that: then it is not missed either."""
     workstation: bool = False
     """True for an operator's own machine, which commands and specs leave out unless they name it."""
+    level: Annotated[int, Meta(ge=0, le=255)] = 0
+    """Level of the node's version; 0 up to 0.3.0. Read it through `discovery.levels`."""
 
     @property
     def id(self) -> int:
@@ -95,12 +97,6 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def takes_no_work(self) -> bool:
         """True if an operator has cordoned the node. A workstation takes the daemons that name it."""
         return self.cordoned and not self.workstation
-
-    @property
-    def places_by_rank(self) -> bool:
-        """True for 0.2.0 and earlier, where a node takes the daemons that it ranks first for from the nodes that run
-        them. They don't report `back_within_s` either."""
-        return self.back_within_s is None
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -142,6 +138,7 @@ FIXED = frozenset(
         "millicores",
         "memory_mib",
         "workstation",
+        "level",
     ]
 )
 """Fields of a record that keep their length while the node runs."""
@@ -180,7 +177,8 @@ def tags_excess(record: Record) -> int:
     """Returns by how many bytes the record's tags are too long; 0 or less if they fit. This assumes the longest values
     that the other fields can get during the node's life."""
     longest = msgspec.structs.replace(record, reason="", **LONGEST)
-    return len(_encode.encode(longest)) - NEWER_BYTES - RECORD_MAX_BYTES
+    level_bytes = 1  # fits into the room of `maintenance`, whose longest word has 20 letters
+    return len(_encode.encode(longest)) - NEWER_BYTES - level_bytes - RECORD_MAX_BYTES
 
 
 def seal_record(record: Record, sign: Callable[[bytes], bytes]) -> SignedRecord:

@@ -26,6 +26,7 @@ from agent.engine.copies.snapshot_restore import SnapshotRestore
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.process.shutdown import Shutdown
+from discovery.levels import STAYING_DAEMONS, supports
 from discovery.member import Member, Record
 from discovery.swim import Swim
 
@@ -426,7 +427,7 @@ def _candidate_of(
         keeps=keeps.get(record.id, frozenset()),
         capacity=_capacity_of(record),
         runs=runs.get(record.id, frozenset()),
-        by_rank=record.places_by_rank,
+        by_rank=not supports(record, STAYING_DAEMONS),
     )
 
 

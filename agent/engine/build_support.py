@@ -17,8 +17,9 @@ from agent.mesh.network.call_params import mapping, octets
 from agent.mesh.network.router import Router
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import id_text
+from discovery.levels import ORDERS, ROLE_APPEND, supports, too_old
 from discovery.links import Link
-from discovery.member import Member, Record
+from discovery.member import Member
 from discovery.sshkey import Certificate
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
@@ -74,11 +75,7 @@ class BuildSupport:
         answers = await asyncio.gather(*(self._trials(int(node, 16)) for node in hosts))
         old = [name for name, answer in zip(hosts.values(), answers, strict=True) if answer is OLD]
         if old:
-            raise Refused(
-                "old_build",
-                f"{_names(old)}: an older version, which can't go back to the spec before by itself; run `qd update` there "
-                "first",
-            )
+            raise Refused("old_build", too_old(*old, to="go back to the spec before by itself"))
 
     async def refuse_unanswered(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
         """Raises Refused `no_answer` or `too_late` unless each of these hosts (name by id) still has this spec on trial."""
@@ -112,7 +109,7 @@ class BuildSupport:
     def refuse_old_host(self, node: int) -> None:
         """Raises Refused `old_build` for a host that would not obey an order when it is back, by its last record."""
         entry = self._inventory.entry(node)
-        if entry is not None and _is_old(entry.record):
+        if entry is not None and not supports(entry.record, ORDERS):
             raise Refused(
                 "old_build",
                 f"{entry.record.name} ran an older version when it was last seen, which can't do this; try again when it "
@@ -125,12 +122,13 @@ class BuildSupport:
         records = [member.record for member in self._swim.members.values() if member.present]
         if instead:
             records += [entry.record for entry in self._inventory.away()]
-        old = {record.name for record in records if record.kind not in NO_HOSTS and _is_old(record)}
+        old = {
+            record.name
+            for record in records
+            if record.kind not in NO_HOSTS and not supports(record, ROLE_APPEND)
+        }
         if old:
-            raise Refused(
-                "old_build",
-                f"{_names(list(old))}: an older version, which doesn't know the role append; run `qd update` there first",
-            )
+            raise Refused("old_build", too_old(*old, to="give the role append"))
 
     async def refuse_bound(self, signer: SignerKey) -> None:
         """Raises Refused `old_build` if live nodes run version 0.1.0 and the signer's certificate has a `source-address`.
@@ -158,15 +156,7 @@ class BuildSupport:
         answers = await asyncio.gather(*map(unread, live))
         old = sorted(member.record.name for member, cannot in zip(live, answers, strict=True) if cannot)
         if old:
-            raise Refused(
-                "old_build",
-                f"{_names(old)}: an older version, which can't read {what}; run `qd update` there first",
-            )
-
-
-def _is_old(record: Record) -> bool:
-    """Returns True for a node of version 0.2.0 or earlier."""
-    return record.back_within_s is None
+            raise Refused("old_build", too_old(*old, to=f"read {what}"))
 
 
 def _names(names: Sequence[str]) -> str:

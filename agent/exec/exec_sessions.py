@@ -26,6 +26,7 @@ from agent.process.shutdown import Shutdown
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
+from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 
@@ -323,9 +324,7 @@ class ExecSessions:
         except Refused as why:
             if why.code != "unknown_method":
                 raise
-            outdated = Refused(
-                "old_build", f"{name} runs an older version that can't do this; run `qd update {name}`"
-            )
+            outdated = Refused("old_build", too_old(name))
             self._processor.record_refused_op(outdated, message, signature, method, of)
             raise outdated from why
 

@@ -20,6 +20,7 @@ from agent.rpc.resolve import NodeNames
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import verify
+from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.member import Record
 from discovery.seal import Opener, Sealer
@@ -99,4 +100,5 @@ def _first_record(context: NodeContext) -> Record:
         memory_mib=memory_mib,
         back_within_s=allowed_absence_s(settings),
         workstation=settings.workstation,
+        level=LEVEL,
     )

@@ -16,6 +16,7 @@ from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.host_facts import HostFacts
 from discovery.identity import id_text
+from discovery.levels import WORKSTATIONS, level_of, supports
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record, Vitals, addr_text
 from discovery.wire import PAST_UNKNOWN
@@ -116,7 +117,8 @@ class MemberRows(msgspec.Struct):
             "reason": None if member.state is State.DEAD else self._reason(member),
             "deadline_ms": deadline_ms,
             "capacity": _capacity(record),
-            "workstation": None if record.back_within_s is None else workstation,
+            "workstation": workstation if supports(record, WORKSTATIONS) else None,
+            "level": level_of(record),
             "udp": None if mine or gone else member.id not in self.lost,
             "incompatible": member.id in self.incompatible,
             "expired": False,
@@ -241,6 +243,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         **_machine(None),
         "away": False,
         "workstation": None,
+        "level": None,
     }
 
 

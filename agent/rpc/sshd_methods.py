@@ -19,6 +19,7 @@ from agent.mesh.network.call_params import ANYBODY, HOME, OPERATE, mapping, perm
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
+from discovery.levels import too_old
 from discovery.links import Handler, Link, Login, SocketStream, Tunnel, TunnelMethod, splice
 from discovery.links.tunnel import Stream
 from discovery.member import Member
@@ -147,9 +148,7 @@ class SshdMethods:
         not, so this node does."""
         if why.code != "unknown_method":
             return why
-        name = target.record.name
-        text = f"{name} runs an older version that can't do this; run `qd update {name}`"
-        return self._record_refusal(Refused("old_build", text), link, target)
+        return self._record_refusal(Refused("old_build", too_old(target.record.name)), link, target)
 
     def _record_refusal(self, why: Refused, link: Link, target: Member | str | None) -> Refused:
         """Records a refusal, and returns it."""

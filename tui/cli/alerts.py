@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import too_old
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.cli.fleet import tell_silent, with_promised_keys
 from tui.cli.node_ops import exit_status, print_result, printed_row, reason_field
@@ -274,9 +275,7 @@ async def _send(
         verb, target, {"fields": fields}, scope.more["timeout"] / 1000
     )
     if result["code"] == "unknown_op":
-        result["reason"] = (
-            f"{name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        )
+        result["reason"] = too_old(name)
     return {**result, "id": target, "mesh": mesh, "state": None}
 
 

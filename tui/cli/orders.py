@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import Refused
+from discovery.levels import if_old
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.node_ops import exit_status, print_result, printed_row
@@ -53,10 +54,7 @@ async def read_orders(client: Client) -> list[dict[str, Any]]:
     try:
         rows = (await client.ask("orders")).get("rows")
     except Refused as why:
-        if why.code != "unknown_method":
-            raise
-        said = f"{client.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        raise Refused("old_build", said) from why
+        raise if_old(why, client.name) from why
     return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
 
 

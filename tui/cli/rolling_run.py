@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from discovery.levels import too_old
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, refusal_status
@@ -119,9 +120,7 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         result = await OpSender(client, signer).act("job", client.id, {"fields": job}, START_S)
         if result["result"] != "done":
             if result["code"] == "unknown_op":
-                result["reason"] = (
-                    f"{client.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-                )
+                result["reason"] = too_old(client.name)
             refused = result["result"] == "refused"
             raise Fail(
                 refusal_status(str(result["code"])) if refused else UNREACHABLE, f"{verb}: {result['reason']}"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import too_old
 from tui.cli.common import Scope, document, node_names, on_terminal, run, say, scoped
 from tui.cli.node_ops import (
     ACTING,
@@ -140,9 +141,7 @@ async def _send(verb: str, target: Target, name: str, signer: Signer, timeout_s:
     args = {"fields": {"name": name}}
     result = await OpSender(target.client, signer).act(verb, target.id, args, timeout_s)
     if result["code"] == "unknown_op":
-        result["reason"] = (
-            f"{node} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        )
+        result["reason"] = too_old(node)
     if result["result"] == "refused" and result["code"] == "unknown":
         why = Refused("unknown", str(result["reason"]))
         result["reason"] = (await target.client.meant(why, name, target.id)).sentence

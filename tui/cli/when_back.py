@@ -10,6 +10,7 @@ import click
 
 from agent.core.quantities import duration_ms
 from discovery.errors import Refused
+from discovery.levels import too_old
 from tui.cli.common import say
 from tui.cli.targets import is_term
 from tui.exit_codes import FAILED, USAGE, Fail
@@ -96,8 +97,8 @@ async def leave_orders(
         whose = await choose_signer(signer, client, client.id, VERB)
         result = await OpSender(client, whose).act(VERB, client.id, {"fields": order}, timeout_s)
         if result["code"] == "unknown_op":
-            said = f"{client.name} runs an older version, which keeps no commands for hosts that are away"
-            result |= {"code": "old_build", "reason": said}
+            reason = too_old(client.name, to="keep commands for hosts that are away")
+            result |= {"code": "old_build", "reason": reason}
         if result["result"] in ("done", "accepted"):
             result |= {"result": "accepted", "state": "waiting"}
         results.append({**result, "op": verb, "target": node["name"], "id": node["id"], "mesh": node["mesh"]})

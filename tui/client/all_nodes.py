@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
@@ -44,8 +45,7 @@ async def resolve_missing(client: Client, text: str) -> dict[str, Any]:
     `alive`."""
     found = await client.ask("resolve", {"name": text, "missing": True})
     if "incarnation" not in found:
-        said = f"{client.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        raise Refused("unknown_method", said)
+        raise Refused("unknown_method", too_old(client.name))
     return found
 
 
@@ -53,7 +53,7 @@ def complete_row(row: Row) -> Row:
     """Adds the keys that an older agent's row lacks. There `host` meant something else than the hostname."""
     if "away" not in row:
         row = {**row, **dict.fromkeys(("host", "os", "uptime_ms")), "away": False}
-    return {"workstation": None, **row}
+    return {"workstation": None, "level": None, **row}
 
 
 def is_left(row: Row) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.levels import if_old
 from discovery.links import Link
 
 Row = dict[str, Any]
@@ -56,7 +57,10 @@ class Client:
 
     async def ask(self, method: str, params: dict[str, Any] | None = None) -> dict[str, Any]:
         """Returns the answer of a method that has to be a map."""
-        return as_map(await self.call(method, params))
+        try:
+            return as_map(await self.call(method, params))
+        except Refused as why:
+            raise if_old(why, self.name, why.code) from None
 
     async def nodes_answer(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows", "answered_by", "meshes"}`. Refused `unknown_mesh` when this agent doesn't know `mesh`."""
@@ -136,41 +140,28 @@ class Client:
         """Yields what has `text` in it on all live nodes, or on those with these ids, as they find it: `{"rows","silent",
         "old_builds","notes","more","waiting"}`. `agent.rpc.search_hits.newest_hits` says which rows to keep."""
         params = {"text": text, "since_ms": since_ms, "mesh": mesh, **_only(nodes)}
-        try:
-            async for part in self._stream("search", params):
-                yield part
-        except Refused as why:
-            raise self._unknown("search", why) from why
+        async for part in self._stream("search", params):
+            yield part
 
     async def reach(self, endpoint: str, nodes: Sequence[str]) -> AsyncIterator[Row]:
         """Yields what the nodes with these ids find at an address, as they answer: `{"node","node_id","mesh","result",
         "address","addresses","took_ms","detail","code"}`."""
-        try:
-            async for part in self._stream("reach", {"endpoint": endpoint, "nodes": list(nodes)}):
-                for row in _rows(part.get("rows")):
-                    yield row
-        except Refused as why:
-            raise self._unknown("reach", why) from why
+        async for part in self._stream("reach", {"endpoint": endpoint, "nodes": list(nodes)}):
+            for row in _rows(part.get("rows")):
+                yield row
 
     async def past(self, from_ms: int, to_ms: int, now_ms: int, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows","silent","answered_by"}`: loads recorded between two times of this agent's clock, which now
         shows `now_ms`. Loads of dead nodes come from replicas of their chains."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms}
-        try:
-            parts = await self._parts("past", {**span, "mesh": mesh})
-        except Refused as why:
-            raise self._unknown("past", why) from why
-        return _joined(parts)
+        return _joined(await self._parts("past", {**span, "mesh": mesh}))
 
     async def history(self, node: str, from_ms: int, to_ms: int, now_ms: int, steps: int) -> dict[str, Any]:
         """Returns `{"node_id","from_replica","last_ms","course"}`: the loads of one node, alive or dead, between two
         times of the caller's clock, in `steps` steps. `graph.load_graphs` draws `course`. Refused `not_held`
         where nobody has them."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms, "steps": steps}
-        try:
-            return await self.ask("history", {"node": node, **span})
-        except Refused as why:
-            raise self._unknown("history", why) from why
+        return await self.ask("history", {"node": node, **span})
 
     async def chains(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows","silent","answered_by"}`: chains and artifacts of this agent's mesh with their holders.
@@ -246,7 +237,7 @@ class Client:
         except Refused as why:
             if no_daemon is not None and why.code in ("unknown_method", "role", "login"):
                 why = no_daemon  # who may not know of units hears of daemons
-            raise await self.meant(self._unknown("service_log", why), daemon, node) from why
+            raise await self.meant(why, daemon, node) from why
 
     async def tail(
         self, chain: str, limit: int, follow: bool = False
@@ -322,21 +313,11 @@ class Client:
             yield item
 
     async def _known(self, method: str, mesh: str | None, params: dict[str, Any]) -> dict[str, Any]:
-        """Calls a method that knows this agent's own mesh only. Refused for another mesh, and with a hint for an agent
-        that is too old."""
+        """Calls a method that knows this agent's own mesh only. Refused for another mesh."""
         if mesh not in (None, self.mesh):
             said = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
             raise Refused("unknown_mesh", said)
-        try:
-            return await self.ask(method, params)
-        except Refused as why:
-            raise self._unknown(method, why) from why
-
-    def _unknown(self, method: str, why: Refused) -> Refused:
-        if why.code != "unknown_method":
-            return why
-        said = f"{self.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        return Refused(why.code, said)
+        return await self.ask(method, params)
 
     async def _gathered(self, method: str, mesh: str | None, **more: Any) -> dict[str, Any]:
         """Returns what an agent collected from many nodes. A long answer comes in parts."""
@@ -344,7 +325,7 @@ class Client:
             parts = [await self.ask(method, {"mesh": mesh, **more})]
         except Refused as why:
             if why.code != "wrong_kind":
-                raise self._unknown(method, why) from why
+                raise
             parts = await self._parts(method, {"mesh": mesh, **more})
         return _joined(parts)
 
@@ -364,9 +345,12 @@ class Client:
 
     async def _stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         items: Any = self.link.stream(method, params)
-        async with contextlib.aclosing(items):
-            async for item in items:
-                yield as_map(item)
+        try:
+            async with contextlib.aclosing(items):
+                async for item in items:
+                    yield as_map(item)
+        except Refused as why:
+            raise if_old(why, self.name, why.code) from None
 
     async def close(self) -> None:
         await self.link.close()

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.levels import if_old
 from discovery.member import Addr, addr_text
 from tui.client import attach
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from discovery.links import Tunnel
     from tui.client.client import Client
 
-OLD = "old_build"
 NO_SSHD = "no_sshd"
 """The refusal of an agent that finds no sshd on 127.0.0.1. It may still listen on the host's other addresses."""
 CONNECT_S = 20.0
@@ -137,7 +137,7 @@ async def find_route(
     except Unreachable as silent:
         why = silent
     except Refused as refused:
-        if refused.code not in (OLD, "in_update", "gone", NO_SSHD):
+        if refused.code not in ("old_build", "in_update", "gone", NO_SSHD):
             raise
         why = refused
     if (found := await _direct(row, pin)) is not None:
@@ -171,7 +171,7 @@ async def stream_to(client: Client, node: str) -> Tunnel:
     try:
         return await client.link.tunnel("connect", {"target": node}, CONNECT_S)
     except Refused as why:
-        raise _known(client, why) from why
+        raise if_old(why, client.name) from why
 
 
 async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
@@ -179,20 +179,11 @@ async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     try:
         told = await client.ask("sshd", {"target": node})
     except Refused as why:
-        raise _known(client, why) from why
+        raise if_old(why, client.name) from why
     key, port = told.get("key"), told.get("port")
     if not isinstance(key, str) or len(key.split()) != 2 or not isinstance(port, int):
         raise RemoteError(f"{client.name}: reports no host key of an sshd")
     return key, port
-
-
-def _known(client: Client, why: Refused) -> Refused:
-    """Returns the refusal, worded for an agent that is too old to know the method."""
-    if why.code != "unknown_method":
-        return why
-    return Refused(
-        OLD, f"{client.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-    )
 
 
 async def _direct(row: Mapping[str, Any], pin: HostKeyFile) -> tuple[Addr, str] | None:

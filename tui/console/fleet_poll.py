@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -30,16 +31,16 @@ class PolledModel(Protocol):
 class FleetPoll:
     """Keeps `model` up to date for `view`. Calls `ask(client)` for each question and `fresh` after each answer.
 
-    Asks every `beats` times EVERY_S. `unknown` is the error for an agent that doesn't know the question.
+    Asks every `beats` times EVERY_S.
     """
 
     def __init__(
         self, app: QuarterdeckApp, view: ConsoleView, model: PolledModel, ask: Callable[[Any], Awaitable[Any]],
-        fresh: Callable[[], None], beats: int = 1, unknown: str = "",
+        fresh: Callable[[], None], beats: int = 1,
     ) -> None:  # fmt: skip
         self._app, self._view, self._model = app, view, model
         self._ask, self._fresh = ask, fresh
-        self.beats, self._unknown = beats, unknown
+        self.beats = beats
         self._asked_at = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._ignorant: Any = None
@@ -73,7 +74,7 @@ class FleetPoll:
         except Refused as why:
             old = why.code == "unknown_method"
             self._ignorant = client if old else None
-            model.failed(f"{app.session.agent} {self._unknown}" if old else why.sentence)
+            model.failed(too_old(app.session.agent) if old else why.sentence)
         except QuarterdeckError as why:
             model.failed(str(why))
         except Exception as why:

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.rpc.search_hits import Hit, newest_hits
-
-OLD_BUILD = "not searched, for lack of the present version; `qd deploy` upgrades a host"
+from discovery.levels import too_old
 
 
 class SearchResults:
@@ -28,7 +27,7 @@ class SearchResults:
         self.rows = newest_hits(rows)
         self.silent |= dict.fromkeys(part["silent"])
         self.notes += [note for note in part["notes"] if note not in self.notes]
-        old = [{"node": name, "text": OLD_BUILD} for name in part["old_builds"]]
+        old = [{"node": name, "text": f"not searched: {too_old('it')}"} for name in part["old_builds"]]
         self.notes += [note for note in old if note not in self.notes]
         self.more = self.more or part["more"] or len(self.rows) < len(rows)
         self.waiting = part["waiting"]

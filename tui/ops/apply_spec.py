@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.levels import STAYING_DAEMONS, supports
 
 if TYPE_CHECKING:
     from agent.core.spec.diff import SpecDiff
@@ -200,7 +201,7 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
         workstation=row.get("workstation") is True,
         keeps=frozenset(now.keeps.get(str(row.get("id")), ())),
         runs=frozenset(now.running.get(str(row.get("id")), ())),
-        by_rank=row.get("workstation") is None,  # 0.2.0 and earlier don't report it
+        by_rank=not supports(row, STAYING_DAEMONS),
         capacity=Capacity(None if cpu is None else round(cpu * 1000), memory),
     )
 

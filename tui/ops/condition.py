@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.ops.exec_args import CONFIRMING
 from discovery.errors import Refused
+from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from tui.keys.signers import OpFields
@@ -30,8 +31,7 @@ def with_condition(fields: OpFields, condition: Condition | None) -> OpFields:
 
     def conditional(features: Collection[str]) -> Mapping[str, Any]:
         if CONFIRMING not in features:
-            said = "it runs an older version, which can't undo a change by itself; upgrade its host with `qd deploy`"
-            raise Refused("old_build", said)
+            raise Refused("old_build", too_old("it", to="undo a change by itself"))
         return {**(fields(features) if callable(fields) else fields), "confirm": condition}
 
     return conditional

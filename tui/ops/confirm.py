@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from discovery.errors import Refused, RemoteError
+from discovery.levels import if_old
 from tui.keys.signers import choose_signer
 from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
 from tui.ops.sender import target_of
@@ -21,10 +22,7 @@ async def read_unconfirmed(client: Client) -> tuple[list[Row], list[str]]:
     try:
         answer = await client.ask("unconfirmed")
     except Refused as why:
-        if why.code != "unknown_method":
-            raise
-        said = f"{client.name} runs an older version that can't do this; upgrade its host with `qd deploy`"
-        raise Refused("old_build", said) from why
+        raise if_old(why, client.name) from why
     rows, silent = answer.get("rows"), answer.get("silent")
     if not isinstance(rows, list) or not isinstance(silent, list):
         raise RemoteError("the agent sent an invalid answer; does it run another version?")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.ops.message import RETRY_CODES
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.levels import too_old
 from tui.keys.signers import OpFields, SignedOp, Signer, authorize_key, choose_signer, sign_op
 
 if TYPE_CHECKING:
@@ -108,11 +109,7 @@ async def _exec_once(
         if why.code == "gone":
             told["result"] = "unreachable"
         elif why.code == "unknown_method":
-            name = target.client.name
-            told |= {
-                "reason": f"{name} runs an older version that can't do this; upgrade its host with `qd deploy`",
-                "code": "old_build",
-            }
+            told |= {"reason": too_old(target.client.name), "code": "old_build"}
         elif why.code == "unknown_key" and (cure := authorize_key(signer)):
             told["reason"] = f"{why.sentence}; {cure}"
     except Unreachable as why:

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, RETRY_CODES, build_op, new_ulid
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.levels import PLANNED_ENDS, supports
 from discovery.links import TOUCH_NOTICE_AFTER_S, paused_timeout
 from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
@@ -83,13 +84,13 @@ class OpSender:
         return await self._act(verb, target_id, args, timeout_s, on_stage)
 
     async def _has_old_nodes(self, target_id: str) -> bool:
-        """Returns True if a node of the target's mesh may run 0.2.0 or earlier, which don't report `workstation`."""
+        """Returns True if a node of the target's mesh may run 0.2.0 or earlier."""
         try:
             rows = await self._client.nodes()
         except QuarterdeckError:
             return True
         mesh = next((row.get("mesh") for row in rows if row.get("id") == target_id), None)
-        return any(row.get("workstation") is None for row in rows if mesh in (None, row.get("mesh")))
+        return any(not supports(row, PLANNED_ENDS) for row in rows if mesh in (None, row.get("mesh")))
 
     async def _act(
         self, verb: str, target_id: str, args: Mapping[str, Any] | None, timeout_s: float, on_stage: Stage

@@ -65,13 +65,7 @@ class SpecHistory:
 
 async def read_history(client: Client, mesh: str) -> SpecHistory:
     """Returns the specs that were applied to `mesh`, as the node of `client` has them."""
-    try:
-        answer = await client.specs(mesh)
-    except Refused as why:
-        if why.code != "unknown_method":
-            raise
-        said = f"{client.name} runs an older version, which lists no specs; ask another node with --via"
-        raise Refused(why.code, said) from why
+    answer = await client.specs(mesh)
     try:
         specs = tuple(_applied(row) for row in answer["specs"])
         return SpecHistory(client, mesh, specs, int(answer["wall_ms"]))

@@ -11,6 +11,7 @@ from agent.exec.jobs.job_state import sight_of, state_of
 from agent.mesh.access.processor import ApplyResult
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
+from discovery.levels import JOBS, supports, too_old
 from discovery.lifecycle import State
 from discovery.swim import Swim
 
@@ -54,12 +55,9 @@ class JobHandlers:
         members = {host: known.get(int(host, 16)) for host in hosts}
         if strange := [host for host, member in members.items() if member is None]:
             raise Refused("unknown", f"{', '.join(strange[:MAX_NAMED])}: no node of this mesh")
-        old = [m.record.name for m in members.values() if m is not None and m.record.back_within_s is None]
+        old = [m.record.name for m in members.values() if m is not None and not supports(m.record, JOBS)]
         if old:
-            names = ", ".join(sorted(old)[:MAX_NAMED])
-            raise Refused(
-                "old_build", f"{names}: an older version, which can't do this; run `qd update` there first"
-            )
+            raise Refused("old_build", too_old(*old))
 
     def _check_idle(self, new: str) -> None:
         """Raises Refused while another job runs: together they could have too many hosts away."""

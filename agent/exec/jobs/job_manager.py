@@ -39,6 +39,7 @@ from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.rpc.fanout import rows_of
+from discovery import levels
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.lifecycle import State
@@ -418,9 +419,9 @@ class JobManager:
 
 
 def _may_carry(member: Member) -> bool:
-    """Returns True for a running node that knows jobs. 0.1.0 and 0.2.0 don't say how long they may be away."""
+    """Returns True for a running node that knows jobs."""
     return (
         member.present
         and member.state not in (State.JOINING, State.UPDATING)
-        and member.record.back_within_s is not None
+        and levels.supports(member.record, levels.JOBS)
     )

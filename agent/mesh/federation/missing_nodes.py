@@ -26,6 +26,7 @@ from discovery.directory import (
     entry_of,
     remote_of,
 )
+from discovery.levels import ABSENCE, supports
 from discovery.lifecycle import Evidence, State
 
 MISSING_MAX = 200
@@ -152,4 +153,4 @@ class MissingNodes:
     def is_missed(self, mesh: str) -> bool:
         """Returns True if a mesh without nodes should have some: one counts as dead, or its version doesn't say how
         long it may be gone."""
-        return any(m.state is State.DEAD or m.record.back_within_s is None for m in self.in_mesh(mesh))
+        return any(m.state is State.DEAD or not supports(m.record, ABSENCE) for m in self.in_mesh(mesh))

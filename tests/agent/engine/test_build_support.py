@@ -58,7 +58,7 @@ def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -
     swim = SimpleNamespace(local=members["me"], members=members)
     old_builds = BuildSupport(cast(Any, swim), cast(Any, SimpleNamespace(call=call)), cast(Any, None))
     asyncio.run(old_builds.refuse_unread(PLAIN.encode()))
-    with pytest.raises(Refused, match="older, released: an older version") as refused:
+    with pytest.raises(Refused, match="older, released run an older version") as refused:
         asyncio.run(old_builds.refuse_unread((PLAIN + '[[alert]]\nname = "down"\n').encode()))
     assert refused.value.code == "old_build"
 
@@ -86,7 +86,7 @@ def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_
     swim = SimpleNamespace(local=None, members={"released": old})
     old_builds = BuildSupport(cast(Any, swim), cast(Any, SimpleNamespace(call=call)), cast(Any, None))
     asyncio.run(old_builds.refuse_bound(free))
-    with pytest.raises(Refused, match="released: an older version") as refused:
+    with pytest.raises(Refused, match="released runs an older version") as refused:
         asyncio.run(old_builds.refuse_bound(bound))
     assert refused.value.code == "old_build"
     swim.members.clear()
@@ -95,7 +95,9 @@ def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_
 
 def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:
     def record(node: int, name: str, back_within_s: int | None, kind: str = "compute") -> Any:
-        return SimpleNamespace(id=node, name=name, back_within_s=back_within_s, kind=kind)
+        return SimpleNamespace(
+            id=node, name=name, back_within_s=back_within_s, kind=kind, level=0, fresh=True
+        )
 
     here = {1: record(1, "web-1", 180), 2: record(2, "ops", None, "console")}
     away = {3: record(3, "web-3", 180), 4: record(4, "web-4", None)}
@@ -111,7 +113,7 @@ def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:
             refuse()
         assert refused.value.code == "old_build"
     members[6] = SimpleNamespace(present=True, record=record(6, "web-6", None))
-    with pytest.raises(Refused, match=r"^web-6: "):
+    with pytest.raises(Refused, match=r"^web-6 runs "):
         support.refuse_role_append(instead=False)
 
 

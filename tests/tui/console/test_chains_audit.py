@@ -226,9 +226,9 @@ def test_agent_without_chains_or_audit_is_to_be_updated() -> None:
         async with console() as here:
             here.client.chain_rows = here.client.audit_rows = Refused("unknown_method", "no method here")
             await here.press("5")
-            await here.shows("alpha.console.31aa90 is too old for this view: update it")
+            await here.shows("alpha.console.31aa90 runs an older version")
             await here.press("8")
-            await here.shows("alpha.console.31aa90 is too old for this view: update it")
+            await here.shows("alpha.console.31aa90 runs an older version")
             here.client.chain_rows = here.client.audit_rows = []
             await here.press("f5")
             await here.shows("no command is recorded in alpha", "qd audit --export DIR")

@@ -85,7 +85,7 @@ def test_agent_that_does_not_know_the_question_is_to_be_updated() -> None:
         async with console() as here:
             here.client.failure_rows = Refused("unknown_method", "no method 'failures' here")
             await here.press("6")
-            await here.shows("is too old for this view: update it")
+            await here.shows("runs an older version")
 
     asyncio.run(main())
 

@@ -21,7 +21,6 @@ class AlertsView(FleetAnswersView):
 
     view = "alerts"
     noun = ("alert", "alerts")
-    unknown = "is too old for alerts: update it"
     beats = 2
     model: alerts.Alerts
     facts = staticmethod(alerts.alert_facts)

@@ -24,7 +24,6 @@ class AuditView(FleetAnswersView):
 
     view = "audit"
     noun = ("command", "commands")
-    unknown = "is too old for this view: update it"
     beats = 3
     lead = staticmethod(audit.audit_lead)
     facts = staticmethod(audit.audit_facts)

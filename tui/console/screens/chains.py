@@ -22,7 +22,6 @@ class ChainsView(FleetAnswersView):
 
     view = "chains"
     noun = ("chain or file", "chains and files")
-    unknown = "is too old for this view: update it"
     beats = 2
     lead = staticmethod(chains.chain_lead)
     facts = staticmethod(chains.chain_facts)

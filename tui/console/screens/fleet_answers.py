@@ -30,8 +30,6 @@ class FleetAnswersView(TableBased):
     """A table of the rows in `app.<view>`, filled by `client.<view>(mesh)`, with the selected row in full below."""
 
     noun = ("row", "rows")
-    unknown = "is too old for this view: update it"
-    """Error for an agent that doesn't know the question."""
     beats = 1
     """Seconds between questions."""
     model: FleetAnswers[Any]
@@ -57,7 +55,7 @@ class FleetAnswersView(TableBased):
         self.table = VIEWS[self.view].new_table()
         self._shown = -1
         """The version of the model that the table holds."""
-        self.poll = FleetPoll(app, self, model, self.ask, self._fresh, self.beats, self.unknown)
+        self.poll = FleetPoll(app, self, model, self.ask, self._fresh, self.beats)
         self.grid = TableView(
             self.table,
             lead=self.lead,

@@ -22,7 +22,6 @@ class JobsView(FleetAnswersView):
 
     view = "jobs"
     noun = ("job", "jobs")
-    unknown = "is too old for jobs: update it"
     model: jobs.Jobs
     facts = staticmethod(jobs.job_facts)
 
