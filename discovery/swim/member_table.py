@@ -114,6 +114,8 @@ class MemberTable:
         """Sets returned by `Swim.watch_changes`; each gets the ids of changed members."""
         self.vitals_watchers: list[set[int]] = []
         """Sets that also get ids of members with new vitals or a new answer."""
+        self._indexed: dict[int, set[Addr]] = {}
+        """Addresses in `by_addr` for each member. Its present addresses may be others."""
         self.by_addr: dict[Addr, int] = {}
         self.counters: Counter[str] = Counter()
         self.timers = Timers()
@@ -435,11 +437,15 @@ class MemberTable:
 
     def _index_addrs(self, member: Member) -> None:
         for addr in self.addrs_of(member):
-            self.by_addr[addr] = member.id
+            self.index_addr(member.id, addr)
+
+    def index_addr(self, node: int, addr: Addr) -> None:
+        """Enters an address into `by_addr`, until the member gets a new record or is removed."""
+        self.by_addr[addr] = node
+        self._indexed.setdefault(node, set()).add(addr)
 
     def _unindex_addrs(self, member: Member) -> None:
-        contact = self.contacts.get(member.id)
-        for addr in (*self.addrs_of(member), *(contact.proven_addrs if contact else ())):
+        for addr in self._indexed.pop(member.id, ()):
             if self.by_addr.get(addr) == member.id:
                 del self.by_addr[addr]
 

@@ -388,7 +388,7 @@ class FailureDetector:
             contact.proven_addrs[addr] = view.now
             if member.addr != addr:
                 member.addr = addr
-                view.by_addr[addr] = node
+                view.index_addr(node, addr)
         if contact.accusation_stamp and asked_at >= contact.accused_at:
             self._retract_accusation(member, contact)
         suspicion = self.suspicions.get(node)

@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import msgspec
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from discovery import wire
@@ -162,6 +162,7 @@ class Hostile:
 
 @SLOW
 @given(st.integers(0, 2**32))
+@example(1334812)  # an address of a removed member is refused
 def test_hostile_messages_of_good_form_kill_nobody(seed: int) -> None:
     net = pool()
     victim = net.nodes[0]
