@@ -115,8 +115,19 @@ def test_part_without_half_of_the_mesh_notifies_of_itself_once(tmp_path: Path) -
         texts = sorted(line["text"].partition(":")[0].partition(",")[0] for line in said("n3"))
         assert texts == ["n3 is dead", "n3 sees only 1 of 4 nodes"]
         hosts[2].mend()
-        wait_for(lambda: len(said("n3", "over")) == 2, "n3 is back", 90.0)
-        assert {line["id"] for line in said("n3")} == {line["id"] for line in said("n3", "over")}
+        ids = {line["id"] for line in said("n3")}
+
+        def ended() -> set[str]:
+            return {
+                row["id"]
+                for row in json.loads(hosts[0].qd("alerts", "--json").stdout)
+                if row["state"] == "over"
+            }
+
+        wait_for(lambda: ids <= ended(), "both alerts about n3 are over", 90.0)
+        wait_for(
+            lambda: any("n3 is back" in line["text"] for line in said("n3", "over")), "its return is sent"
+        )
         assert len(said("n4")) == 1 and not said("n4", "over") and not said("n1") and not said("n2")
 
 

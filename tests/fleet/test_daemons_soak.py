@@ -107,10 +107,10 @@ def find_wrong_states(fleet: Fleet, ends: float, pids: Pids) -> list[str]:
     return wrong
 
 
-def check_maintenance_end(fleet: Fleet, ended: str) -> None:
-    """Returns the states that every node showed while node two went through its maintenance, up to this end."""
+def check_maintenance_end(fleet: Fleet) -> None:
+    """Waits until every node shows node two in maintenance, and empty."""
     for via in NAMES:
-        wait_for_maintenance(fleet, "two", via, ended, 30)
+        wait_for_maintenance(fleet, "two", via, "maintenance", 30)
         wait_for(
             lambda via=via: (
                 {r["state"] for (node, _), r in daemon_rows(fleet, via).items() if node == "two"}
@@ -135,10 +135,10 @@ def test_ten_minutes_of_good_and_bad_daemons_with_the_right_states_throughout(
     ends = time.monotonic() + MINUTES * 60
     wrong = find_wrong_states(fleet, time.monotonic() + 120, pids_of(fleet, "two"))
 
-    # maintenance of the node with the slow daemon: once within its deadline, once beyond it
+    # maintenance of the node with the slow daemon: once it ends by itself, once it is killed at the deadline
     slow = first["two", "slow"]["pid"]
     run_op(fleet, "one", "maintenance", "enter", "two", "--deadline", "60s")
-    check_maintenance_end(fleet, "maintenance")
+    check_maintenance_end(fleet)
     assert not is_running(slow)
     run_op(fleet, "three", "maintenance", "exit", "two")
     for via in NAMES:
@@ -146,11 +146,8 @@ def test_ten_minutes_of_good_and_bad_daemons_with_the_right_states_throughout(
     wait_for_states(fleet, "three", 30, **loops)
     slow = daemon_rows(fleet, "three")["two", "slow"]["pid"]
     run_op(fleet, "one", "maintenance", "enter", "two", "--deadline", "2s")
-    for via in NAMES:
-        wait_for_maintenance(fleet, "two", via, "drain_failed", 30)
-        assert "not empty after 2 s: 1 daemon running (slow)" in node_row(fleet, "two", via)["reason"]
-    check_maintenance_end(fleet, "drain_failed")
-    assert not is_running(slow), "what a failed drain asked to end ends all the same"
+    check_maintenance_end(fleet)
+    assert not is_running(slow), "the deadline cuts its grace period short"
     run_op(fleet, "one", "maintenance", "exit", "two")
     recovered = time.monotonic()
     for via in NAMES:
@@ -158,9 +155,7 @@ def test_ten_minutes_of_good_and_bad_daemons_with_the_right_states_throughout(
     wait_for_states(fleet, "one", 60, **loops)
     trail = [(e["from"], e["to"]) for e in two.of("node.maintenance")]
     walk = ("entering_maintenance", "maintenance", "exiting_maintenance", "recovery")
-    assert trail == [
-        (walk[0], walk[1]), (walk[2], walk[3]), (walk[0], "drain_failed"), (walk[2], walk[3]),
-    ]  # fmt: skip
+    assert trail == [(walk[0], walk[1]), (walk[2], walk[3])] * 2
 
     # all agents are killed: the daemons run on and the new agents take them over; the crash loop is remembered
     before = pids_of(fleet, "one")

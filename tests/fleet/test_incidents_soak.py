@@ -3,6 +3,7 @@ number of keys until the cause was on the screen, and until it was cured."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -85,11 +86,13 @@ def kill_host_with_a_program(site: Site) -> None:
     site.apply(SPEC + daemon("mover", f"echo here; {SLEEPS}", "node=web-1,job-1", "count = 1"))
     wait_for(lambda: site.runs("mover"), "the program runs")
     (row,) = [row for row in site.rows("daemons") if row["name"] == "mover"]
-    journal = f"node/{row['node']}"
-    wait_for(
-        lambda: any(r["name"] == journal and r["held"] > 1 and not r["missing"] for r in site.rows("chains")),
-        "other hosts know what it runs",
-    )
+    homes = [host.fleet.home for name, host in site.hosts.items() if name != row["node"]]
+
+    def is_copied() -> bool:
+        files = [file for home in homes for file in home.glob("state/*/*/chains.db*")]
+        return any(re.search(rb"mover.state.running", file.read_bytes()) for file in files)
+
+    wait_for(is_copied, "other hosts know what it runs")
     site.pull_plug(row["node"])
 
 
