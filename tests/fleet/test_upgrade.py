@@ -59,12 +59,15 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fl
     spec.write_text('[[daemon]]\nname = "everywhere"\ncommand = ["sleep", "1000"]\nall = true\n')
     assert fleet.qd("apply", str(spec), "--yes").returncode == 0
     wait_for(
-        lambda: [d["state"] for d in fleet.qd_json("daemons")] == ["running"] * 3,
-        "all three run the spec that the new one took",
+        lambda: [d["state"] for d in fleet.qd_json("daemons")] == ["running"] * len(everybody),
+        "all run the spec that the new one took",
     )
     searched = fleet.qd("search", "everywhere", "--via", "new")
     (note,) = [line for line in searched.stderr.splitlines() if "not searched" in line]
-    assert all(agent.name in note for agent in old.values()) and "everywhere" in searched.stdout
+    assert [version for version in old if version in note] == [
+        "0.1.0",
+        "0.2.0",
+    ] and "everywhere" in searched.stdout
     for version, agent in old.items():
         drained = fleet.qd_json("drain", agent.name, "--wait", "draining")
         assert [row["state"] for row in drained] == ["draining"], version
@@ -86,7 +89,9 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fl
     assert (
         run_released_qd(code["0.2.0"], fleet, "copy", str(spec), f"new:{tmp_path}/", "--yes").returncode == 0
     )
-    for target, qd in (("old-0.2.0", fleet.qd), ("new", partial(run_released_qd, code["0.2.0"], fleet))):
+    pairs = [(f"old-{version}", fleet.qd) for version in ("0.2.0", "0.3.0")]
+    pairs += [("new", partial(run_released_qd, code[version], fleet)) for version in ("0.2.0", "0.3.0")]
+    for target, qd in pairs:
         ran = qd("run", target, "--yes", "--", "sh", "-c", "echo $QD_NODE; exit 3")
         assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
 
@@ -140,3 +145,22 @@ def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(fleet: Fleet, t
     assert fleet.qd("update", "n1").returncode == 0
     wait_for(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
     assert fleet.qd("run", "n1", "--", "true").returncode == 0
+
+
+def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    """Its modules have moved since. It imports them from its archive, and starts today's helper programs by name."""
+    code = code_of("0.3.0", tmp_path / "code")
+    agent = released_agent(fleet, "n1", code).start()
+    agent.wait("node.ready")
+    wait_for(lambda: list(code.glob("agent/__pycache__/modules.*[0-9]")), "it has archived its modules")
+    build = fleet.rows(agent)["n1"]["build"]
+    for package in ("agent", "discovery", "tui"):
+        shutil.rmtree(code / package)
+    copy_code(code)
+
+    assert fleet.qd("run", "n1", "--", "echo", "before").stdout == "n1:\n  before\n"
+    assert fleet.qd("update", "n1").returncode == 0
+    wait_for(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
+    assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"

@@ -1,8 +1,10 @@
 """Records the home and the interface of a released version, for the tests in this folder.
 
-    unshare --net --uts sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.2.0'
+    unshare --net --uts --pid --fork --mount-proc \\
+        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.3.0'
 
-Writes `home.tar.xz` and `surface.json` into the folder of that version.
+Writes `home.tar.xz` and `surface.json` into the folder of that version. The home holds the path of that Python, the
+running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import time
 from pathlib import Path
 
 from tests.stored.releases import argv, code_of, environment
-from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, answer, shape
+from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, QUESTIONS_0_3, answer, shape
 
 HERE = Path(__file__).parent
 SPEC = """\
@@ -54,6 +56,8 @@ when = "fleet state:dead"
 to = ["oncall"]
 """
 """Added to the spec since 0.2.0."""
+INCIDENT = "stored.incident"
+"""Name of the incident file in the home, since 0.3.0."""
 CONSOLE_TOML = 'tag = ["zone=a"]\n[console]\ntheme = "dark"\n'
 
 
@@ -130,6 +134,10 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
         if later:
             fill_later_features(qd)
             found |= answer_keys(qd, LATER_QUESTIONS)
+        if version not in ("0.1.0", "0.2.0"):
+            fill_features_of_0_3(qd, folder)
+            found |= answer_keys(qd, QUESTIONS_0_3)
+            found |= answer_keys(qd, {"incident open": ("incident", "open", str(qd.home / INCIDENT))})
         qd.qd("cordon", "n1", "--yes")
         qd.qd("audit", "--export", str(qd.home / "audit"))
     return found
@@ -154,6 +162,15 @@ def fill_later_features(qd: ReleasedBuild) -> None:
     qd.qd("silence", "fleet state:dead", "--for", "24h", "--yes")
     qd.wait("alerts", until=lambda rows: any(r["state"] == "firing" for r in rows))
     qd.qd("run", "n1", "--", "true")
+
+
+def fill_features_of_0_3(qd: ReleasedBuild, folder: Path) -> None:
+    """Creates what 0.3.0 added: a job, an order, a confirmed copy, and an incident file."""
+    qd.qd("run", "--rolling", "--yes", "n1", "--", "true")
+    qd.qd("cordon", "away", "--when-back", "--yes")
+    qd.qd("copy", str(folder / "motd"), f"n1:{folder}/copied", "--confirm", "5m", "--yes")
+    qd.qd("confirm", "--yes")
+    qd.qd("incident", "--since", "1h", "-o", str(qd.home / INCIDENT))
 
 
 def pack(home: Path, file: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.needs import need
 
-COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54"}
+COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54", "0.3.0": "1c5a708"}
 ROOT = Path(__file__).parents[2]
 
 

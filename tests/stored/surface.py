@@ -44,6 +44,13 @@ LATER_QUESTIONS: dict[str, tuple[str, ...]] = {
     "nodes --all": ("nodes", "--all"),
 }
 """Further commands, which exist since 0.2.0."""
+QUESTIONS_0_3: dict[str, tuple[str, ...]] = {
+    "changes": ("changes", "--since", "1h"),
+    "search": ("search", "web"),
+    "specs": ("specs",),
+    "jobs": ("jobs",),
+}
+"""Further commands, which exist since 0.3.0."""
 
 
 def offered() -> dict[str, Any]:

@@ -20,9 +20,9 @@ import pytest
 from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
-from tests.stored.record_release import ALERTS, SPEC
+from tests.stored.record_release import ALERTS, INCIDENT, SPEC
 from tests.stored.releases import COMMITS
-from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, answer, missing_paths, shape
+from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, QUESTIONS_0_3, answer, missing_paths, shape
 from tui.cli.json_keys import ANSWERS, keys_of
 
 HERE = Path(__file__).parent
@@ -56,6 +56,7 @@ def opened(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         found = OpenedHome(request.param, fleet, node, fleet.rows(node)["n1"])
         assert fleet.qd("uncordon", "n1").returncode == 0
         wait_for(lambda: found.daemons().get("web") == "running", "the daemon of the stored spec runs")
+        fleet.qd("restart", "n1/tired")  # ends the stored pause of its crash loop
         wait_for(lambda: fleet.node(node)["recent_failures"], "the one that can't live is tried again")
         yield found
 
@@ -113,35 +114,41 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     (folder / "motd").write_text("be kind")
     (folder / "spec.toml").write_text(SPEC)
     spec_id = opened.fleet.qd_json("specs")[0]["id"]
-    more = {
-        "put": ("put", str(folder / "motd"), "--name", "other"),
-        "get": ("get", "motd", "-o", str(folder / "got")),
-        "invite": ("invite",),
-        "apply": ("apply", str(folder / "spec.toml")),
-        "changes": ("changes", "--since", "1h"),
-        "reach": ("reach", opened.fleet.qd_json("nodes")[0]["addr"]),
-        "incident": ("incident", "--since", "1h", "-o", str(folder / "friday.incident")),
-        "incident open": ("incident", "open", str(folder / "friday.incident")),
-        "search": ("search", "web"),
-        "specs": ("specs",),
-        "specs show": ("specs", "show", spec_id),
-        "specs diff": ("specs", "diff", spec_id),
-        "append": ("append", "diary", str(folder / "motd")),
-        "history": ("history", "n1"),
-        "services": ("services",),
-        "top": ("top",),
-        "init": ("init", "--mesh", "other"),
-        "run": ("run", "--json", "--rolling", "n1", "--", "true"),
-        "jobs": ("jobs",),
-        "copy": ("copy", str(folder / "motd"), f"n1:{tmp_path_factory.mktemp('copied')}/", "--confirm", "5m"),
-        "confirm": ("confirm", "--dry-run"),
-    }
+    questions = (
+        QUESTIONS
+        | LATER_QUESTIONS
+        | {
+            "put": ("put", str(folder / "motd"), "--name", "other"),
+            "get": ("get", "motd", "-o", str(folder / "got")),
+            "invite": ("invite",),
+            "apply": ("apply", str(folder / "spec.toml")),
+            "reach": ("reach", opened.fleet.qd_json("nodes")[0]["addr"]),
+            "incident": ("incident", "--since", "1h", "-o", str(folder / "friday.incident")),
+            "incident open": ("incident", "open", str(folder / "friday.incident")),
+            "specs show": ("specs", "show", spec_id),
+            "specs diff": ("specs", "diff", spec_id),
+            "append": ("append", "diary", str(folder / "motd")),
+            "history": ("history", "n1"),
+            "services": ("services",),
+            "top": ("top",),
+            "init": ("init", "--mesh", "other"),
+            "run": ("run", "--json", "--rolling", "n1", "--", "true"),
+            "copy": (
+                "copy",
+                str(folder / "motd"),
+                f"n1:{tmp_path_factory.mktemp('copied')}/",
+                "--confirm",
+                "5m",
+            ),
+            "confirm": ("confirm", "--dry-run"),
+        }
+        | QUESTIONS_0_3
+    )
 
     def asked(name: str) -> Any:
-        words = more.get(name) or (QUESTIONS | LATER_QUESTIONS)[name]
-        return shape(answer(opened.fleet.qd(*words, "--json").stdout))
+        return shape(answer(opened.fleet.qd(*questions[name], "--json").stdout))
 
-    found = {name: asked(name) for name in (*QUESTIONS, *LATER_QUESTIONS, *more)}
+    found = {name: asked(name) for name in questions}
     # The daemon that always crashes is held back only between two starts, so wait for that.
     found["node"] = wait_for(lambda: (page := asked("node"))["held_back"] and page, "a daemon rests")
     for alert in ('\n[[alert]]\nname = "there"\nwhen = "fleet"\n', ""):
@@ -196,7 +203,29 @@ def test_alerts_and_absent_hosts_of_0_2_0_are_known(opened: OpenedHome) -> None:
     wait_for(lambda: "host down" in {row["name"] for row in fleet.qd_json("alerts")}, "the alert that lasts")
 
 
-@pytest.mark.parametrize("module", ["agent.cli", "agent.process.nursery", "agent.alerts.apprising"])
+def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
+    if opened.version in ("0.1.0", "0.2.0"):
+        pytest.skip("it had none of them")
+    fleet = opened.fleet
+    incident = fleet.qd_json("incident", "open", str(fleet.home / INCIDENT))
+    assert incident["verified"] and {"n1", "away"} <= set(incident["nodes"])
+    assert any("too tired" in record["text"] for record in incident["records"])
+    assert [(row["op"], row["node"]) for row in fleet.qd_json("orders")] == [("cordon", "away")]
+    assert (fleet.qd_json("jobs")[-1]["state"], fleet.qd_json("jobs")[-1]["done"]) == ("done", 1)
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        "agent.cli",
+        "agent.process.nursery",
+        "agent.alerts.apprising",
+        "agent.daemons.class_main",
+        "agent.exec.command_monitor",
+        "tui.cli.__main__",
+        "tui.cli.ssh_session",
+    ],
+)
 def test_module_that_a_running_older_agent_starts_keeps_its_name(module: str) -> None:
     """If an older agent still runs after its files were replaced, it starts these modules by their names."""
     found = importlib.util.find_spec(module)
