@@ -96,7 +96,7 @@ class AlertManager:
         """Notifier and standby node by capability. Cleared when any member changes."""
         self._rankings_key: tuple[object, ...] = ()
         self._evaluator: Evaluator | None = None
-        self._tasks = Tasks(self.report_defect)
+        self._tasks = Tasks("alerts")
         self._contacts_check: asyncio.Task[None] | None = None
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
@@ -115,7 +115,7 @@ class AlertManager:
         if self.spec == before:
             return
         if self._contacts_check is None or self._contacts_check.done():
-            self._contacts_check = self._tasks.spawn(self._check_contacts())
+            self._contacts_check = self._tasks.keep_running(self._check_contacts)
         self.capabilities = Capabilities(alerts)
         self._candidates.clear()
         if self._changed_members is None:
@@ -236,7 +236,7 @@ class AlertManager:
         part = any(self._context.id in self.notifiers(name)[:ELECTED] for name in named.values())
         if part and self._evaluator is None:
             self._evaluator = self._make_evaluator(self)
-            self._tasks.spawn(self._evaluator.run())
+            self._tasks.keep_running(self._evaluator.run)
         elif not part and self._evaluator is not None:
             watch, self._evaluator = self._evaluator, None
             self._tasks.spawn(watch.close())
@@ -452,10 +452,6 @@ class AlertManager:
     def report_failure(self, name: str, reason: str) -> None:
         """Records a notification that failed among this node's failures."""
         self._engine.publish_nowait(LocalFailure("alert", name, reason))
-
-    def report_defect(self, why: BaseException) -> None:
-        """Reports a bug of ours as an event. Without it, nobody would notice missing notifications."""
-        self._context.events.emit("node.defect", reason=f"alerts: {type(why).__name__}: {why}")
 
     async def close(self) -> None:
         """Stops the evaluator after a short time for running notifications. Another node then takes over."""

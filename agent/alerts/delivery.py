@@ -44,7 +44,7 @@ class Delivery:
         self._mesh = mesh
         self._name = name
         self._on_sent = on_sent
-        self._tasks = Tasks()
+        self._tasks = Tasks("alerts")
         self._running: dict[str, asyncio.Task[None]] = {}
         """Running notifications by alert id."""
         self._retries: dict[str, tuple[int, float]] = {}

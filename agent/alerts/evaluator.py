@@ -50,7 +50,6 @@ ABSENT_CLEARED_S = 60.0
 """Seconds after which a row that no node has any more clears its alerts. Dead nodes keep their rows."""
 PLANNED_GRACE_S = 30.0
 """Seconds after a drain, maintenance or update in which a node's troubles still count as planned."""
-FAULT_PAUSE_S = 1.0
 STALL_S = 3.0
 """Delay from which on this process counts as stopped meanwhile. Another node may have notified in its place."""
 ENDS_WAIT_S = 10.0
@@ -102,7 +101,7 @@ class Evaluator:
         self._absent_since: dict[str, float] = {}
         self._planned_until: dict[str, float] = {}
         self._figures_read_s = 0.0
-        self._tasks = Tasks()
+        self._tasks = Tasks("alerts")
         self._closing = False
         self._leading: set[str] = set()
         """Alerts for which this node was the notifier in the last evaluation."""
@@ -180,11 +179,7 @@ class Evaluator:
             if time.monotonic() - slept_s > wait_s + STALL_S:
                 self._leading.clear()
                 self._ends_from_s = time.monotonic() + ENDS_WAIT_S
-            try:
-                await self._evaluate()
-            except Exception as why:  # a bug with one alert must not stop the others
-                self._alerts.report_defect(why)
-                await asyncio.sleep(FAULT_PAUSE_S)
+            await self._evaluate()
 
     async def close(self) -> None:
         """Starts nothing new, and gives running notifications a second."""

@@ -58,7 +58,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.interpreter import replaced_python
-from agent.process.tasks import Tasks
+from agent.process.tasks import cause_text
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
@@ -103,7 +103,6 @@ class Engine:
         context: NodeContext,
         pool: GossipPool,
         life: Shutdown,
-        tasks: Tasks,
         connections: ConnectionPool,
         name_of: Callable[[int], str],
     ) -> None:
@@ -111,7 +110,6 @@ class Engine:
         self._pool = pool
         self._swim = pool.swim
         self._life = life
-        self._tasks = tasks
         self._peers = PeerMonitor(pool.swim.members, pool.swim.watch_changes(), connections.waiting_ms)
         self._name_of = name_of
         self._topics = context.topics
@@ -183,7 +181,7 @@ class Engine:
         self.loop = self.runtime.loop
         self._backoffs = BackoffStore(journal, self.loop.now_ms)
         for task in self.runtime.tasks:
-            self._tasks.watch(task)
+            task.add_done_callback(self._end_node_on_error)
         self.runtime.install_rtt_probe("pool", self._peers.rtts)
         self.runtime.install_health_probe("pool", self._peers.healths)
         self.loop.install_event_probe("members", self._peers.states)
@@ -197,6 +195,13 @@ class Engine:
         self.loop.request_tick()  # maintenance times count from a tick: there must be one before the first op
         await self._restore()
         self.begun = True
+
+    def _end_node_on_error(self, task: asyncio.Task[None]) -> None:
+        """Ends the node if its loop or executor has died: nothing would supervise the daemons. They keep running, and the
+        next process adopts them."""
+        if not task.cancelled() and (why := task.exception()) is not None:
+            self._context.events.emit("node.defect", reason=cause_text(why))
+            self._life.request_stop("error", cause_text(why))
 
     async def _restore(self) -> None:
         await asyncio.gather(*map(self.loop.publish_folded, self._backoffs.load()))

@@ -83,7 +83,6 @@ class HostReporter:
         put: Callable[[str, bytes], Awaitable[None]],
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
-        on_defect: Callable[[BaseException], object],
     ) -> None:
         self._host_services = host_services
         self._put = put
@@ -102,7 +101,7 @@ class HostReporter:
         self._service_lines: list[dict[str, Any]] = []
         self._reported = frozenset[str]()
         self._sent_at = float("-inf")
-        self._tasks = Tasks(on_defect)
+        self._tasks = Tasks("reports")
 
     def set_failed_services(self, names: Sequence[str]) -> None:
         """Takes the services of this host that have failed: `nginx.service`, `container web`."""

@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from agent.core.chain.admin import audit_rows
@@ -135,7 +135,7 @@ class NodeChains:
         self._spec_backup = SpecBackup(me.journal)
         self._restore = OperatorStateRestore(me, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
-        self._tasks = Tasks(self._on_task_failure)
+        self._tasks = Tasks("chains", expected=(Refused,))
 
     async def begin(self) -> None:
         """Folds the chains that are on disk."""
@@ -148,14 +148,7 @@ class NodeChains:
             self._context.events.emit("spec.kept", reason=reason)
             self._topics.spec_accepted.publish(kept)
 
-    async def run(self) -> None:
-        """Replicates and folds the chains until it is cancelled."""
-        async with asyncio.TaskGroup() as both:
-            both.create_task(self.replicas.run())
-            both.create_task(self._follow_admin_chain())
-            both.create_task(self.users.run())
-
-    async def _follow_admin_chain(self) -> None:
+    async def follow_admin_chain(self) -> None:
         """Folds new records of the admin chain and applies them. Reports each problem once."""
         self._restore.report_former_nodes()
         saved_at = time.monotonic()
@@ -271,7 +264,7 @@ class NodeChains:
         self._context.events.emit("unconfirmed.undone", op_id=spec.op_id, by=spec.by, reason=reason)
         self._admin_changed.set()
         if spec.position.node == self._context.id:
-            self._tasks.spawn(self.admin.commit_own_state("spec_undone", spec=spec.op_id))
+            self._commit(self.admin.commit_own_state("spec_undone", spec=spec.op_id))
 
     @property
     def spec_missing(self) -> bool:
@@ -304,15 +297,20 @@ class NodeChains:
         so the commit is awaited."""
         if verb == APPEND:
             return
-        work = self._tasks.spawn(self.admin.commit_result(op_id, verb, result, reason))
+        work = self._commit(self.admin.commit_result(op_id, verb, result, reason))
         if last:
             await asyncio.wait([work], timeout=LAST_RESULT_WAIT_S)
 
-    def _on_task_failure(self, why: BaseException) -> None:
-        if isinstance(why, Refused):
-            self._topics.write_refused.publish(why)
-        else:
-            self._context.events.emit("node.defect", reason=f"{type(why).__name__}: {why}")
+    def _commit(self, commit: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Runs a commit in the background, and publishes the disk's refusal."""
+
+        def ended(task: asyncio.Task[object]) -> None:
+            if not task.cancelled() and isinstance(why := task.exception(), Refused):
+                self._topics.write_refused.publish(why)
+
+        task = self._tasks.spawn(commit)
+        task.add_done_callback(ended)
+        return task
 
     # --- views
 

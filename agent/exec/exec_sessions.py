@@ -81,6 +81,9 @@ class ExecSessions:
     def begin(self) -> None:
         """Takes over the commands that an earlier agent started."""
         self._commands.adopt()
+
+    def begin_changes(self) -> None:
+        """Takes over the unconfirmed changes that an earlier agent stored."""
         if (self._context.place.path / UNCONFIRMED).exists():
             self.changes.begin()
 

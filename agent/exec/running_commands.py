@@ -21,7 +21,7 @@ from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.mesh.network.call_params import CARRIERS
 from agent.process.shutdown import Shutdown
-from agent.process.tasks import Tasks
+from agent.process.tasks import Tasks, contained
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
@@ -43,7 +43,7 @@ class RunningCommands:
         self._processor = processor
         self._life = life
         self._folder = context.place.path / "commands"
-        self._tasks = Tasks()
+        self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
         self._ends: dict[str, asyncio.Task[dict[str, Any]]] = {}
         self._abandoned: set[str] = set()
@@ -54,10 +54,11 @@ class RunningCommands:
     def adopt(self) -> None:
         """Finds the commands that an earlier agent started, and deletes what is left of others."""
         for folder in sorted(self._folder.glob("*")):
-            if (command := RemoteCommand.find(folder)) is not None:
-                self._watch(command)
-            else:
-                shutil.rmtree(folder, ignore_errors=True)
+            with contained("commands"):
+                if (command := RemoteCommand.find(folder)) is not None:
+                    self._watch(command)
+                else:
+                    shutil.rmtree(folder, ignore_errors=True)
 
     async def close(self) -> None:
         """Leaves all commands running, for the next agent."""

@@ -58,12 +58,13 @@ class UnconfirmedChanges:
         self._store = ChangeStore(folder)
         self._waiting: dict[str, Change] = {}
         self._undoing: set[str] = set()
-        self._tasks = Tasks(lambda why: context.events.emit("node.defect", reason=f"undo: {why}"))
+        self._tasks = Tasks("undo")
 
     def begin(self) -> None:
         """Takes over the changes that an earlier agent stored."""
         for change in self._store.load():
-            self._wait(replace(change, deadline=change.deadline.renewed(Clocks.read())))
+            if change.op_id not in self._waiting:
+                self._wait(replace(change, deadline=change.deadline.renewed(Clocks.read())))
 
     async def close(self) -> None:
         await self._tasks.close()

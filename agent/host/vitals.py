@@ -19,6 +19,7 @@ from pathlib import Path
 
 from agent.host import host_load
 from agent.host.control_groups import CGROUPS, OWN_CGROUPS, Limit, cpu_limits, memory_limits
+from agent.process.tasks import Tasks, contained
 from agent.process.ticker import tick
 from discovery.member import Vitals
 
@@ -55,23 +56,18 @@ class VitalsSampler:
         self._disk_budget = disk_budget
         self._disk_at = -DISK_INTERVAL_S
         self._disk_reading: asyncio.Future[int | None] | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("vitals")
         self._processors = ProcessorLoad()
         self._memory = LimitReader(memory_limits, CGROUPS, OWN_CGROUPS)
         self.latest = Vitals()
-        self.failed = 0
-        """Samples for which `deliver` raised an exception."""
 
     def start(self) -> None:
         """Starts sampling in the running event loop."""
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="vitals")
+        self._tasks.keep_running(self._run)
 
     async def close(self) -> None:
         """Ends sampling; doesn't wait for a disk that doesn't answer."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-            self._task = None
+        await self._tasks.close()
 
     async def _run(self) -> None:
         self._processors.permille()
@@ -85,10 +81,8 @@ class VitalsSampler:
                 disk=self._disk,
                 disk_budget=self._disk_budget,
             )
-            try:
+            with contained("vitals"):
                 self._deliver(self.latest)
-            except Exception:
-                self.failed += 1
             await tick(self._interval_s)
 
     def _begin_disk(self) -> None:

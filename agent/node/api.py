@@ -45,7 +45,6 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         machine=federation.inventory.machine,
     )
     rows.keep_admin_state(workload.chains.admin.state())
-    context.topics.admin_state_changed.subscribe(rows.keep_admin_state)
     code = CodeWatch(context.name, context.build, workload.engine.daemons.outdated_classes)
     link_auth = LinkAuth(
         context,

@@ -15,6 +15,7 @@ from agent.core.node_folder import NodeFolder
 from agent.core.node_topics import NodeTopics
 from agent.core.settings.config import Settings
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
+from agent.node.part_failures import PartFailures
 from agent.node.part_stack import PartStack
 from agent.node.run_file import RunFiles
 from agent.process import build_id
@@ -46,7 +47,8 @@ class Base(msgspec.Struct, frozen=True):
     context: NodeContext
     life: Shutdown
     tasks: Tasks
-    """Background tasks that the node can't do without: if one fails, the node ends."""
+    """Background work of the parts that have no `close` of their own, each by `tasks.of(NAME)`."""
+    failures: PartFailures
     times: StartTimes
     key_file: KeyFile
     kept_keys: KeptKeys
@@ -91,15 +93,11 @@ def open_base(settings: Settings, home: Home, life: Shutdown, times: StartTimes,
     for problem in folder.journal.problems:
         events.emit("journal.damaged", reason=problem)
 
-    def end_node(why: BaseException) -> None:
-        text = f"{type(why).__name__}: {why}"
-        events.emit("node.defect", reason=text)
-        life.request_stop("error", text)
-
     return Base(
         context,
         life,
-        Tasks(end_node),
+        Tasks("agent"),
+        PartFailures(events),
         times,
         key_file,
         kept_keys,

@@ -13,6 +13,7 @@ from agent.node.absence import absence_after_goodbye_s
 from agent.node.parts import Parts
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import ShutdownRequest
+from agent.process.tasks import contained
 from discovery.errors import Refused
 from discovery.identity import id_text
 
@@ -27,9 +28,12 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     engine, assignments, journal = parts.workload.engine, parts.workload.assignments, context.journal
     if reason != "update":
         _set_absence(parts, killed=reason == "control_op")
-        parts.workload.jobs.note_stop()
-    await federation.resign(leaving=reason != "update")
-    await parts.api.methods.alerts.close()
+        with contained("jobs"):
+            parts.workload.jobs.note_stop()
+    with contained("federation"):
+        await federation.resign(leaving=reason != "update")
+    with contained("alerts"):
+        await parts.api.methods.alerts.close()
     if reason == "update":
         assignments.hand_over()
         await engine.hand_over_daemons()
@@ -38,7 +42,8 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
             if reason != "error":  # a failure of the agent is no reason to stop daemons that run well
                 await engine.stop_daemons(by, op_id)
             await engine.publish(Leaving(reason=reason, by=by, op_id=op_id))
-    await parts.workload.snapshots.flush()
+    with contained("copies"):
+        await parts.workload.snapshots.flush()
     event = context.events.emit("node.stopping", reason=reason, by=by, op_id=op_id)
     kept = {key: event[key] for key in ("reason", "by", "op_id")}
     journal.append("node.stopping", kept, at_ms=event["at_ms"])

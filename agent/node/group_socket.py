@@ -18,6 +18,7 @@ from pathlib import Path
 from agent.core.node_context import NodeContext
 from agent.process.home.host_home import GROUP, SOCKETS
 from agent.process.systemd_unit import HOME
+from agent.process.tasks import Tasks
 from discovery.identity import id_text
 from discovery.links import Handler, Link, Login, link_over_socket
 
@@ -32,7 +33,8 @@ class GroupSocket:
         self._context = context
         self._path = folder / f"{id_text(context.id)}.sock"
         self._links: set[Link] = set()
-        self._accepting: asyncio.Task[None] | None = None
+        self._listening: socket.socket | None = None
+        self._tasks = Tasks("group socket")
 
     def begin(self, methods: Mapping[str, Handler]) -> None:
         """Opens the socket if this is the agent of a host that has the group."""
@@ -58,26 +60,25 @@ class GroupSocket:
         self._path.chmod(SOCKET_MODE)
         listening.setblocking(False)
         listening.listen()
-        self._accepting = asyncio.get_running_loop().create_task(self._accept(listening, methods))
+        self._listening = listening
+        self._tasks.keep_running(lambda: self._accept(listening, methods))
 
     async def _accept(self, listening: socket.socket, methods: Mapping[str, Handler]) -> None:
-        with listening:
-            while True:
-                sock, _ = await asyncio.get_running_loop().sock_accept(listening)
-                if len(self._links) >= LINKS_MAX:
-                    sock.close()
-                    continue
-                login = Login("op", None, None, f"user {_user_of(sock)}", "observe", "")
-                link = await link_over_socket(sock, login, ("127.0.0.1", 0), methods=methods, dialled=False)
-                self._links.add(link)
-                link.on_close(lambda link=link: self._links.discard(link))  # type: ignore[misc]
+        while True:
+            sock, _ = await asyncio.get_running_loop().sock_accept(listening)
+            if len(self._links) >= LINKS_MAX:
+                sock.close()
+                continue
+            login = Login("op", None, None, f"user {_user_of(sock)}", "observe", "")
+            link = await link_over_socket(sock, login, ("127.0.0.1", 0), methods=methods, dialled=False)
+            self._links.add(link)
+            link.on_close(lambda link=link: self._links.discard(link))  # type: ignore[misc]
 
     async def close(self) -> None:
-        if self._accepting is not None:
-            self._accepting.cancel()
-            await asyncio.gather(
-                self._accepting, *(link.close() for link in self._links), return_exceptions=True
-            )
+        if self._listening is not None:
+            await self._tasks.close()
+            self._listening.close()
+            await asyncio.gather(*(link.close() for link in self._links), return_exceptions=True)
             with contextlib.suppress(OSError):
                 self._path.unlink()
 

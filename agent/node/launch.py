@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from agent.engine.handlers.order_pickup import OrderPickup
 from agent.mesh.network.clock_skew import ClockSkew
 from agent.mesh.network.connections import SyncNotes
@@ -11,7 +13,9 @@ from agent.node.member_events import MemberEvents
 from agent.node.part_stack import PartStack
 from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
-from agent.node.upkeep import keep_up, stop_at_end_of_stdin
+from agent.node.sync_notes import ContainedNotes
+from agent.node.upkeep import keep_greeting, keep_up, stop_at_end_of_stdin
+from agent.process.tasks import Tasks
 from discovery.member import addr_text
 
 
@@ -39,7 +43,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         handlers=workload.ops.applier,
     )
     subscribe(parts, member_events, orders)
-    await _listen(parts, stack)
+    _listen(parts, stack)
     base.times.end_step("listener")
     base.run_files.write(context)
     stack.add(orders)
@@ -50,20 +54,23 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     stack.add(parts.workload.vitals)
     stack.add(base.tasks)
     gossip.pool.start()
-    network.federation.start()
-    network.seeds.start()
+    base.tasks.of("federation").retrying(network.federation.start)()
+    base.tasks.of("seeds").retrying(network.seeds.start)()
     base.times.end_step("gossip")
-    parts.workload.vitals.start()
-    for work in (
-        keep_up(parts, member_events),
-        network.advertised.watch(),
-        network.name_conflicts.run(),
-        network.keys.run(),
-        parts.workload.chains.run(),
-        parts.workload.failed_services.run(),
-        parts.api.methods.changes.tracker.run(),
+    workload.vitals.start()
+    for name, work in (
+        ("seeds", partial(keep_greeting, parts)),
+        ("upkeep", partial(keep_up, parts, member_events)),
+        ("addresses", network.advertised.watch),
+        ("names", network.name_conflicts.run),
+        ("keys", network.keys.run),
+        ("chains", workload.chains.replicas.run),
+        ("chains", workload.chains.follow_admin_chain),
+        ("copies", workload.chains.users.run),
+        ("services", workload.failed_services.run),
+        ("changes", parts.api.methods.changes.tracker.run),
     ):
-        base.tasks.spawn(work)
+        base.tasks.of(name).keep_running(work)
     if context.settings.stdin_goodbye:
         stop_at_end_of_stdin(base.life)
     context.events.emit(
@@ -71,31 +78,34 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     )
 
 
-async def _listen(parts: Parts, stack: PartStack) -> None:
+def _listen(parts: Parts, stack: PartStack) -> None:
     """Opens the SSH server, and serves the same methods on links that this node dials."""
     network, workload, api = parts.network, parts.workload, parts.api
     methods = api.methods.table()
+    clock = ClockSkew(lambda: parts.gossip.swim.present, workload.engine.set_clock_trouble)
     notes: dict[str, SyncNotes] = {
-        "ring": network.keys,
-        "chains": workload.chains,
-        "data": workload.data,
-        "hosts": network.federation.inventory_sync,
-        "clock": ClockSkew(lambda: parts.gossip.swim.present, workload.engine.set_clock_trouble),
+        "ring": ContainedNotes("keys", network.keys),
+        "chains": ContainedNotes("chains", workload.chains),
+        "data": ContainedNotes("copies", workload.data),
+        "hosts": ContainedNotes("inventory", network.federation.inventory_sync),
+        "clock": ContainedNotes("clock", clock),
     }
     # Links carry calls to all other parts, so they are closed before those.
     sessions = api.methods.exec_sessions
-    sessions.begin()
+    tasks = parts.base.tasks
+    tasks.of("commands").guard(sessions.begin)()
+    tasks.of("undo").retrying(sessions.begin_changes)()
     for part in (api.listener, sessions, api.link_auth, network.connections, network.router, api.relay):
         stack.add(part)
     network.connections.serve(methods, notes)
     api.listener.serve(methods)
     group_socket = GroupSocket(parts.base.context)
     stack.add(group_socket)
-    group_socket.begin(methods)
+    tasks.of("group socket").retrying(group_socket.begin)(methods)
     if (addr := parts.base.context.settings.metrics) is not None:
-        exporter = api.methods.exporter()
-        stack.add(exporter)
-        await exporter.start(addr)
+        metrics = Tasks("metrics")
+        stack.add(metrics)
+        metrics.keep_running(lambda: api.methods.exporter().serve(addr))
 
 
 async def _begin_work(parts: Parts, stack: PartStack) -> None:
@@ -112,11 +122,13 @@ async def _begin_work(parts: Parts, stack: PartStack) -> None:
     ):
         stack.add(part)
     await engine.begin(assignments, data)
+    parts.base.failures.begin(engine)
     own_addrs, link_auth = parts.gossip.swim.local.record.addrs, parts.api.link_auth
     await refuse_duplicate(context, own_addrs, lambda: link_auth.own_calls)
     await chains.begin()
     await assignments.begin()
-    data.start()
-    chains.users.begin(data)
-    workload.jobs.begin()
+    tasks = parts.base.tasks
+    tasks.of("copies").retrying(data.start)()
+    tasks.of("copies").retrying(chains.users.begin)(data)
+    tasks.of("jobs").retrying(workload.jobs.begin)()
     engine.runtime.install_scorer(data.scorer)

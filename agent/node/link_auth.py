@@ -16,7 +16,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.ssh_join import SshJoin
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
 from discovery.links import VISITOR, Link, Login, StockSession, VisitHandler
@@ -64,7 +64,7 @@ class LinkAuth:
         """Refusals since the last event, by code, host and key."""
         self._unknown_nodes: dict[str, int] = {}
         """Ids of nodes that logged in before gossip had reported them, by the fingerprint of their key."""
-        self._tasks = Tasks()
+        self._tasks = Tasks("links", PEER_ERRORS)
         self.own_calls = 0
         """Connections that logged in with this node's own key: from itself, or from a copy of its disk."""
         self._visitors: SshConsole | None = None

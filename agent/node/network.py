@@ -61,7 +61,7 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         bundles=JoinBundles(context, swim, keys, advertised.refresh),
         emit=context.events.emit,
     )
-    seeds = Seeds(context, pool, base.tasks, advertised)
+    seeds = Seeds(context, pool, base.tasks.of("seeds"), advertised)
 
     meshes, name_of = KnownMeshes(context, swim), gossip.names.name_of
     router = Router(
@@ -71,14 +71,16 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         mesh_identity=meshes.identity,
         relays=meshes.relays,
     )
-    federation = Federation(context, pool, base.life, base.tasks, connections, router, meshes, name_of)
+    federation = Federation(
+        context, pool, base.life, base.tasks.of("federation"), connections, router, meshes, name_of
+    )
     gossip.names.add_lookups(meshes.name_of, federation.inventory.last_name)
     return Network(
         connections,
         keys,
         advertised,
         seeds,
-        SshJoin(context, pool, keys, base.tasks),
+        SshJoin(context, pool, keys, base.tasks.of("links")),
         invitations,
         router,
         federation,

@@ -2,7 +2,8 @@
 
 The start goes in stages, each a module of this package: `base` opens files and sockets; `gossip`, `network`, `workload`
 and `api` make the parts on top of that (`parts`); `launch` has them run. `subscriptions` says which part hears of which
-news. `goodbye` ends the node, and `part_stack` closes its parts in the reverse order.
+news, and `part_failures` reports their errors. `goodbye` ends the node, and `part_stack` closes its parts in the
+reverse order.
 """
 
 from __future__ import annotations
@@ -48,10 +49,10 @@ class Node:
             await launch(parts, stack)
             self.parts = parts
             if manager:
-                base.tasks.spawn(manager.report_status(partial(status_line, parts)))
+                base.tasks.keep_running(partial(manager.report_status, partial(status_line, parts)))
             ignored = signals.install_handlers(lambda number: self.life.request_stop("signal", number.name))
             manager.ready()
-            base.tasks.spawn(asyncio.to_thread(build_id.keep_code))
+            base.tasks.of("upkeep").spawn(asyncio.to_thread(build_id.keep_code))
 
             end = await self.life.wait()
             if end.reason != "update":

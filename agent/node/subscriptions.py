@@ -1,6 +1,9 @@
-"""Subscriptions of a node's parts: who hears of which news, in this order."""
+"""Subscriptions: who hears of which news, in this order. No error of a subscriber reaches the publisher."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ParamSpec
 
 from agent.core.chain.admin.admin_state import AdminState
 from agent.core.reconciler.inputs import Alone, LocalFailure, Synced
@@ -10,6 +13,9 @@ from agent.node.parts import Parts
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.member import Addr
+from discovery.topic import Topic
+
+P = ParamSpec("P")
 
 
 def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) -> None:
@@ -46,31 +52,48 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
         if federation.inventory.update_ended(state):
             assignments.evaluate_soon()  # daemons assigned to a forgotten node go elsewhere
 
-    topics.gossip_effect.subscribe(member_events.take)
-    topics.incompatible_peer.subscribe(member_events.incompatible)
-    topics.members_changed.subscribe(
-        federation.members_changed, assignments.members_changed, data.members_changed, alerts.members_changed
-    )
-    topics.members_changed.subscribe(end_idleness, parts.workload.chains.replicas.members_changed)
-    topics.own_record_changed.subscribe(federation.members_changed)
-    topics.addrs_changed.subscribe(federation.backbone.update_addrs, greet_from_new_addrs)
-    topics.lan_addrs_found.subscribe(federation.backbone.greet)
-    topics.synced.subscribe(end_joining, orders.joined)
-    topics.alone.subscribe(end_joining_alone, orders.joined_alone)
-    network.connections.push_pull_done.subscribe(federation.mark_synced)
+    def once(part: str, topic: Topic[P], *subscribers: Callable[P, object]) -> None:
+        """Subscribes to single events: one that a subscriber fails on is lost to it."""
+        topic.subscribe(*map(parts.base.tasks.of(part).guard, subscribers))
 
-    topics.admin_state_changed.subscribe(
-        free_forgotten_places, orders.admin_changed, alerts.admin_changed, parts.workload.jobs.admin_changed
-    )
-    topics.job_records_changed.subscribe(parts.workload.jobs.steps_changed)
-    topics.spec_accepted.subscribe(snapshots.apply_spec, assignments.apply_spec, alerts.apply_spec)
-    topics.replica_counts_changed.subscribe(data.set_replica_counts)
-    topics.alert_records_changed.subscribe(alerts.chain_changed)
+    def latest(part: str, topic: Topic[P], *subscribers: Callable[P, object]) -> None:
+        """Subscribes to a state: a subscriber that fails gets the latest news again."""
+        topic.subscribe(*map(parts.base.tasks.of(part).retrying, subscribers))
 
-    engine.daemons.output.subscribe(parts.workload.log_copies.wrote)
-    engine.daemons.snapshots.subscribe(restore.forget_origin, snapshots.changed)
-    restore.holds_changed.subscribe(assignments.evaluate_soon)
-    restore.failed.subscribe(report_snapshot)
-    snapshots.failed.subscribe(report_snapshot)
-    topics.view_changed.subscribe(parts.api.methods.watchers.changed)
-    topics.write_refused.subscribe(report_refused_write)
+    once("members", topics.gossip_effect, member_events.take)
+    once("members", topics.incompatible_peer, member_events.incompatible)
+    latest("federation", topics.members_changed, federation.members_changed)
+    latest("placement", topics.members_changed, assignments.members_changed)
+    latest("copies", topics.members_changed, data.members_changed)
+    latest("alerts", topics.members_changed, alerts.members_changed)
+    latest("placement", topics.members_changed, end_idleness)
+    latest("chains", topics.members_changed, parts.workload.chains.replicas.members_changed)
+    latest("federation", topics.own_record_changed, federation.members_changed)
+    latest("federation", topics.addrs_changed, federation.backbone.update_addrs)
+    latest("seeds", topics.addrs_changed, greet_from_new_addrs)
+    once("federation", topics.lan_addrs_found, federation.backbone.greet)
+    latest("members", topics.synced, end_joining)
+    latest("orders", topics.synced, orders.joined)
+    latest("members", topics.alone, end_joining_alone)
+    latest("orders", topics.alone, orders.joined_alone)
+    latest("federation", network.connections.push_pull_done, federation.mark_synced)
+
+    latest("members", topics.admin_state_changed, parts.api.rows.keep_admin_state)
+    latest("inventory", topics.admin_state_changed, free_forgotten_places)
+    latest("orders", topics.admin_state_changed, orders.admin_changed)
+    latest("alerts", topics.admin_state_changed, alerts.admin_changed)
+    latest("jobs", topics.admin_state_changed, parts.workload.jobs.admin_changed)
+    latest("jobs", topics.job_records_changed, parts.workload.jobs.steps_changed)
+    latest("copies", topics.spec_accepted, snapshots.apply_spec)
+    latest("placement", topics.spec_accepted, assignments.apply_spec)
+    latest("alerts", topics.spec_accepted, alerts.apply_spec)
+    latest("copies", topics.replica_counts_changed, data.set_replica_counts)
+    latest("alerts", topics.alert_records_changed, alerts.chain_changed)
+
+    once("copies", engine.daemons.output, parts.workload.log_copies.wrote)
+    once("copies", engine.daemons.snapshots, restore.forget_origin, snapshots.changed)
+    latest("placement", restore.holds_changed, assignments.evaluate_soon)
+    once("copies", restore.failed, report_snapshot)
+    once("copies", snapshots.failed, report_snapshot)
+    once("views", topics.view_changed, parts.api.methods.watchers.changed)
+    once("chains", topics.write_refused, report_refused_write)

@@ -35,6 +35,7 @@ from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.part_stack import PartStack
+from agent.process.tasks import contained
 from agent.rpc.service_methods import make_host_services
 from discovery.member import Vitals
 from discovery.swim import Swim
@@ -61,7 +62,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     """Returns the engine and all that it acts on. LocalError when their files can't be used."""
     context, life, swim, name_of = base.context, base.life, gossip.swim, gossip.names.name_of
     connections, router = network.connections, network.router
-    engine = Engine(context, gossip.pool, life, base.tasks, connections, name_of)
+    engine = Engine(context, gossip.pool, life, connections, name_of)
     build_support = BuildSupport(swim, router, network.federation.inventory)
     chains = NodeChains(context, swim, life, engine, connections, build_support, name_of)
     stack.add(chains)
@@ -77,9 +78,6 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     log_copies = LogCopies(last_copies, engine.daemons.copied_log)
     stack.add(log_copies)
 
-    def report_defect(why: BaseException) -> None:
-        context.events.emit("node.defect", reason=f"report to neighbours: {type(why).__name__}: {why}")
-
     def report_kernel_error(text: str) -> None:
         if _reports_host(swim, context.settings.kind):
             context.events.emit("host.problem", source="kernel", reason=text)
@@ -89,7 +87,6 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         last_copies.put,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
-        on_defect=report_defect,
     )
     stack.add(host_reporter)
 
@@ -119,7 +116,8 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         swim.set_vitals(engine.with_counts(vitals), time.monotonic())
         engine.record_vitals(vitals)
         if context.settings.kind != "console" and not context.settings.workstation:
-            host_reporter.take_vitals(vitals)
+            with contained("reports"):
+                host_reporter.take_vitals(vitals)
         gossip.pool.flush()
         context.topics.view_changed.publish(())
 

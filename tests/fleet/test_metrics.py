@@ -61,7 +61,9 @@ def test_metrics_cover_the_fleet_and_history_covers_a_dead_node(fleet: Fleet, tm
     )
 
     taken = fleet.agent("late", "--metrics", addr).start()
-    assert taken.wait_exit(60) == 2 and f"metrics {addr}: " in taken.lines[-1]
+    assert f"metrics {addr}: " in taken.wait("node.defect", part="metrics")["reason"]
+    web.stop()
+    assert taken.wait("metrics.ready", 90)["addr"] == addr
 
 
 @pytest.mark.soak

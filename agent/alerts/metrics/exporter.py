@@ -108,13 +108,14 @@ class Exporter:
         self._fanout = fanout
         self._server = PageServer({"/metrics": self._node_page, "/fleet": self._fleet_page})
 
-    async def start(self, addr: Addr) -> None:
-        """Starts to listen at this address. LocalError if that fails."""
-        bound_addr = await self._server.start(addr)
-        self._context.events.emit("metrics.ready", addr=addr_text(bound_addr))
-
-    async def close(self) -> None:
-        await self._server.close()
+    async def serve(self, addr: Addr) -> None:
+        """Listens at this address until it is cancelled. LocalError if that fails."""
+        try:
+            bound_addr = await self._server.start(addr)
+            self._context.events.emit("metrics.ready", addr=addr_text(bound_addr))
+            await asyncio.Event().wait()
+        finally:
+            await self._server.close()
 
     async def _node_page(self, accepted: str) -> tuple[str, bytes]:
         own_rows = [row for row in self._node_rows() if row["id"] == id_text(self._context.id)]

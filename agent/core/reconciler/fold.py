@@ -408,7 +408,9 @@ def _clear_given_up(state: EngineState, event: ActionOutcome) -> None:
 
 
 def _local_failure(state: EngineState, event: LocalFailure) -> None:
-    state.add_failure(FailureRecord(state.now_ms, event.source, None, event.target, event.reason))
+    state.add_failure(
+        FailureRecord(state.now_ms, event.source, None, event.target, event.reason, event.retry_after_ms)
+    )
 
 
 _FOLDS: dict[type, Callable[[EngineState, Any], Transition | None]] = {

@@ -333,6 +333,7 @@ class LocalFailure(Stamped, frozen=True, tag="local_failure"):
     source: str
     target: str
     reason: str
+    retry_after_ms: int | None = None
 
 
 class Shutdown(Stamped, frozen=True, tag="shutdown"):

@@ -96,7 +96,7 @@ class DataService:
         self._single_copies = SingleCopies(context)
         self._changed_names: set[str] = set()
         """Items whose holders changed since the last look at single copies."""
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies")
         self._update_scheduled = False
         self.service_counters: Counter[str] = Counter()
         """`beat_failed`: updates that raised an exception."""
@@ -158,8 +158,8 @@ class DataService:
             if entry.replicas:
                 self._context.send_event(LocalReplicaIntent(entry.name, "hold"))
         self._own_holdings_changed()
-        self._tasks.spawn(self._update_periodically(), "data beat")
-        self._tasks.spawn(self.scrub.run(), "data scrub")
+        self._tasks.keep_running(self._update_periodically)
+        self._tasks.keep_running(self.scrub.run)
 
     async def close(self) -> None:
         """Stops all tasks. Parts of unfinished copies stay on disk."""

@@ -23,7 +23,7 @@ from agent.engine.copies.holdings import (
     decode_announcement,
     decode_summary,
 )
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
 
@@ -63,7 +63,7 @@ class HoldingsSync:
         """Version of this node's holdings that each member has."""
         self._push_scheduled = False
         self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies", PEER_ERRORS)
         self._closing = False
         self.counters: Counter[str] = Counter()
         """`pushes`, `push_failed`, `asked`, `ask_failed`, `bad_told`, `bad_note`."""

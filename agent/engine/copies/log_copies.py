@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from agent.daemons.daemon_log import DaemonLog, LogLine
 from agent.engine.copies.last_copies import LastCopies, Part
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.member import Member
 
 FIRST_AFTER_S = 1.0
@@ -59,7 +59,7 @@ class LogCopies:
         """Number of the last line that a node has of a program."""
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at = float("-inf")
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies", PEER_ERRORS)
 
     def wrote(self, program: str) -> None:
         """Schedules the new lines of a program."""

@@ -38,7 +38,7 @@ from agent.engine.copies.data_context import DataContext
 from agent.engine.copies.holder_score import HolderCandidate, is_eligible, rank_candidates, scores
 from agent.engine.copies.holdings import Item, Key, Kind
 from agent.engine.copies.replica_drop import ReplicaDrop, ReplicaStore, decode_key
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
 
@@ -122,7 +122,7 @@ class ReplicaActions:
         """Names that this node accepted to hold and does not hold yet."""
         self._drops = ReplicaDrop(context, holders, self.counters, emit)
         self._emit = emit
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies", PEER_ERRORS)
         self._closing = False
 
     def methods(self) -> Mapping[str, Handler]:

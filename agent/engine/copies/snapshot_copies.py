@@ -20,7 +20,7 @@ from agent.engine.copies.snapshot_files import SnapshotFiles
 from agent.engine.copies.snapshot_version import SnapshotReport, SnapshotVersion
 from agent.mesh.network.call_params import MEMBER, calls, mapping, streams, text_of
 from agent.mesh.network.router import Router
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -53,7 +53,7 @@ class SnapshotCopies:
         self._keepers: dict[int, int] = {}
         """Nodes that could keep snapshots at the last check, with their incarnations."""
         self._writing = asyncio.Lock()
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies", PEER_ERRORS)
         self.replaced: Topic[[str, int]] = Topic()
         """A daemon of this node was started later elsewhere; with its name and the node that did so or told so."""
         self.failed: Topic[[str, str]] = Topic()

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from agent.engine.copies.local_snapshots import LocalSnapshots
 from agent.engine.copies.snapshot_copies import SnapshotCopies
 from agent.engine.copies.snapshot_version import Wait, choose_snapshot
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError
 from discovery.topic import Topic
 
@@ -47,7 +47,7 @@ class SnapshotRestore:
         self.elsewhere: set[str] = set()
         """Daemons that wait because they still run on another node."""
         self.origins: dict[str, Origin] = {}
-        self._tasks = Tasks()
+        self._tasks = Tasks("copies", PEER_ERRORS)
         self.holds_changed: Topic[[]] = Topic()
         """A daemon may start now, has to stop, or waits for another reason."""
         self.failed: Topic[[str, str]] = Topic()

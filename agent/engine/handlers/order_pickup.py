@@ -52,7 +52,7 @@ class OrderPickup:
         self._chains = chains
         self._assignments = assignments
         self._handlers = handlers
-        self._tasks = Tasks(lambda why: context.events.emit("node.defect", reason=f"orders: {why}"))
+        self._tasks = Tasks("orders")
         self._lock = asyncio.Lock()
         """Held while orders are obeyed, so that each is obeyed once."""
         self._fetched = False

@@ -96,7 +96,7 @@ class JobManager:
         """Hosts that this node tells to begin now, each with its job."""
         self._absent_since: dict[str, float] = {}
         self._news = asyncio.Event()
-        self._tasks = Tasks(self._report_defect)
+        self._tasks = Tasks("jobs")
 
     @property
     def is_rebooting(self) -> bool:
@@ -112,7 +112,7 @@ class JobManager:
 
     def begin(self) -> None:
         """Continues the round that this host was in when its agent stopped."""
-        if self.folder.is_dir():
+        if self._round is None and self.folder.is_dir():
             from agent.exec.jobs.host_round import stored_rounds
 
             for state in stored_rounds(self.folder):
@@ -128,7 +128,7 @@ class JobManager:
         """Starts to follow the jobs when one is unfinished."""
         self._news.set()
         if (self._carrying is None or self._carrying.done()) and state.jobs and self._unfinished():
-            self._carrying = self._tasks.spawn(self._follow())
+            self._carrying = self._tasks.keep_running(self._follow)
 
     async def close(self) -> None:
         """Leaves the round of this host to the next agent process."""
@@ -138,9 +138,6 @@ class JobManager:
         """Notes that this agent stops, before the host goes down."""
         if self._round is not None:
             self._round.note_stop()
-
-    def _report_defect(self, why: BaseException) -> None:
-        self._context.events.emit("node.defect", reason=f"jobs: {type(why).__name__}: {why}")
 
     # --- records
 

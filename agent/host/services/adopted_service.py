@@ -34,6 +34,7 @@ from agent.host.services.timer_jobs import OVERDUE_MS, TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.system.small_files import write_file
+from agent.process.tasks import run_with_restarts
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 
 START_WAIT_S = 20.0
@@ -98,14 +99,15 @@ class AdoptedService:
         self._unanswered = 0
         """Number of questions to the manager without an answer since the last one with an answer."""
         self._changed = asyncio.Event()
-        self._changed.set()
         self._health = HealthState(spec.name, context.send_event)
         self._check_task: asyncio.Task[None] | None = None
         self._kill_timer: asyncio.TimerHandle | None = None
         self._overdue_timer: asyncio.TimerHandle | None = None
         self._running_commands: set[asyncio.Task[None]] = set()
         manager.watch(self._name, self._changed.set)
-        self._task = asyncio.get_running_loop().create_task(self._watch(), name=f"adopted {spec.name}")
+        self._task = asyncio.get_running_loop().create_task(
+            run_with_restarts("services", self._watch), name=f"adopted {spec.name}"
+        )
 
     @property
     def present(self) -> bool:
@@ -193,9 +195,8 @@ class AdoptedService:
         """Has the manager start the service, unless it runs or is about to. DispatchError if that fails."""
         if self._task.done():  # it was detached
             self._manager.watch(self._name, self._changed.set)
-            self._changed.set()
             self._task = asyncio.get_running_loop().create_task(
-                self._watch(), name=f"adopted {self.spec.name}"
+                run_with_restarts("services", self._watch), name=f"adopted {self.spec.name}"
             )
         if self._unobserved:  # the agent has just started and may not be connected to the manager yet
             with contextlib.suppress(TimeoutError):
@@ -296,6 +297,7 @@ class AdoptedService:
     # --- observation
 
     async def _watch(self) -> None:
+        self._changed.set()
         while True:
             await self._changed.wait()
             self._changed.clear()

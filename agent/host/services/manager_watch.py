@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from agent.host.services.adoption_rules import ObservedState
+from agent.process.tasks import run_with_restarts
 from discovery.errors import QuarterdeckError
 
 RETRY_S = (2.0, 60.0)
@@ -46,7 +47,7 @@ class ManagerWatch:
         self._callbacks[name] = callback
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(
-                self._keep_connected(), name=type(self).__name__
+                run_with_restarts("services", self._keep_connected), name=type(self).__name__
             )
 
     def unwatch(self, name: str) -> None:

@@ -31,7 +31,7 @@ from agent.mesh.admission.keyring import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import tick_or_event
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.identity import Identity, id_text, verify
@@ -95,7 +95,7 @@ class KeyRotation:
         self._exchange_errors: dict[int, str] = {}
         """Error of the last exchange with each member."""
         self._asked_at: dict[int, float] = {}
-        self._tasks = Tasks()
+        self._tasks = Tasks("keys", PEER_ERRORS)
         self._timer_event = asyncio.Event()
         """Set when the ring changed, and with it the deadlines."""
         self._driver_event = asyncio.Event()

@@ -13,6 +13,7 @@ import contextlib
 import random
 import time
 from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -118,7 +119,7 @@ class DirectoryClient:
         elif subscription.task is not None:
             subscription.task.cancel()
         subscription.publisher, subscription.refused = summary.publisher, False
-        subscription.task = self._tasks.spawn(self._run_subscription(subscription))
+        subscription.task = self._tasks.keep_running(partial(self._run_subscription, subscription))
 
     def unfollow(self, mesh: str) -> None:
         """Stops following a mesh that has expired. The next summary of it starts a new stream."""
@@ -236,7 +237,7 @@ class DirectoryClient:
             return
         if self._source is None or self._source.done():
             self._complete.clear()
-            self._source = self._tasks.spawn(self._run_source())
+            self._source = self._tasks.keep_running(self._run_source)
 
     async def _run_source(self) -> None:
         """Follows one candidate after the other while there are readers, the lease holder first."""

@@ -21,7 +21,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.peer_cache import PeerCache
 from agent.process.home import RunEntry, read_private, read_secret
 from agent.process.system import addresses
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import tick
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.gossip_pool import GossipPool
@@ -76,7 +76,7 @@ class NodeBackbone:
         self._problem = ""
         self._counters: Counter[str] = Counter()
         self._greet_task: asyncio.Task[None] | None = None
-        self._tasks = Tasks()
+        self._tasks = Tasks("federation", PEER_ERRORS)
         self._run_files_stamp: tuple[int, ...] = ()
         self._run_read_at = -inf
         self._run_entries: list[RunEntry] = []
@@ -139,7 +139,7 @@ class NodeBackbone:
         )
         self._pool_connections = self._mesh_connections.for_pool(self._pool.pool, "backbone")
         self._pool.start()
-        self._greet_task = self._node_tasks.spawn(self._greet_possible_members())
+        self._greet_task = self._node_tasks.keep_running(self._greet_possible_members)
 
     async def _stop_pool(self) -> None:
         """Closes the pool, because NATS carries the summaries again. No goodbye is sent: the other members would take

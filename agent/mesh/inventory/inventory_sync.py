@@ -22,7 +22,7 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import EntryVersion, KnownNode, SignedHostCard
 from agent.mesh.network.call_params import MEMBER, calls
 from agent.process.event_log import wall_ms
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.lifecycle import State
 from discovery.links import Handler, Link
@@ -78,7 +78,7 @@ class InventorySync:
         self._comparing: set[int] = set()
         self._ages_asked = 0
         """Number of members that were asked for the ages of states. A new node did not see those states begin."""
-        self._tasks = Tasks()
+        self._tasks = Tasks("inventory", PEER_ERRORS)
 
     def methods(self) -> dict[str, Handler]:
         """Returns the methods that only members may call."""

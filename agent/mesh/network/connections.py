@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from agent.mesh.network.happy_eyeballs import AllFailed, dial_any, first_success, is_refusal, shared_task
 from agent.mesh.network.open_links import IDLE_CLOSE_S, OpenLinks
 from agent.process.system.addresses import is_loopback
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
@@ -92,7 +92,7 @@ class ConnectionPool:
         self.gateway: int | None = None
         """The gateway to which a link is kept, so that other nodes can reach this node."""
         self._gateway_task: asyncio.Task[None] | None = None
-        self._tasks = Tasks()
+        self._tasks = Tasks("links", PEER_ERRORS)
         self._closing = False
 
     def serve(self, methods: Mapping[str, Handler], notes: Mapping[str, SyncNotes]) -> None:

@@ -26,7 +26,7 @@ from agent.mesh.network.happy_eyeballs import (
 )
 from agent.mesh.network.open_links import OpenLinks
 from agent.mesh.network.relay import RELAYING_KINDS
-from agent.process.tasks import Tasks
+from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity, id_text
 from discovery.links import Link, SocketStream, Tunnel, dial, splice
@@ -108,7 +108,7 @@ class Router:
         self._dialling: dict[int, asyncio.Task[Link]] = {}
         self._connecting: dict[int, asyncio.Task[tuple[Link, Via]]] = {}
         self._keepalive_at = time.monotonic()
-        self._tasks = Tasks()
+        self._tasks = Tasks("links", PEER_ERRORS)
 
     def mark_relayed(self, link: Link) -> None:
         """Marks an incoming link as relayed, because the node at its other end says so. Here it looks like any

@@ -51,9 +51,9 @@ class Seeds:
         self._greet([*local, *seeds])
         named = list(dict.fromkeys([*self._context.settings.join, *self._invitation_addrs()]))
         if named:
-            self._tasks.spawn(self._resolve(named))
+            self._tasks.keep_running(lambda: self._resolve(named))
         if not self._context.settings.no_mdns:
-            self._tasks.spawn(self._mdns())
+            self._tasks.keep_running(self._mdns)
         if not (seeds or local or named) and self._context.settings.no_mdns:
             self._context.topics.alone.publish("no other node is known")
         else:

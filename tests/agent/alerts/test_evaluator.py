@@ -166,9 +166,6 @@ class Mesh:
     def hand_over(self, name: str) -> bool:
         return False
 
-    def report_defect(self, why: BaseException) -> None:
-        raise AssertionError from why
-
     async def _dispatch(
         self, contacts: Receivers, alert: Any, word: Any, only: Any, skip: Any
     ) -> tuple[list[str] | None, dict[str, str]]:

@@ -55,7 +55,7 @@ def test_sampler_has_no_values_before_its_first_sample() -> None:
     assert VitalsSampler(lambda _: None, Path("/")).latest == Vitals()
 
 
-def test_sampler_counts_a_receiver_that_raises_and_continues() -> None:
+def test_sampler_reports_a_receiver_that_raises_and_continues() -> None:
     async def run() -> tuple[int, int]:
         calls = 0
         twice = asyncio.Event()
@@ -67,12 +67,14 @@ def test_sampler_counts_a_receiver_that_raises_and_continues() -> None:
                 twice.set()
             raise RuntimeError("receiver")
 
+        parts: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, details: parts.append(details["part"]))
         sampler = VitalsSampler(deliver, Path("/"), interval_s=0.05)
         sampler.start()
         await asyncio.wait_for(twice.wait(), 60)
         await asyncio.sleep(0)
         await sampler.close()
-        return calls, sampler.failed
+        return calls, parts.count("vitals")
 
     calls, failed = asyncio.run(run())
     assert calls == failed >= 2

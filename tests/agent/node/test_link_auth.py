@@ -56,7 +56,7 @@ class World:
             federation=SimpleNamespace(knows=self.known.__contains__),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file, monotonic=_never_the_same()), self._now),
             invitations=nobody,
-            ssh_join=SshJoin(me, nobody, ring, Tasks()),
+            ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
         )
 
     def _emit(self, kind: str, **fields: Any) -> None:

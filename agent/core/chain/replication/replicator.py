@@ -31,6 +31,7 @@ from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.replication.journal_feed import JournalFeed
 from agent.core.chain.replication.store_upkeep import StoreUpkeep
 from agent.core.chain.verify import NODE_CHAIN, Head, Link, RecordRun
+from agent.process.tasks import PEER_ERRORS, report_failure
 from agent.process.ticker import tick, tick_or_event
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
@@ -520,8 +521,10 @@ class Replicator(FeedServer):
         def done(ended: asyncio.Task[Any]) -> None:
             if among.get(key) is ended:
                 del among[key]
-            if not ended.cancelled() and ended.exception() is not None:
+            if not ended.cancelled() and (why := ended.exception()) is not None:
                 self.counters["task_failed"] += 1
+                if not isinstance(why, PEER_ERRORS):
+                    report_failure("chains", why)
 
         task.add_done_callback(done)
         return task

@@ -47,7 +47,7 @@ class Meshes:
 def follower() -> tuple[DirectoryClient, Meshes]:
     meshes = Meshes()
     nobody: Any = None
-    return DirectoryClient(nobody, Tasks(), nobody, cast(Any, meshes)), meshes
+    return DirectoryClient(nobody, Tasks("federation"), nobody, cast(Any, meshes)), meshes
 
 
 @pytest.mark.parametrize("streams", [1, 50])

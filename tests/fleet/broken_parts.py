@@ -1,0 +1,78 @@
+"""The program of an agent with an error in each part: `python broken_parts.py FOLDER FLAGS…`.
+
+The methods of BROKEN raise until FOLDER has a file `mended`, those of BROKEN_ONCE at their first call. A method that is
+called after that leaves a file of its name in FOLDER.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from pathlib import Path
+from typing import Any
+
+BROKEN = {
+    "agent.alerts.alert_manager:AlertManager.apply_spec": "alerts",
+    "agent.alerts.alert_manager:AlertManager.members_changed": "alerts",
+    "agent.alerts.metrics.exporter:Exporter.serve": "metrics",
+    "agent.core.chain.replication.replicator:Replicator.members_changed": "chains",
+    "agent.engine.copies.data_service:DataService.start": "copies",
+    "agent.engine.copies.data_service:DataService.note": "copies",
+    "agent.engine.host_report:HostReporter.take_vitals": "reports",
+    "agent.exec.exec_sessions:ExecSessions.begin_changes": "undo",
+    "agent.exec.jobs.job_manager:JobManager.begin": "jobs",
+    "agent.host.changes.tracker:ChangeTracker.run": "changes",
+    "agent.host.services.failed_services:FailedServices.run": "services",
+    "agent.mesh.admission.key_rotation:KeyRotation.run": "keys",
+    "agent.mesh.federation.name_conflict:NameConflicts.run": "names",
+    "agent.mesh.network.advertise:AdvertisedAddrs.watch": "addresses",
+    "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
+    "agent.node.group_socket:GroupSocket.begin": "group socket",
+    "agent.process.build_id:CodeWatch.check": "upkeep",
+    "agent.rpc.watch_methods:Watchers.changed": "views",
+}
+BROKEN_ONCE = {
+    "agent.engine.assignments:Assignments.apply_spec": "placement",
+    "agent.engine.handlers.order_pickup:OrderPickup.admin_changed": "orders",
+    "agent.engine.node_chains:NodeChains.follow_admin_chain": "chains",
+    "agent.host.vitals:VitalsSampler._look_at_disk": "vitals",
+    "agent.mesh.federation.federation:Federation.start": "federation",
+    "agent.mesh.inventory.inventory:Inventory.update_ended": "inventory",
+    "agent.mesh.network.seeds:Seeds.start": "seeds",
+    "agent.rpc.member_rows:MemberRows.keep_admin_state": "members",
+}
+"""Parts that the test's node needs in order to join and to start its daemon."""
+
+
+def short_name(method: str) -> str:
+    return method.partition(":")[2]
+
+
+def _break(method: str, folder: Path) -> None:
+    path, _, name = method.rpartition(".")
+    owner = pkgutil.resolve_name(path)
+    working, calls = getattr(owner, name), 0
+    # The rows get their first state while they are made, which is no subscription.
+    failing_call = 2 if name == "keep_admin_state" else 1
+
+    def broken(*args: Any, **kwargs: Any) -> Any:
+        nonlocal calls
+        calls += 1
+        if calls == failing_call if method in BROKEN_ONCE else not (folder / "mended").exists():
+            raise RuntimeError(f"{short_name(method)} in caf\udce9")
+        if calls > failing_call:
+            (folder / short_name(method)).touch()
+        return working(*args, **kwargs)
+
+    setattr(owner, name, broken)
+
+
+if __name__ == "__main__":
+    from agent.cli import main
+    from agent.process import tasks
+
+    tasks.LONGEST_PAUSE_S = 2.0
+    place = Path(sys.argv.pop(1))
+    for one in BROKEN | BROKEN_ONCE:
+        _break(one, place)
+    main()
