@@ -27,29 +27,30 @@ RECEIVE_BATCH = 64
 SOCKET_BUFFER_BYTES = 1 << 20
 
 _IP_RECVERR = 11
+_IP_FREEBIND = 15
 _IPV6_RECVERR = 25
 _ORIGIN_ICMP = (2, 3)
 _EXTENDED_ERR = struct.Struct("=IBBBBII")
 
 
-def bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+def bind_pair(host: str, port: int, *, early: bool = False) -> tuple[socket.socket, socket.socket]:
     """Returns (udp, tcp): two bound, non-blocking sockets on the same port number; port 0 picks a free one.
 
     `::` means all addresses of both families, or of IPv4 alone on a host without IPv6. Raises LocalError if the address
-    or port isn't available.
+    or port isn't available. With `early` the host needn't have the address yet: the sockets work once it has.
     """
     if host in ANY_ADDRESS:
         with contextlib.suppress(_FamilyMissing):
             return _bind_pair("::", port)
         host = "0.0.0.0"
-    return _bind_pair(host, port)
+    return _bind_pair(host, port, early)
 
 
 class _FamilyMissing(LocalError):
     """This host has no address of that family."""
 
 
-def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+def _bind_pair(host: str, port: int, early: bool = False) -> tuple[socket.socket, socket.socket]:
     try:
         info = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
     except socket.gaierror as why:
@@ -60,6 +61,9 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         try:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 opened.append(socket.socket(family, kind))
+                if early:
+                    with contextlib.suppress(OSError):
+                        opened[-1].setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
                 if family == socket.AF_INET6:
                     opened[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host not in ANY_ADDRESS)
             tcp, udp = opened

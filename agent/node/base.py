@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -110,12 +111,14 @@ def open_base(settings: Settings, home: Home, life: Shutdown, times: StartTimes,
 
 def _bind(settings: Settings, journal: Journal) -> tuple[socket.socket, socket.socket]:
     """Binds the port asked for; else the last one, the default one, or any free one."""
+    # An address may come after the boot, as that of a VPN does; daemons must not wait for it.
+    bind = partial(bind_pair, settings.bind, early=settings.kind != "console")
     if settings.port:
-        return bind_pair(settings.bind, settings.port)
+        return bind(settings.port)
     wanted = [] if settings.port == 0 else [DEFAULT_PORT]
     if settings.port is None or journal.handover() is not None:
         wanted.insert(0, int(journal.get(LAST_PORT, 0)))
     for port in filter(None, wanted):
         with contextlib.suppress(LocalError):
-            return bind_pair(settings.bind, port)
-    return bind_pair(settings.bind, 0)
+            return bind(port)
+    return bind(0)

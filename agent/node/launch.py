@@ -61,6 +61,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     for name, work in (
         ("seeds", partial(keep_greeting, parts)),
         ("upkeep", partial(keep_up, parts, member_events)),
+        ("addresses", network.advertised.await_bind),
         ("addresses", network.advertised.watch),
         ("names", network.name_conflicts.run),
         ("keys", network.keys.run),

@@ -60,6 +60,8 @@ def status_line(parts: Parts) -> str:
     context = parts.base.context
     others = sum(member.present for member in parts.gossip.swim.members.values())
     state = parts.workload.engine.loop.life.state.word
+    if (awaited := parts.network.advertised.awaited) is not None:
+        return f"{context.name} of mesh {context.mesh}: waits for the address {awaited}"
     return f"{context.name} of mesh {context.mesh}: {state}; sees {others} other{'s' * (others != 1)}"
 
 

@@ -20,7 +20,7 @@ from discovery.identity import id_text
 from discovery.member import Member
 
 OWN_KINDS = (
-    *("daemon.", "daemons.", "placement.", "journal.", "artifact.", "host."),
+    *("daemon.", "daemons.", "placement.", "journal.", "artifact.", "host.", "address."),
     *("control.received", "login.refused", "node.maintenance", "node.defect"),
 )
 """Prefixes of the kinds of events that only their own node emits."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from discovery.member import addr_text
 from tests.fleet.harness import Agent, wait_for
 from tests.fleet.namespaces import Host, lan
 
@@ -55,3 +57,40 @@ def test_hosts_with_ipv6_alone_meet_and_follow_each_others_addresses(tmp_path: P
 
         wait_for(lambda: seen_at() == "[fd00:77::111]:7420", "b sees where a is now")
         assert not b.of("node.changed", node="a", to="dead")
+
+
+@pytest.mark.parametrize(
+    ("late", "other", "bits"),
+    [("10.88.0.1", "10.88.0.2", 24), pytest.param("fd00:88::1", "fd00:88::2", 64, marks=pytest.mark.soak)],
+)
+def test_agent_bound_to_an_address_that_comes_later_runs_its_daemons_and_joins_then(
+    tmp_path: Path, late: str, other: str, bits: int
+) -> None:
+    def change(host: Host, verb: str, address: str) -> None:
+        words = ["ip", "-n", host.namespace, "addr", verb, f"{address}/{bits}", "dev", "eth0"]
+        subprocess.run([*words, *["nodad"] * (":" in address)], check=True, timeout=60)
+
+    spec = tmp_path / "fleet.toml"
+    spec.write_text('[[daemon]]\nname = "web"\ncommand = ["sleep", "600"]\non = "node=a"\n')
+    with lan(tmp_path) as net:
+        one, two = net.host(), net.host()
+        change(one, "add", late)
+        change(two, "add", other)
+        a = one.agent("a", "--join", addr_text((other, two.port)))
+        a.argv[a.argv.index("--bind") + 1] = late
+        a.start().wait("node.ready")
+        applied = one.qd("apply", str(spec), "--yes", "--via", "a")
+        assert applied.returncode == 0, applied.stderr
+        a.wait("daemon.started", daemon="web")
+        assert not a.of("address.awaited")
+        a.signal(signal.SIGTERM)
+        a.wait_exit()
+
+        change(one, "del", late)
+        b = bind_everywhere(two.agent("b")).start()
+        assert late in a.start().wait("address.awaited")["reason"]
+        a.wait("daemon.started", daemon="web")
+        change(one, "add", late)
+        a.wait("address.arrived")
+        b.wait("node.joined", node="a")
+        assert one.qd("nodes", "--via", "a").returncode == 0 and not a.of("node.defect")

@@ -74,7 +74,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "bind",
         parse.host,
-        "Address to listen on. `::` stands for all IPv4 and IPv6 addresses.",
+        "Address to listen on. `::` stands for all IPv4 and IPv6 addresses. The agent waits for one that comes later.",
         "::",
         metavar="HOST",
     ),

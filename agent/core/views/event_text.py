@@ -87,6 +87,8 @@ LOGIN_REFUSAL_TEXTS = {
 }
 """Text for the code of the rule that refused a connection."""
 KIND_TEXTS = {
+    "address.arrived": "has its address now",
+    "address.awaited": "waits for its address",
     "admission.invited": "created an invitation",
     "admission.joined": "let a host join with an invitation",
     "admission.refused": "refused a host that wanted to join",

@@ -10,7 +10,7 @@ import asyncio
 import time
 
 from agent.core.node_context import NodeContext
-from agent.process.system.addresses import advertised_addresses, is_loopback, is_numeric
+from agent.process.system.addresses import advertised_addresses, is_loopback, is_missing, is_numeric
 from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
@@ -19,6 +19,7 @@ from discovery.member import Addr, addr_text
 LOOPBACK = ("127.", "localhost", "::1", "[::1]")
 """Prefixes of addresses that only this host can reach."""
 ADDRS_CHECK_S = 5.0
+BIND_CHECK_S = 1.0
 NAME_LOOKUP_S = 60.0
 """Interval at which a name given with --advertise is looked up."""
 
@@ -37,6 +38,26 @@ class AdvertisedAddrs:
         """The addresses that were told last. They stay when the host has no address any more."""
         self.changed = asyncio.Event()
         """Set when the addresses change; a reader clears it."""
+        self.awaited: str | None = None
+        """The address of `bind`, until the host has it."""
+
+    async def await_bind(self) -> None:
+        """Waits until the host has the address that the node is bound to, and then makes the node known."""
+        context, host = self._context, self._context.local_addr[0]
+        if not is_missing(host):
+            return
+        self.awaited = host
+        reason = (
+            f"this host doesn't have {host} yet; daemons run, but nobody can reach this node. "
+            "If the address is wrong, correct `bind`"
+        )
+        context.events.emit("address.awaited", reason=reason)
+        while is_missing(host):  # noqa: ASYNC110
+            await asyncio.sleep(BIND_CHECK_S)
+        self.awaited = None
+        context.events.emit("address.arrived", reason=host)
+        context.topics.addrs_changed.publish(self.addrs)
+        self.changed.set()
 
     async def watch(self) -> None:
         """Checks the addresses again and again."""

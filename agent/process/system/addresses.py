@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import ipaddress
 import re
@@ -76,6 +77,16 @@ def local_address(bind: str, port: int) -> Addr:
     if bind == EVERY_IPV4 or bind in ANY_ADDRESS:
         return "127.0.0.1", port
     return _numeric(bind), port
+
+
+def is_missing(host: str) -> bool:
+    """Returns True if this host doesn't have that numeric address now."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind(socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0][4])
+    except OSError as why:
+        return why.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def resolve(addr: Addr) -> list[Addr]:
