@@ -26,6 +26,7 @@ from agent.core.reconciler.actions import (
 )
 from agent.core.reconciler.daemon_controls import DaemonControl, DrainFinish, DrainStart
 from agent.core.reconciler.explain import explain
+from agent.core.reconciler.failure_record import AGENT_SOURCE
 from agent.core.reconciler.inputs import (
     Admin,
     AdminOp,
@@ -356,7 +357,10 @@ class Engine:
             self._last_daemons = snapshot.daemons
             self._save_backoffs()
             self._history.record_daemons(snapshot, complete=self.loop.state.surveyed)
-        self._history.record_failures(snapshot.recent_failures)
+        for failure in self._history.record_failures(snapshot.recent_failures):
+            if failure.source != AGENT_SOURCE:  # those are in the log already, with their place
+                about = {"source": failure.source, "action": failure.action, "target": failure.target}
+                self._context.events.log("node.failure", reason=failure.reason, **about)
         local, maintenance = snapshot.local, snapshot.local_maintenance
         left = (local.drain and local.drain.left, maintenance.left)
         explanation = (local.reason, *left, maintenance.state, local.cordoned)

@@ -117,8 +117,8 @@ class HistoryWriter:
             self._daemons.pop(name, None)
             self._journal.append(DAEMON_KIND, {"name": name, "state": "gone"}, at_ms=now_ms)
 
-    def record_failures(self, ring: Sequence[FailureRecord]) -> None:
-        """Stores the failures that are new since the last call."""
+    def record_failures(self, ring: Sequence[FailureRecord]) -> list[FailureRecord]:
+        """Stores the failures that are new since the last call, and returns them, the oldest first."""
         new: list[FailureRecord] = []
         for failure in reversed(ring):
             if failure is self._last_failure:
@@ -132,3 +132,4 @@ class HistoryWriter:
                 self._journal.append(
                     f"{FAILURE_KIND_PREFIX}{failure.source}"[:64], body, reason, at_ms=wall_ms()
                 )
+        return new[::-1]

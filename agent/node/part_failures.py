@@ -9,14 +9,13 @@ import traceback
 from collections import deque
 from typing import Any
 
+from agent.core.reconciler.failure_record import AGENT_SOURCE
 from agent.core.reconciler.inputs import LocalFailure
 from agent.engine.engine import Engine
 from agent.engine.loop import LoopClosed, QueueFull
 from agent.process.event_log import EventLog
 from agent.process.tasks import PEER_ERRORS, cause_text
 
-SOURCE = "agent"
-"""Source of these failures. It is also the target if an error belongs to no part."""
 REPEAT_S = 30.0
 """Time in which an error that comes again at the same place is only counted."""
 WAITING_MAX = 64
@@ -46,7 +45,7 @@ class PartFailures:
             return
         while isinstance(why, BaseExceptionGroup):
             why = why.exceptions[0]
-        part, place, now = part or SOURCE, _place(why), time.monotonic()
+        part, place, now = part or AGENT_SOURCE, _place(why), time.monotonic()
         at, repeats = self._reported.get((part, place), (float("-inf"), 0))
         if pause_s is None and now - at < REPEAT_S:
             self._reported[part, place] = (at, repeats + 1)
@@ -61,7 +60,7 @@ class PartFailures:
             retry_ms=retry_ms,
             repeats=repeats or None,
         )
-        self._waiting.append(LocalFailure(SOURCE, part, cause, retry_ms))
+        self._waiting.append(LocalFailure(AGENT_SOURCE, part, cause, retry_ms))
         loop.call_soon(self._record)  # the error may have come from a callback of the engine
 
     def _record(self) -> None:

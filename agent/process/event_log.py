@@ -84,11 +84,7 @@ class EventLog:
     def emit(self, kind: str, **fields: Any) -> Event:
         """Records an event now and returns it. Use `from_` for the key `from`. `node`, `id` and `mesh` are those of this
         node unless given; other keys are kept as they are."""
-        event: Event = dict.fromkeys(KEYS)
-        event.update(at_ms=self._clock_ms(), kind=kind, node=self._name, id=self._id, mesh=self._mesh)
-        if "from_" in fields:
-            fields["from"] = fields.pop("from_")
-        event.update(fields)
+        event = self._event(kind, fields)
         self._ring.append(event)
         self.total += 1
         for subscriber in self._subscribers:
@@ -96,6 +92,18 @@ class EventLog:
         if self._writer is not None:
             self._writer(self._line(event))
         return event
+
+    def log(self, kind: str, **fields: Any) -> None:
+        """Writes a line to the log alone, for news that consoles show elsewhere."""
+        if self._writer is not None:
+            self._writer(self._line(self._event(kind, fields)))
+
+    def _event(self, kind: str, fields: Event) -> Event:
+        event: Event = dict.fromkeys(KEYS)
+        event.update(at_ms=self._clock_ms(), kind=kind, node=self._name, id=self._id, mesh=self._mesh)
+        if "from_" in fields:
+            fields["from"] = fields.pop("from_")
+        return event | fields
 
     def restore(self, events: list[Event]) -> None:
         """Puts the events of this node's last process first. They are not published again."""

@@ -38,6 +38,7 @@ def test_agent_with_an_error_in_each_part_goes_on_shows_them_and_starts_them_aga
     assert applied.returncode == 0, applied.stderr
     os.kill(int(wait_for(pids.read_text, "the daemon runs")), signal.SIGKILL)
     wait_for(lambda: len(pids.read_text().split()) == 2, "the daemon runs again")
+    b.wait("node.failure", source="daemon", target="web")
     cordoned = fleet.qd("cordon", "b", "--yes", "--via", "a")
     assert cordoned.returncode == 0, cordoned.stderr
 

@@ -6,6 +6,9 @@ import msgspec
 
 from agent.core.reconciler.inputs import Id
 
+AGENT_SOURCE = "agent"
+"""Source of the failures of the agent's own parts. It is also the target if an error belongs to no part."""
+
 
 class FailureRecord(msgspec.Struct, frozen=True):
     """A failure that the node survived. `retry_after_ms` is a duration, `until_ms` a loop time."""
