@@ -14,7 +14,7 @@ from agent.node.part_stack import PartStack
 from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
 from agent.node.sync_notes import ContainedNotes
-from agent.node.upkeep import keep_greeting, keep_up, stop_at_end_of_stdin
+from agent.node.upkeep import keep_up, stop_at_end_of_stdin
 from agent.process.tasks import Tasks
 from discovery.member import addr_text
 
@@ -59,7 +59,6 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     base.times.end_step("gossip")
     workload.vitals.start()
     for name, work in (
-        ("seeds", partial(keep_greeting, parts)),
         ("upkeep", partial(keep_up, parts, member_events)),
         ("addresses", network.advertised.await_bind),
         ("addresses", network.advertised.watch),

@@ -20,39 +20,33 @@ SAVE_MEMBERS_S = 60.0
 CLEAN_S = 3600.0
 
 
-async def keep_greeting(parts: Parts) -> None:
-    """Greets new nodes of this home, and all of them again while this node is alone, for ever."""
+async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
+    """Checks the code on disk, closes idle links, greets new nodes of this home, saves the members, gives freed
+    memory back, and deletes the old output of failed commands, for ever."""
     seeds, swim = parts.network.seeds, parts.gossip.swim
-    greeted_at = time.monotonic()
+    saved_at = greeted_at = time.monotonic()
+    kept_at = cleaned_at = 0.0
     while True:
         alone = not swim.present
         now = time.monotonic()
         if now - greeted_at >= (GREET_ALONE_S if alone else GREET_S):
             greeted_at = now
             seeds.greet_new(again=alone)
-        await tick(GREET_ALONE_S if alone else UPKEEP_S)
-
-
-async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
-    """Checks the code on disk, closes idle links, saves the members, gives freed memory back, and deletes the old output
-    of failed commands, for ever."""
-    saved_at = time.monotonic()
-    cleaned_at = 0.0
-    while True:
-        now = time.monotonic()
-        parts.network.connections.close_idle()
-        parts.network.router.close_idle()
-        await parts.api.code.check()
-        member_events.judge_own_code()
-        parts.workload.snapshots.check(parts.workload.engine.daemons.names())
+        if now - kept_at >= 0.9 * UPKEEP_S:
+            kept_at = now
+            await parts.api.code.check()
+            member_events.judge_own_code()
+            parts.network.connections.close_idle()
+            parts.network.router.close_idle()
+            parts.workload.snapshots.check(parts.workload.engine.daemons.names())
         if now - saved_at >= SAVE_MEMBERS_S:
             saved_at = now
-            parts.network.seeds.save_members()
+            seeds.save_members()
             heap.trim()
         if cleaned_at == 0.0 or now - cleaned_at >= CLEAN_S:
             cleaned_at = now
             delete_old(parts.base.context.place.path)
-        await tick(UPKEEP_S)
+        await tick(GREET_ALONE_S if alone else UPKEEP_S)
 
 
 def status_line(parts: Parts) -> str:
