@@ -20,6 +20,7 @@ import msgspec
 
 from agent.alerts.receivers import Receiver, ReceiverProblem, is_plain_json
 from agent.daemons.exec_errors import exec_error
+from agent.process.host_text import host_text
 
 CONNECT_S = 10.0
 ANSWER_S = 60.0
@@ -150,5 +151,5 @@ async def _process(argv: tuple[str, ...], given: bytes, within_s: float) -> tupl
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-    lines = [line.strip() for line in errors.decode("utf-8", "replace").splitlines() if line.strip()]
+    lines = [line.strip() for line in host_text(errors).splitlines() if line.strip()]
     return process.returncode or 0, (lines[-1] if lines else "")[:REASON_CHARS_MAX]

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from agent.daemons import safe_files
 from agent.daemons.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.daemons.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
+from agent.process.host_text import host_text
 from agent.process.system.small_files import write_file
 from agent.process.system.textfiles import strip_colours
 
@@ -56,7 +57,7 @@ def escaped(text: str) -> str:
     That is: control and format characters, line separators and lone surrogates."""
     if text.isascii() and text.isprintable():
         return text
-    return "".join(map(_escape, text.replace("\t", "    ")))
+    return "".join(map(_escape, host_text(text).replace("\t", "    ")))
 
 
 def _escape(character: str) -> str:
@@ -209,7 +210,7 @@ class DaemonLog:
         """Returns the last line if it has no end yet."""
         if not self._partial_line:
             return []
-        return [LogLine(self._wall_ms(), escaped(self._partial_line.decode("utf-8", "replace")))]
+        return [LogLine(self._wall_ms(), escaped(host_text(bytes(self._partial_line))))]
 
     def tail(self, limit: int) -> list[LogLine]:
         """Returns the last `limit` lines, oldest first. A line without its end yet comes last."""
@@ -445,5 +446,5 @@ def _file_id(info: os.stat_result) -> FileId:
 
 def decode_line(line: bytes) -> str:
     """Returns a line of the file as text, escaped and cut to 16 KiB."""
-    text = line[:LINE_MAX_BYTES].removesuffix(b"\r").decode("utf-8", "replace")
+    text = host_text(line[:LINE_MAX_BYTES].removesuffix(b"\r"))
     return escaped(text) + ("…" if len(line) > LINE_MAX_BYTES else "")

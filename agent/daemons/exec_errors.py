@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from agent.daemons.daemon_log import escaped
+from agent.process.host_text import host_text
 
 HEAD_BYTES = 4096
 SHEBANG = b"#!"
@@ -51,6 +52,10 @@ def resource_error(error: OSError) -> str:
 
 def exec_error(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
     """Explains the error of a command that the system refused to execute."""
+    return host_text(_explain(command, env, cwd, error))
+
+
+def _explain(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
     program = command[0]
     system_error = error.strerror or type(error).__name__
     path = _find_program(program, env, cwd)

@@ -12,6 +12,7 @@ import msgspec
 
 from agent.core.ops.message import is_op_id
 from agent.daemons.daemon_log import escaped
+from agent.process.host_text import host_text
 from agent.process.system.small_files import write_file
 
 LOG_PREFIX = "run:"
@@ -26,7 +27,7 @@ LINES_MAX, BYTES_MAX = 100, 16 * 2**10
 def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
     """Keeps the end of what a command has printed. An OSError is ignored: the command is on record all the same."""
     cut = output[-BYTES_MAX:]
-    lines = [escaped(line.decode("utf-8", "replace")) for line in cut.splitlines()[-LINES_MAX:]]
+    lines = [escaped(host_text(line)) for line in cut.splitlines()[-LINES_MAX:]]
     if not lines:
         return
     with contextlib.suppress(OSError):

@@ -18,6 +18,7 @@ from agent.core.reconciler.actions import DispatchError
 from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.daemon_log import escaped
 from agent.daemons.exec_errors import directory_error, exec_error
+from agent.process.host_text import host_text
 from agent.process.process_id import ProcessEnd, end_of, signal_group
 
 WITHHELD = re.compile(
@@ -200,7 +201,7 @@ async def run_command(
             signal_group(pidfd, pid, "", signal.SIGKILL)
             end = release_process(loop, pidfd)
         _read_output(loop, read_fd, output)
-        lines = bytes(output).decode("utf-8", "replace").strip().splitlines()
+        lines = host_text(bytes(output)).strip().splitlines()
         return (end if in_time else None), escaped(lines[-1].strip()) if lines else ""
     finally:
         loop.remove_reader(read_fd)

@@ -19,6 +19,7 @@ import msgspec
 
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.process.event_log import plain
+from agent.process.host_text import host_text
 
 DATAGRAM_MAX_BYTES = 4096
 STATUS_MAX = 256
@@ -65,7 +66,7 @@ def parse(data: bytes) -> tuple[Notification, int]:
     """Returns the notification, and the number of its invalid lines. Unknown names are ignored, like in systemd."""
     fields: dict[str, object] = {}
     invalid = 0
-    for line in data.decode("utf-8", "replace").split("\n"):
+    for line in host_text(data).split("\n"):
         if not line:
             continue
         name, equals, value = line.partition("=")

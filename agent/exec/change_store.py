@@ -19,6 +19,7 @@ from typing import IO, Any
 import msgspec
 
 from agent.engine.copies.chunks import sha256
+from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
@@ -30,7 +31,7 @@ class ReplacedFile(msgspec.Struct, frozen=True):
     """A file that a copy has replaced, or made."""
 
     path: str
-    """Its path without links."""
+    """Its path without links. This and `link_to` are as `stored_path` has them."""
     new_sha256: str
     link_to: str | None = None
     """Destination of the link that was there instead of a file."""
@@ -92,7 +93,7 @@ class ChangeStore:
     def keep_file(self, change: Change, path: Path, new_sha256: str) -> Change:
         """Stores a change with a copy of the file that is about to be replaced. OSError if the disk can't."""
         access = access_of(path)
-        link_to = str(path.readlink()) if path.is_symlink() else None
+        link_to = stored_path(str(path.readlink())) if path.is_symlink() else None
         if access is not None:
             folder = self.place_of(change)
             folder.mkdir(parents=True, mode=0o700, exist_ok=True)
@@ -100,7 +101,9 @@ class ChangeStore:
                 shutil.copyfileobj(old, kept, 2**20)
                 kept.flush()
                 os.fsync(kept.fileno())
-        file = ReplacedFile(str(path), new_sha256, link_to, None if access is None else _packed(access))
+        file = ReplacedFile(
+            stored_path(str(path)), new_sha256, link_to, None if access is None else _packed(access)
+        )
         change = msgspec.structs.replace(change, file=file)
         self.save(change)
         return change
@@ -110,10 +113,11 @@ class ChangeStore:
         if the disk can't."""
         assert change.file is not None
         file, before = change.file, self.place_of(change) / BEFORE
-        with _open_folder(Path(file.path).parent) as folder:
+        place = Path(restored_path(file.path))
+        with _open_folder(place.parent) as folder:
             if folder is None:
                 return False
-            path = folder / Path(file.path).name
+            path = folder / place.name
             now = None if path.is_symlink() or not path.is_file() else _sha256(path)
             if now != file.new_sha256:
                 return _is_as_before(path, now, file, before)
@@ -145,7 +149,7 @@ def _put_back(path: Path, file: ReplacedFile, before: Path) -> None:
     new = path.with_name(f".{path.name[:200]}.{secrets.token_hex(4)}.part")
     try:
         if file.access is None:
-            new.symlink_to(str(file.link_to))
+            new.symlink_to(restored_path(str(file.link_to)))
         else:
             _write_with_access(before, new, _unpacked(file.access))
         new.replace(path)
@@ -156,7 +160,7 @@ def _put_back(path: Path, file: ReplacedFile, before: Path) -> None:
 def _is_as_before(path: Path, now: str | None, file: ReplacedFile, before: Path) -> bool:
     """Returns True if the file was never replaced, because the agent ended a moment too early."""
     if file.link_to is not None:
-        return path.is_symlink() and str(path.readlink()) == file.link_to
+        return path.is_symlink() and stored_path(str(path.readlink())) == file.link_to
     if file.access is None:
         return not path.exists() and not path.is_symlink()
     return now is not None and now == _sha256(before)
@@ -183,11 +187,15 @@ def _sha256(path: Path) -> str:
 
 def _packed(access: FileAccess) -> dict[str, Any]:
     acl = None if access.acl is None else base64.b64encode(access.acl).decode()
-    attributes = {name: base64.b64encode(value).decode() for name, value in access.attributes.items()}
+    attributes = {
+        stored_path(name): base64.b64encode(value).decode() for name, value in access.attributes.items()
+    }
     return {**access._asdict(), "acl": acl, "attributes": attributes}
 
 
 def _unpacked(stored: dict[str, Any]) -> FileAccess:
     acl = None if stored["acl"] is None else base64.b64decode(stored["acl"])
-    attributes = {name: base64.b64decode(value) for name, value in stored["attributes"].items()}
+    attributes = {
+        restored_path(name): base64.b64decode(value) for name, value in stored["attributes"].items()
+    }
     return FileAccess(**{**stored, "acl": acl, "attributes": attributes})

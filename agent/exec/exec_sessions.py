@@ -22,6 +22,7 @@ from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.mesh.network.call_params import ANYBODY, MESH, OPERATE, octets, permit, streams, text_of
+from agent.process.host_text import host_text
 from agent.process.shutdown import Shutdown
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
@@ -259,7 +260,7 @@ class ExecSessions:
                 "path": str(target_file.asked),
                 "created": target_file.created,
                 "open_to_all": target_file.open_to_all,
-                "link_to": target_file.link_to,
+                "link_to": target_file.link_to and host_text(target_file.link_to),
                 "link_kept": target_file.link_kept,
             }
 

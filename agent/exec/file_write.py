@@ -23,6 +23,7 @@ from pathlib import Path
 from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
 from agent.engine.copies.blob_fetch import BlobSource, WantedBlob, fetch
 from agent.engine.copies.partial_file import PartialFile
+from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
 from discovery.errors import Refused
@@ -225,4 +226,4 @@ class FileWrite:
             ) from why
 
     def _refusal(self, code: str, reason: str) -> Refused:
-        return Refused(code, f"{self.asked}: {reason}")
+        return Refused(code, host_text(f"{self.asked}: {reason}"))

@@ -21,6 +21,7 @@ from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
 from agent.mesh.access.processor import AuthorizedOp
+from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
@@ -73,13 +74,13 @@ class UnconfirmedChanges:
 
     def refuse_unconfirmed(self, path: Path) -> None:
         """Refused `unconfirmed` if a change of this file waits."""
-        real = str(_real(path))
+        real = stored_path(str(_real(path)))
         for change in self._waiting.values():
             if change.file is not None and change.file.path == real:
                 raise Refused(
                     "unconfirmed",
-                    f"{path}: a copy by {change.by} waits to be confirmed; run `qd confirm {change.confirm_id}`, or wait "
-                    f"{self._left_ms(change) / 1000:.0f} s until it is undone",
+                    f"{host_text(path)}: a copy by {change.by} waits to be confirmed; run "
+                    f"`qd confirm {change.confirm_id}`, or wait {self._left_ms(change) / 1000:.0f} s until it is undone",
                 )
 
     async def add_command(self, judged: AuthorizedOp, args: RunArgs, confirm: Confirm) -> None:
@@ -94,7 +95,7 @@ class UnconfirmedChanges:
 
         def keep(path: Path) -> None:
             self.refuse_unconfirmed(path)
-            change = replace(self._change_of(judged, confirm), what=str(path))
+            change = replace(self._change_of(judged, confirm), what=host_text(path))
             change = self._store.keep_file(change, _real(path), args.hash)
             loop.call_soon_threadsafe(self._wait, change)
 
@@ -225,7 +226,7 @@ async def _failure(command: RemoteCommand, ending: Ending) -> str:
     async with contextlib.aclosing(command.output()) as pieces:
         async for piece in pieces:
             text = (text + piece.data)[-2000:]
-    lines = text.decode("utf-8", "replace").split("\n")
+    lines = host_text(text).split("\n")
     last = next((line.strip() for line in reversed(lines) if line.strip()), "")[:OUTPUT_CHARS]
     return f"exit {ending.status}{f': {last}' if last else ''}"
 

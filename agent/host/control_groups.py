@@ -6,6 +6,7 @@ and the narrowest limit counts. An unreadable limit counts as none, never as a g
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -56,8 +57,8 @@ def _groups(controller: str, cgroups: Path, own: Path) -> Iterator[tuple[Path, b
 
     In a container the path is often that of the host and doesn't exist; the outermost folder is the container's then."""
     try:
-        lines = own.read_text().splitlines()
-    except (OSError, UnicodeDecodeError):
+        lines = os.fsdecode(own.read_bytes()).split("\n")
+    except OSError:
         return
     for line in lines:
         number, _, rest = line.partition(":")
@@ -98,6 +99,6 @@ def _cpu_used(group: Path, old: bool, cgroups: Path) -> int | None:
 
 def _words(path: Path) -> list[str]:
     try:
-        return path.read_text().split()
-    except (OSError, UnicodeDecodeError):
+        return path.read_text("ascii").split()
+    except (OSError, ValueError):
         return []

@@ -9,7 +9,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import psutil
+from agent.process.host_text import host_text
+from agent.process.system.mounts import disk_kinds, read_mounts
 
 SHOWN_MAX = 6
 TIMEOUT_S = 0.5
@@ -56,16 +57,16 @@ def _read(loop: asyncio.AbstractEventLoop, reading: asyncio.Future[list[dict[str
 def mounted_disks() -> list[str]:
     """Returns a path of each file system on a disk, and the root directory."""
     paths = {"": "/"}
-    for partition in psutil.disk_partitions():
-        path = partition.mountpoint
-        if partition.fstype not in READ_ONLY_TYPES and path != "/" and Path(path).is_dir():
-            paths.setdefault(partition.device, path)
+    kinds = disk_kinds() - READ_ONLY_TYPES
+    for path, kind, source in read_mounts():
+        if kind in kinds and source not in ("", "none") and path != "/" and os.path.isdir(path):  # noqa: PTH112 - never raises
+            paths.setdefault(source, path)
     return list(paths.values())
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:
     """Returns the paths that are on no network disk. This only reads the list of mounts, so it never waits for a disk."""
-    types = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
+    types = {Path(each.path): each.kind for each in read_mounts()}
     return [
         path
         for path in paths
@@ -84,5 +85,5 @@ def disk_use(paths: list[str]) -> list[dict[str, Any]]:
             used = disk.f_blocks - disk.f_bfree
             if used + disk.f_bavail and disk.f_fsid not in seen:  # bind mounts show a file system twice
                 seen.add(disk.f_fsid)
-                found.append({"path": path, "used": round(used / (used + disk.f_bavail), 3)})
+                found.append({"path": host_text(path), "used": round(used / (used + disk.f_bavail), 3)})
     return sorted(found, key=lambda row: -row["used"])[:SHOWN_MAX]

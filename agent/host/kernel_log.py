@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.process.event_log import plain
+from agent.process.host_text import host_text
+from agent.process.host_time import host_time_ms
 
 KMSG = Path("/dev/kmsg")
 ERROR = 3
@@ -81,5 +83,5 @@ def parse_record(record: bytes, boot_ms: int) -> KernelLine | None:
     fields = head.split(b",")
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]) or int(fields[0]) > ERROR:
         return None
-    text = plain(rest.partition(b"\n")[0].decode("utf-8", "replace"))
-    return KernelLine(boot_ms + int(fields[2]) // 1000, text[:LINE_MAX_CHARS])
+    text = plain(host_text(rest.partition(b"\n")[0]))
+    return KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text[:LINE_MAX_CHARS])

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from agent.core.node_context import NodeContext
 from agent.process.home.host_home import GROUP, SOCKETS
+from agent.process.host_text import host_text
 from agent.process.systemd_unit import HOME
 from agent.process.tasks import Tasks
 from discovery.identity import id_text
@@ -88,6 +89,6 @@ def _user_of(sock: socket.socket) -> str:
     peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     uid = struct.unpack("3i", peer)[1]
     try:
-        return pwd.getpwuid(uid).pw_name
+        return host_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         return str(uid)

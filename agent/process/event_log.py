@@ -18,6 +18,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from agent.process.host_text import host_text
 from discovery.identity import id_text
 
 Event = dict[str, Any]
@@ -36,10 +37,10 @@ def wall_ms() -> int:
 
 def plain(text: str) -> str:
     """Returns `text` without characters that could control a terminal or reverse a line: control and format characters, line
-    separators, lone surrogates."""
+    separators. A byte that is not UTF-8 becomes `\\xe9`."""
     if text.isascii() and text.isprintable():
         return text
-    return "".join(c for c in text if unicodedata.category(c) not in ("Cc", "Cf", "Cs", "Zl", "Zp"))
+    return "".join(c for c in host_text(text) if unicodedata.category(c) not in ("Cc", "Cf", "Zl", "Zp"))
 
 
 def text_line(event: Event) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import json
 import os
 import select
 import signal
@@ -20,8 +21,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
-
-import msgspec
 
 STATUS = struct.Struct("i")
 REQUEST_BYTES = 128 * 1024
@@ -100,7 +99,8 @@ class Nursery:
     ) -> ForkedProcess:
         """Starts a process for the command line `args` in the current folder. Without `stdin` its input is a pipe that
         closes when the caller ends. Raises OSError if the start fails."""
-        request = msgspec.json.encode([list(args), dict(env), str(Path.cwd())])
+        # msgspec refuses arguments, variables and folders that are not UTF-8
+        request = json.dumps([list(args), dict(env), str(Path.cwd())]).encode()
         if len(request) > REQUEST_BYTES:
             raise OSError("too long for one message")
         status_read, status_write = os.pipe()
@@ -144,7 +144,7 @@ def serve(requests: socket.socket, begin: Callable[[list[str]], object]) -> None
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             for fd in (wake_read, wake_write, requests.detach(), status_write, *children.values()):
                 os.close(fd)
-            _apply_request(streams, *msgspec.json.decode(request))
+            _apply_request(streams, *json.loads(request))
             sys.exit(begin(list(sys.orig_argv)))  # type: ignore[arg-type]
         for fd in streams:
             os.close(fd)
@@ -184,7 +184,7 @@ def show_command_line(args: Sequence[str]) -> None:
     """Writes the command line that the process table shows for this process, as far as there is space."""
     import ctypes
 
-    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
     start, end = int(fields[45]), int(fields[46])
     text = b"\0".join(os.fsencode(word) for word in args)[: end - start - 1]
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.process import pidfd
+from agent.process.host_text import host_text
 
 pidfd.add_missing()
 
@@ -93,7 +94,7 @@ def stat_of(pid: int) -> Stat | None:
 def name_of(pid: int) -> str:
     """Returns the program name of a process, as `ps` shows it; "" if the process is gone."""
     try:
-        return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
+        return host_text(Path(f"/proc/{pid}/comm").read_bytes()).strip()
     except OSError:
         return ""
 
@@ -199,7 +200,7 @@ def run_id_of(pid: int) -> str | None:
     mark = f"{RUN_MARK}=".encode()
     for entry in _environ(pid).split(b"\0"):
         if entry.startswith(mark):
-            return entry[len(mark) :].decode("utf-8", "replace")
+            return host_text(entry[len(mark) :])
     return None
 
 

@@ -8,6 +8,8 @@ import os
 import signal
 from collections.abc import Sequence
 
+from agent.process.host_text import host_text
+
 
 async def run_program(words: Sequence[str], timeout_s: float) -> tuple[int, str]:
     """Returns the exit status and the output, with errors, of a program. Raises OSError if it can't be started, and
@@ -28,4 +30,4 @@ async def run_program(words: Sequence[str], timeout_s: float) -> tuple[int, str]
         await process.wait()
         raise
     assert process.returncode is not None
-    return process.returncode, output.decode("utf-8", "replace")
+    return process.returncode, host_text(output)

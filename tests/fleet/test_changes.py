@@ -17,6 +17,7 @@ def test_change_of_a_host_is_listed_once_and_outlives_its_node(fleet: Fleet) -> 
     first, second = fleet.boot("n1", "n2")
     units = fleet.home / ".config/systemd/user"
     units.mkdir(parents=True)
+    (units / "gr\udcfcn.conf").touch()
     (units / "web.service").write_text("[Service]\n")
 
     def changes(*words: str) -> list[dict[str, Any]]:
@@ -30,7 +31,7 @@ def test_change_of_a_host_is_listed_once_and_outlives_its_node(fleet: Fleet) -> 
     assert (row["kind"], row["from"], row["by"]) == ("unit", None, None) and "10 bytes" in row["text"]
     assert {at_node["node"] for name in ("n1", "n2") for at_node in changes(name)} == {"n1", "n2"}
     table = fleet.qd("changes", "--since", "5m").stdout
-    assert "web.service new, 10 bytes" in table
+    assert "web.service new, 10 bytes" in table and "/gr\\xfcn.conf new" in table
 
     noted, other = (first, second) if row["node"] == "n1" else (second, first)
     wait_for(lambda: b"web.service" in stored_chains(fleet, other), "the neighbour has the record")

@@ -233,3 +233,22 @@ def test_fifty_hosts_answer_despite_two_stopped_ones_and_a_flood_of_output(tmp_p
         assert len(rows["n01"]["stdout"]) == 100_000_004
         assert {row["stdout"] for name, row in rows.items() if name not in ("n01", *stopped)} == {"end\n"}
         assert peak < 200 * 2**20 and all(b - a < 64 * 2**20 for a, b in zip(before, after, strict=True))
+
+
+def test_name_that_is_not_utf8_works_or_is_refused_in_one_line(three: Fleet, tmp_path: Path) -> None:
+    file, there = tmp_path / "caf\udce9", tmp_path / "there"
+    file.write_text("new")
+    there.mkdir()
+    assert three.qd("run", "a", "--", "ls", str(tmp_path)).stdout.count("caf\\xe9") == 1
+    for words in (("run", "a", "--", "ls", str(file)), ("copy", str(file), f"a:{there}/")):
+        refused = three.qd(*words)
+        assert refused.returncode == 2 and refused.stderr.count("\n") == 1
+        assert "caf\\xe9: not UTF-8" in refused.stderr
+    assert "caf\\xe9: not UTF-8" in three.qd("copy", str(file), f"a:{there}").stderr
+
+    (there / "gr\udcfcn").write_text("old")
+    (there / "link").symlink_to("gr\udcfcn")
+    (row,) = three.qd_json("copy", str(file), f"a:{there}/link", "--confirm", "5m")
+    assert (row["result"], row["file"], row["link_to"]) == ("done", f"{tmp_path}/caf\\xe9", "gr\\xfcn")
+    assert (there / "gr\udcfcn").read_text() == "new"
+    assert three.qd("confirm", row["confirm_id"]).returncode == 0

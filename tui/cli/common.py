@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import functools
 import io
 import os
@@ -19,6 +20,8 @@ import msgspec
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
 from agent.process.home import Home
+from agent.process.host_text import host_text, is_text, with_host_text
+from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -65,6 +68,7 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
 
     def decorate(command: F) -> Any:
         def wrapped(**given: Any) -> Any:
+            require_text_params(click.get_current_context())
             above = click.get_current_context().parent
             before = above.params if above is not None else {}
             flags = {option.name: given.pop(option.name) or before.get(option.name) for option in options}
@@ -186,14 +190,21 @@ def out(text: str) -> None:
 
 def document(value: Any) -> None:
     """Prints the one JSON document of a command."""
-    json_out().write(msgspec.json.format(msgspec.json.encode(value), indent=2).decode() + "\n")
+    json_out().write(msgspec.json.format(_json(value), indent=2).decode() + "\n")
 
 
 def json_line(value: Any) -> None:
     """Prints one JSON object on a line of its own and flushes it."""
     stdout = json_out()
-    stdout.write(msgspec.json.encode(value).decode() + "\n")
+    stdout.write(_json(value).decode() + "\n")
     stdout.flush()
+
+
+def _json(value: Any) -> bytes:
+    try:
+        return msgspec.json.encode(value)
+    except UnicodeEncodeError:  # the name of a file on this machine
+        return msgspec.json.encode(with_host_text(value))
 
 
 def json_out() -> TextIO:
@@ -207,10 +218,19 @@ def json_out() -> TextIO:
 
 
 def replace_unprintable() -> None:
-    """Replaces characters that the output's encoding lacks by `?`, instead of failing."""
+    """Replaces characters that the output's encoding lacks by `?`, instead of failing. A byte of a name that is not UTF-8
+    is shown as `\\xe9`."""
+    codecs.register_error("qd.unprintable", _replacement)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")
+            stream.reconfigure(errors="qd.unprintable")
+
+
+def _replacement(error: UnicodeError) -> tuple[str, int]:
+    if not isinstance(error, UnicodeEncodeError):
+        raise error
+    lacking = error.object[error.start : error.end]
+    return "".join("?" if is_text(char) else host_text(char) for char in lacking), error.end
 
 
 def colours() -> bool:

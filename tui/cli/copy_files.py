@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.core.ops.exec_args import KEEPING_COPY, NEW_FILE_MODE
+from agent.process.host_text import host_text, is_text
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
+from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
 
 if TYPE_CHECKING:
@@ -60,8 +62,10 @@ class Destination:
         owner = {} if self.owner is None else {"owner": self.owner}
         if KEEPING_COPY not in features:
             mode = NEW_FILE_MODE if self.mode is None else self.mode
-            return {"path": self.path_in(name), "mode": mode, **owner}
+            return {"path": self.path_in(name) if is_text(name) else self.path, "mode": mode, **owner}
         named = owner if self.mode is None else {**owner, "mode": self.mode}
+        if not is_text(name):  # it can only arrive under a new name
+            return {"path": self.path, **named, "keep": True}
         where = {"path": self.path_in(name)} if self.is_folder else {"path": self.path, "name": name}
         return {**where, **named, "keep": True}
 
@@ -121,6 +125,12 @@ def copy(
         raise Fail(USAGE, f"copy {to}: {_usage_hint(sources, to)}")
     path = f"/{posixpath.normpath(f'/{rest}').strip('/')}"
     is_folder = len(sources) > 1 or posixpath.basename(rest) in ("", ".", "..")
+    require_text([to])
+    if is_folder:
+        names = (Path(source).name for source in sources)
+        require_text(
+            names, f"give it another name there: `qd copy FILE {selector}:{posixpath.join(path, 'NAME')}`"
+        )
     to_there = Destination(path, is_folder, mode, owner)
     condition = None if confirm is None else new_condition(confirm)
     return run(_copy(scope, [Path(name) for name in sources], selector.split(), to_there, condition))
@@ -212,6 +222,8 @@ async def _one_file(
                 bar.at(sum(done))
 
         told = await exec_on("copy", targets[at], signer, with_condition(fields, condition), heard, turns)
+        if told["code"] == "is_directory" and not is_text(offer.path.name):
+            told["reason"] = f"{host_text(offer.path.name)}: {NOT_TEXT}; give it another name in {to.path}"
         is_old = "keep" not in sent
         if is_old and told["code"] == "no_directory" and not to.is_folder:
             sent["path"] = to.path

@@ -15,6 +15,7 @@ from tui.cli.common import Scope, colours, json_out, node_names, run, say, scope
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling
 from tui.cli.targets import Missed, ask_confirmation, near_targets, select_targets
+from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, refusal_status
 
 if TYPE_CHECKING:
@@ -154,6 +155,7 @@ def run_(
     command = click.get_current_context().meta[COMMAND]
     if not command and not (rolling and reboot):
         raise Fail(USAGE, "run: no command given; write `qd run NODE -- CMD`")
+    require_text(command, "`qd ssh NODE CMD` takes any bytes, or write a pattern: -- sh -c 'ls caf*'")
     fields: dict[str, Any] = {"argv": command} | ({} if timeout is None else {"timeout_ms": timeout})
     condition = _condition(confirm, undo)
     if rolling:

@@ -13,6 +13,8 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from agent.process.host_text import HOST_ERRORS
+
 SILENT_S = 0.5
 TURN_S = 3.0
 SAMPLE_CHARS = 400
@@ -47,7 +49,7 @@ class HostOutput:
         self.sample = ""
         """Start of its output."""
         self._sum = hashlib.sha256()
-        self._decoders = {name: codecs.getincrementaldecoder("utf-8")("replace") for name in ("out", "err")}
+        self._decoders = {name: codecs.getincrementaldecoder("utf-8")(HOST_ERRORS) for name in ("out", "err")}
 
     def feed(self, stream: str, data: bytes, now: float, last: bool = False) -> None:
         """Takes new output. `last`: no more will come."""

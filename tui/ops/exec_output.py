@@ -16,6 +16,7 @@ from typing import IO, Any, TextIO
 
 import click
 
+from agent.process.host_text import HOST_ERRORS
 from tui.model.output_mux import SILENT_S, HostOutput, OutputMux
 
 AHEAD_CHARS = 256 * 2**10
@@ -134,7 +135,7 @@ class CollectedOutput:
 def _quoted(file: IO[bytes]) -> Iterator[str]:
     """Yields a file's text as a JSON string, piece by piece."""
     file.seek(0)
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    decoder = codecs.getincrementaldecoder("utf-8")(HOST_ERRORS)
     yield '"'
     while data := file.read(PIECE_BYTES):
         yield json.dumps(decoder.decode(data), ensure_ascii=False)[1:-1]

@@ -10,18 +10,20 @@ from __future__ import annotations
 import unicodedata
 from functools import lru_cache
 
+from agent.process.host_text import host_text
+
 _DROPPED = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 ELLIPSIS = "…"
 
 
 def clean(value: object) -> str:
     """Returns `value` as one line without control, format or unassigned characters. Tabs and newlines become
-    spaces."""
+    spaces, and a byte that is not UTF-8 becomes `\\xe9`."""
     text = value if isinstance(value, str) else "" if value is None else str(value)
     if text.isascii() and text.isprintable():
         return text
     kept = []
-    for char in text:
+    for char in host_text(text):
         if char in "\n\r\t":
             kept.append(" ")
         elif unicodedata.category(char) not in _DROPPED:

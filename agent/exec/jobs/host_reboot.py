@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from agent.host.services.host_services import own_unit
+from agent.process.host_text import host_text
 from agent.process.run_program import run_program
 from discovery.errors import Refused
 
@@ -54,7 +55,7 @@ async def reboot_reason(root: Path = Path("/")) -> str | None:
     installed = [path.name.removeprefix("vmlinuz-") for path in (root / "boot").glob("vmlinuz-*")]
     installed += [path.parent.name for path in (root / "usr/lib/modules").glob("*/vmlinuz")]
     newer = newer_kernel(running, installed)
-    return None if newer is None else f"kernel {newer} is installed, {running} runs"
+    return None if newer is None else host_text(f"kernel {newer} is installed, {running} runs")
 
 
 def newer_kernel(running: str, installed: Iterable[str]) -> str | None:
@@ -70,7 +71,7 @@ def newer_kernel(running: str, installed: Iterable[str]) -> str | None:
 def _kernel_version(release: str) -> tuple[tuple[int, ...], str]:
     """Returns the numbers in a release such as `6.1.0-25-amd64`, and its flavour."""
     parts = re.split(r"[.\-_+]", release)
-    numbers = [int(part) for part in parts if part.isdigit()]
+    numbers = [int(part) for part in parts if part.isdecimal()]
     return tuple(numbers), "-".join(part for part in parts if not part[:1].isdigit())
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 import msgspec
 
 from agent.host.changes.change import ENABLED, Change
+from agent.process.host_text import host_text
 
 SINGLE_MAX = 20
 """Maximum of changes in one folder that are listed one by one."""
@@ -53,12 +54,16 @@ def compare_folder(
     if len(names) > SINGLE_MAX:
         last = max(changed_ms.get(name, gone_ms) for name in names)
         yield Change(
-            last, "file", folder, f"{len(before)} files", f"{len(after)} files, {len(names)} changed"
+            last,
+            "file",
+            host_text(folder),
+            f"{len(before)} files",
+            f"{len(after)} files, {len(names)} changed",
         )
         return
     for name in names:
         old, new = before.get(name), after.get(name)
-        kind, subject, prefix = _subject(folder, name)
+        kind, subject, prefix = _subject(host_text(folder), host_text(name))
         both = old is not None and new is not None
         full = not both or (old and (old.mode, old.uid, old.gid)) != (new and (new.mode, new.uid, new.gid))
         yield Change(

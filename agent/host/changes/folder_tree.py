@@ -17,6 +17,8 @@ from msgspec.structs import replace
 
 from agent.host.changes.change import Change
 from agent.host.changes.files import FileState, compare_folder, is_listed
+from agent.process.host_text import host_text, restored_path, stored_path
+from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
 
 FOLDERS_MAX = 5_000
@@ -25,10 +27,12 @@ UNWATCHED_EVERY_S = 60.0
 SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
 
 Folders = dict[str, bytes]
-"""States of the files in each folder, encoded: thousands of objects would stay in the memory of an idle agent."""
+"""States of the files in each folder, encoded: thousands of objects would stay in the memory of an idle agent. Folders
+and files are named as `stored_path` has them."""
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(dict[str, FileState]).decode
+_decoder = msgspec.msgpack.Decoder(dict[str, FileState])
+_STORED_NS = range(-(2**63), 2**64)
+"""Numbers that MessagePack has. tmpfs, XFS and Btrfs take times beyond them."""
 
 
 class Listing(NamedTuple):
@@ -71,13 +75,16 @@ class FolderTree:
     def update(self, known: Folders, changed: set[str] | None, since_ms: int | None) -> Iterator[Change]:
         """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
         only what changed after that time is a change."""
-        waiting = sorted(changed if changed is not None else {*self._roots, *known}, reverse=True)
+        waiting = sorted(
+            changed if changed is not None else {*self._roots, *map(restored_path, known)}, reverse=True
+        )
         if changed is None:
             self._listed_at, self._is_watched = time.monotonic(), True
         seen = set[str]()
         while waiting:
             folder = waiting.pop()
-            if folder in seen or (folder not in known and len(known) >= FOLDERS_MAX):
+            key = stored_path(folder)
+            if folder in seen or (key not in known and len(known) >= FOLDERS_MAX):
                 continue
             seen.add(folder)
             watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
@@ -85,21 +92,33 @@ class FolderTree:
             if changed is not None:
                 waiting += [each for each in _folders_in(folder, known) if each not in listing.folders]
             if not listing.exists:
-                yield from _compare(folder, known.pop(folder, b""), listing)
+                yield from _compare(folder, known.pop(key, b""), listing)
                 continue
             self._is_watched = self._is_watched and watched
-            waiting += [each for each in listing.folders if each not in known]
-            before = known.get(folder, b"") if since_ms is None else _encode(listing.known_before(since_ms))
-            known[folder] = _encode(listing.files)
-            if before != known[folder]:
+            waiting += [each for each in listing.folders if stored_path(each) not in known]
+            before = known.get(key, b"") if since_ms is None else _encode(listing.known_before(since_ms))
+            known[key] = _encode(listing.files)
+            if before != known[key]:
                 yield from _compare(folder, before, listing)
-        self._missing = [root for root in self._roots if root not in known]
+        self._missing = [root for root in self._roots if stored_path(root) not in known]
 
 
 def _folders_in(folder: str, known: Iterable[str]) -> Iterator[str]:
     """Yields the known folders that are directly in a folder."""
     inside = f"{folder}/"
-    return (each for each in known if each.startswith(inside) and "/" not in each[len(inside) :])
+    return (
+        each
+        for each in map(restored_path, known)
+        if each.startswith(inside) and "/" not in each[len(inside) :]
+    )
+
+
+def _encode(files: dict[str, FileState]) -> bytes:
+    return msgspec.msgpack.encode({stored_path(name): state for name, state in files.items()})
+
+
+def _decode(encoded: bytes) -> dict[str, FileState]:
+    return {restored_path(name): state for name, state in _decoder.decode(encoded).items()}
 
 
 def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
@@ -115,7 +134,7 @@ def _list_folder(folder: str) -> Listing:
     changed: dict[str, int] = {}
     folders = []
     try:
-        changed_ms = os.stat(folder).st_mtime_ns // 1_000_000  # noqa: PTH116
+        changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
@@ -126,11 +145,20 @@ def _list_folder(folder: str) -> Listing:
                 if entry.name not in SKIPPED:
                     folders.append(entry.path)
             elif is_listed(entry.name):
-                files[entry.name] = FileState(
-                    status.st_mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid
+                mtime_ns = (
+                    status.st_mtime_ns if status.st_mtime_ns in _STORED_NS else status.st_mtime_ns % 2**64
                 )
-                changed[entry.name] = status.st_ctime_ns // 1_000_000
+                files[entry.name] = FileState(
+                    mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid
+                )
+                changed[entry.name] = host_time_ms(status.st_ctime_ns, 10**9) or changed_ms
     return Listing(files, changed, folders, changed_ms)
+
+
+def _folder_changed_ms(status: os.stat_result) -> int:
+    """Returns when a file last came into a folder or left it. Programs can set the mtime to anything, but not the ctime."""
+    at_ns = status.st_mtime_ns if 0 < status.st_mtime_ns <= status.st_ctime_ns else status.st_ctime_ns
+    return host_time_ms(at_ns, 10**9) or time.time_ns() // 1_000_000
 
 
 @functools.lru_cache(maxsize=64)
@@ -141,4 +169,4 @@ def owner_name(uid: int, gid: int) -> str:
         user = pwd.getpwuid(uid).pw_name
     with contextlib.suppress(KeyError):
         group = grp.getgrgid(gid).gr_name
-    return f"{user}:{group}"
+    return host_text(f"{user}:{group}")

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import os
 import re
 import select
 import socket
 from pathlib import Path
 
-import psutil
-
 from agent.host.disk_usage import NETWORK_TYPES
+from agent.process.host_text import host_text
 from agent.process.process_id import boot_id, stat_of
 from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
+from agent.process.system.interfaces import interface_addresses
+from agent.process.system.mounts import MOUNTS, read_mounts
 from agent.process.system.os_info import uptime_ms
 
 CONTAINER_INTERFACES = re.compile(
@@ -24,7 +24,7 @@ VIRTUAL_DISKS = re.compile(r"(?:loop|ram|zram|dm-|nbd|sr|fd|rbd)\d.*")
 CONTAINER_MOUNTS = re.compile(
     r"/(?:var/lib/(?:docker|containers|containerd|kubelet|lxc|lxd|incus|machines)|run|snap|proc|sys|dev|tmp)(?:/.*)?"
 )
-MOUNTS, BLOCK = "/proc/self/mountinfo", "/sys/block"
+BLOCK = "/sys/block"
 _ADDRESS_GROUPS = 0x10 | 0x100
 """Groups of netlink that report changes of IPv4 and IPv6 addresses."""
 
@@ -33,30 +33,25 @@ def addresses() -> dict[str, str]:
     """Returns the interface of each address of this host, without those of containers and those that change daily."""
     passing = flagged_addresses(TEMPORARY)
     found = {}
-    for name, entries in psutil.net_if_addrs().items():
-        for entry in entries if CONTAINER_INTERFACES.fullmatch(name) is None else ():
-            if entry.family in (socket.AF_INET, socket.AF_INET6):
-                address = ipaddress.ip_address(entry.address.partition("%")[0])
-                if not (address.is_loopback or address.is_link_local or address in passing):
-                    found[str(address)] = name
+    for name, address in interface_addresses():
+        is_lasting = not (address.is_loopback or address.is_link_local or address in passing)
+        if is_lasting and CONTAINER_INTERFACES.fullmatch(name) is None:
+            found[str(address)] = name
     return found
 
 
-def disks() -> dict[str, str]:
+def disks(table: Path = MOUNTS) -> dict[str, str]:
     """Returns the size of each disk, and the source of each mounted disk by its folder."""
     found = {}
     for name in _block_devices():
         with contextlib.suppress(OSError, ValueError):
             sectors = int(Path(BLOCK, name, "size").read_text())
             if sectors:
-                found[f"/dev/{name}"] = f"{sectors * 512 / 1e9:.0f} GB"
-    with contextlib.suppress(OSError):
-        for line in Path(MOUNTS).read_text(errors="replace").splitlines():
-            fields, _, source = line.partition(" - ")
-            place, (kind, device, *_) = _unescape(fields.split(" ")[4]), source.split(" ")
-            is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
-            if (is_disk or kind in NETWORK_TYPES) and CONTAINER_MOUNTS.fullmatch(place) is None:
-                found[place] = _unescape(device)
+                found[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
+    for place, kind, device in read_mounts(table):
+        is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
+        if (is_disk or kind in NETWORK_TYPES) and CONTAINER_MOUNTS.fullmatch(place) is None:
+            found[host_text(place)] = host_text(device)
     return found
 
 
@@ -64,10 +59,6 @@ def _block_devices() -> list[str]:
     with contextlib.suppress(OSError):
         return sorted(name for name in os.listdir(BLOCK) if VIRTUAL_DISKS.fullmatch(name) is None)  # noqa: PTH208
     return []
-
-
-def _unescape(text: str) -> str:
-    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), text)
 
 
 def boot() -> tuple[str, int]:

@@ -24,6 +24,8 @@ from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_p
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes
 from agent.host.changes.rotated_log import Position, read_new
 from agent.process.home import write_private
+from agent.process.host_text import host_text
+from agent.process.system.os_info import host_name
 
 FOLDERS = ("/etc", "/usr/lib/systemd/system", "/lib/systemd/system", "/usr/local/lib/systemd/system")
 """Folders whose files are watched, with all folders in them."""
@@ -172,9 +174,9 @@ class HostWatch:
 
     def _part_changes(self, last: LastState, now_ms: int, is_first: bool) -> Iterator[Change]:
         this_boot, up_ms = boot()
-        kernel = os.uname().release
+        kernel = host_text(os.uname().release)
         if last.boot != this_boot:
-            yield Change(now_ms - up_ms, "boot", os.uname().nodename, None, kernel)
+            yield Change(now_ms - up_ms, "boot", host_name(), None, kernel)
         if last.kernel not in ("", kernel):
             yield Change(now_ms - up_ms, "kernel", "linux", last.kernel, kernel)
         if last.agent not in ("", self._agent):
@@ -191,7 +193,7 @@ class HostWatch:
 
 def _read_apk() -> dict[str, tuple[str, int]] | None:
     try:
-        return apk_packages(Path(APK).read_text(errors="replace").splitlines())
+        return apk_packages(host_text(Path(APK).read_bytes()).split("\n"))
     except OSError:
         return None
 
@@ -207,7 +209,7 @@ def _read_rpm() -> dict[str, tuple[str, int]] | None:
             stdin=subprocess.DEVNULL,
         )
         if done.returncode == 0:
-            return rpm_packages(done.stdout.decode("utf-8", "replace").splitlines())
+            return rpm_packages(host_text(done.stdout).split("\n"))
     return None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.host.changes.change import Change
+from agent.process.host_time import host_time_ms
 
 RPM_FORMAT = r"%{NAME}\t%{VERSION}-%{RELEASE}\t%{INSTALLTIME}\n"
 """Format for `rpm -qa --queryformat`."""
@@ -34,7 +35,8 @@ def rpm_packages(lines: Iterable[str]) -> Packages:
         name, _, rest = line.strip().partition("\t")
         version, _, at = rest.partition("\t")
         if name and version and name != "gpg-pubkey" and at.isdecimal():
-            found[name] = max(found.get(name, ("", -1)), (version, int(at)), key=lambda each: each[1])
+            at_s = (host_time_ms(at, 1) or 0) // 1000
+            found[name] = max(found.get(name, ("", -1)), (version, at_s), key=lambda each: each[1])
     return found
 
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gzip
 import os
+import zlib
 from collections.abc import Iterator
 from io import BytesIO
 from itertools import chain
 from pathlib import Path
 
 import msgspec
+
+from agent.process.host_text import host_text
 
 LINES_BYTES_MAX = 16 << 20
 """Maximum that is read of one file; of a longer one the end."""
@@ -62,7 +65,7 @@ def _read(path: Path, offset: int) -> tuple[int, bytes]:
             start = max(offset, os.fstat(plain.fileno()).st_size - LINES_BYTES_MAX)
             plain.seek(start)
             return start, plain.read(LINES_BYTES_MAX)
-    except (OSError, EOFError):
+    except (OSError, EOFError, zlib.error):
         return offset, b""
 
 
@@ -70,4 +73,4 @@ def _lines(data: bytes) -> Iterator[str]:
     """Yields the complete lines. A list of all would take more memory than everything else here."""
     for line in BytesIO(data):
         if line.endswith(b"\n"):
-            yield line[:-1].decode("utf-8", "replace")
+            yield host_text(line[:-1])

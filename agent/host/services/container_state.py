@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
 from agent.host.services.service import State, signal_text
+from agent.process.host_time import host_time_ms
 
 CLEAN_EXIT_STATUSES = frozenset({0, 143})
 """Exit statuses of a container that ended well or was asked to end."""
@@ -108,8 +109,7 @@ def end_event(event: Mapping[str, Any], now_ms: int) -> EndEvent | None:
     action = str(event.get("Action") or event.get("status"))
     if action not in END_ACTIONS:
         return None
-    at_ns = event.get("timeNano")
-    at_ms = at_ns // 1_000_000 if isinstance(at_ns, int) and at_ns else now_ms
+    at_ms = host_time_ms(event.get("timeNano"), 10**9) or now_ms
     return EndEvent(
         at_ms, action, signal_number(mapping(mapping(event.get("Actor")).get("Attributes")).get("signal"))
     )

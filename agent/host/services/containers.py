@@ -26,6 +26,7 @@ from agent.host.services.docker_api import DockerApi
 from agent.host.services.engine_sockets import find_engines, status_command
 from agent.host.services.service import CRASH_SHOWN_MS, START_CHECK_S, Service, State, with_crash
 from agent.process.event_log import wall_ms
+from agent.process.host_text import host_text
 from discovery.errors import Refused, Unreachable
 
 LIST_TIMEOUT_S = 3.0
@@ -420,7 +421,7 @@ def find_container_ids(cgroup: str, mountinfo: str) -> frozenset[str]:
 
 def _read_own(name: str) -> str:
     try:
-        return Path("/proc/self", name).read_text(encoding="utf-8", errors="replace")
+        return host_text(Path("/proc/self", name).read_bytes())
     except OSError:
         return ""
 
@@ -432,6 +433,6 @@ def age_ms(text: object) -> int | None:
 
 def parse_log_line(raw: bytes) -> dict[str, Any]:
     """Parses a line of a container's log, which begins with its time."""
-    stamp, space, text = raw.decode("utf-8", "replace").rstrip("\r").partition(" ")
+    stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None
     return {"at_ms": at_ms, "line": escaped(text if at_ms is not None else f"{stamp}{space}{text}")}

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 
 from agent.daemons.log_query import ALL_LINES
 from agent.host.services.engine_sockets import denied_access, status_command
+from agent.process.host_text import host_json
 from discovery.errors import Refused, Unreachable
 
 CONNECT_TIMEOUT_S = 5.0
@@ -63,7 +64,7 @@ class DockerApi:
                 if len(whole) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: its answer is too long")
         try:
-            return json.loads(whole) if whole.strip() else None
+            return host_json(whole) if whole.strip() else None
         except ValueError as why:
             raise Unreachable(f"{self.name}: its answer is not JSON") from why
 
@@ -76,7 +77,7 @@ class DockerApi:
                 *lines, incomplete = (incomplete + part).split(b"\n")
                 for line in lines:
                     with contextlib.suppress(ValueError):
-                        if isinstance(event := json.loads(line), dict):
+                        if isinstance(event := host_json(line), dict):
                             yield event
                 if len(incomplete) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: an event is too long")
@@ -87,7 +88,7 @@ class DockerApi:
         query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}
         async with self._request("GET", "/events", query) as body:
             lines = b"".join([part async for part in body]).split(b"\n")
-        return [event for line in lines if line.strip() and isinstance(event := json.loads(line), dict)]
+        return [event for line in lines if line.strip() and isinstance(event := host_json(line), dict)]
 
     async def logs(
         self, container: str, limit: int, follow: bool, tty: bool, since_ms: int | None = None
@@ -228,7 +229,7 @@ async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 def _error_text(text: bytes, status: int) -> str:
     try:
-        configured = json.loads(text)
+        configured = host_json(text)
         message = (
             configured.get("message") or configured.get("cause") if isinstance(configured, dict) else None
         )

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import runtime_folder
+from agent.process.host_text import host_text
 
 DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
 PODMAN = Path("/run/podman/podman.sock")
@@ -54,10 +55,10 @@ def find_engines() -> EngineSockets:
 
 def denied_access(socket: Path) -> str:
     """Returns the sentence for a socket that the agent's user may not open."""
-    problem = f"{socket} can't be opened by the agent's user, so its containers are not shown"
+    problem = f"{host_text(socket)} can't be opened by the agent's user, so its containers are not shown"
     try:
         status = socket.stat()
-        group = grp.getgrgid(status.st_gid).gr_name
+        group = host_text(grp.getgrgid(status.st_gid).gr_name)
         helps = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
     except (OSError, KeyError):
         helps = False

@@ -36,6 +36,7 @@ from agent.host.services.service import (
 )
 from agent.host.services.systemd_services import SystemdServices, user_bus_notes
 from agent.process.process_id import boot_id
+from agent.process.system.os_info import host_name
 from discovery.errors import Refused
 
 ROWS_MAX = 2000
@@ -72,7 +73,7 @@ class HostServices:
         adopted: Callable[[], Mapping[tuple[str, str], str]],
         stopped_by: Callable[[str], str | None],
     ) -> None:
-        host = {"host": os.uname().nodename, "boot": boot_id()[:8], "root": os.geteuid() == 0}
+        host = {"host": host_name(), "boot": boot_id()[:8], "root": os.geteuid() == 0}
         self._node_fields = {**who, **host}
         self._node = str(who["node"])
         self._daemons = daemons

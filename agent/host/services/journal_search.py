@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import re
 from collections.abc import AsyncGenerator
 from typing import Any
 
 from agent.host.services.journalctl import ENTRY_MAX_BYTES, parse_entry
+from agent.process.host_text import host_json
 
 UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Fields that name the service of a line. The first two are in lines of systemd itself about a service."""
@@ -54,7 +54,7 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[dict
 def _service_of(raw: bytes) -> str | None:
     """Returns the name of the service that wrote a line, or that the line is about."""
     try:
-        entry = json.loads(raw)
+        entry = host_json(raw)
     except ValueError:
         return None
     if not isinstance(entry, dict) or "CONTAINER_NAME" in entry:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import re
 from collections.abc import AsyncGenerator, Iterable
@@ -15,6 +14,8 @@ from typing import Any
 from agent.daemons.daemon_log import escaped
 from agent.daemons.log_query import LogQuery, Position, next_position, split_position
 from agent.host.services.process_table import user_of
+from agent.process.host_text import host_json, host_text
+from agent.process.host_time import host_time_ms
 from agent.process.system.log_levels import level_of
 from discovery.errors import Refused
 
@@ -149,7 +150,7 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[d
                 any_line, in_long_entry = True, False
                 place = lines[-1]["number"]
                 yield lines
-        if not any_line and (message := (await process.stderr.read()).decode("utf-8", "replace").strip()):
+        if not any_line and (message := host_text(await process.stderr.read()).strip()):
             reason = no_permission() if "permission" in message else message.splitlines()[0][:200]
             raise Refused("not_permitted", f"{name}: {reason}")
         if not any_line and not any(
@@ -185,21 +186,25 @@ def no_permission() -> str:
 def parse_entry(raw: bytes) -> list[dict[str, Any]]:
     """Lines of one message from `journalctl --output=json`; a message may have several."""
     try:
-        entry = json.loads(raw)
+        entry = host_json(raw)
     except ValueError:
         return []
-    message = entry.get("MESSAGE") if isinstance(entry, dict) else None
-    if isinstance(message, list):  # journalctl's form for bytes that are not valid text
-        message = bytes(b & 255 for b in message if isinstance(b, int)).decode("utf-8", "replace")
-    if not isinstance(message, str):
+    message = _field_text(entry.get("MESSAGE")) if isinstance(entry, dict) else None
+    if message is None:
         return []
-    stamp, identifier = str(entry.get("__REALTIME_TIMESTAMP", "")), entry.get("SYSLOG_IDENTIFIER")
-    at_ms = int(stamp) // 1000 if stamp.isdecimal() else None
+    identifier = _field_text(entry.get("SYSLOG_IDENTIFIER"))
+    at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
     cursor = entry.get("__CURSOR")
     return [
         {"at_ms": at_ms, "line": _cut(escaped(line)), "by": identifier, "number": f"{cursor}#{at}"}
         for at, line in enumerate(message.splitlines() or [""])
     ]
+
+
+def _field_text(value: object) -> str | None:
+    if isinstance(value, list):  # journalctl's form for bytes that are not valid text
+        return host_text(bytes(b & 255 for b in value if isinstance(b, int)))
+    return value if isinstance(value, str) else None
 
 
 def _cut(line: str) -> str:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.services.service import parse_cgroup
+from agent.process.host_text import host_text
 
 SAMPLE_INTERVAL_S = 0.4
 SAMPLE_AGE_S = (0.35, 15.0)
@@ -134,7 +135,7 @@ def read_text(path: str) -> str:
     """Reads a small file of /proc with one call, because there are thousands of them."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(fd, 1 << 14).decode("utf-8", "replace")
+        return host_text(os.read(fd, 1 << 14))
     finally:
         os.close(fd)
 
@@ -160,7 +161,7 @@ def command_of(pid: int) -> str:
     """Command line of a process, or its bare name if it has none."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes()[: COMMAND_MAX_CHARS * 4]
-        command = words.rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace").strip()
+        command = host_text(words.rstrip(b"\0").replace(b"\0", b" ")).strip()
         return command[:COMMAND_MAX_CHARS] or f"[{read_text(f'/proc/{pid}/comm').strip()}]"
     except OSError:
         return ""
@@ -169,7 +170,7 @@ def command_of(pid: int) -> str:
 @functools.lru_cache(maxsize=256)
 def user_of(uid: int) -> str:
     try:
-        return pwd.getpwuid(uid).pw_name
+        return host_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         return str(uid)
 

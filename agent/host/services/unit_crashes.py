@@ -19,6 +19,7 @@ from agent.host.services.journalctl import LINES_READ, MESSAGE_TIMEOUT_S, failur
 from agent.host.services.service import CRASH_SHOWN_MS, unit_reason
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
 from agent.process.event_log import wall_ms
+from agent.process.host_text import host_text
 from discovery.errors import Refused
 
 SYSTEM_RUNTIME_FOLDER = Path("/run")
@@ -52,7 +53,7 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     now_ms, found = wall_ms(), []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
         for link in links:
-            kind, _, name = link.name.partition(":")
+            kind, _, name = host_text(link.name).partition(":")
             if kind == "invocation" and name.endswith(SUFFIX):
                 with contextlib.suppress(FileNotFoundError):
                     started_ms = link.stat(follow_symlinks=False).st_mtime_ns // 1_000_000

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from agent.host.services.service import unit_reason
 from agent.host.services.systemd_dbus import SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
+from agent.process.host_text import host_text
 from discovery.errors import Refused
 
 TRIGGER_TIMES = {
@@ -55,7 +56,7 @@ async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
         return UnitOutput(namespace)
     file = "the file that StandardOutput= in its unit names"
     with contextlib.suppress(OSError):
-        file = str(Path(f"/proc/{pid}/fd/1").readlink())
+        file = host_text(Path(f"/proc/{pid}/fd/1").readlink())
     return UnitOutput(namespace, f"… {name} writes its output to {file}, not to the journal")
 
 

@@ -30,6 +30,7 @@ from agent.process.home import (
     write_edited,
     write_private,
 )
+from agent.process.host_text import host_text
 from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, check_mesh, openssh_line, verify
@@ -382,4 +383,4 @@ def key_comment() -> str:
         user = getpass.getuser()
     except (KeyError, OSError, ImportError):
         user = "operator"
-    return f"{user}@{socket.gethostname()}".replace(" ", "-")
+    return host_text(f"{user}@{socket.gethostname()}").replace(" ", "-")

@@ -20,6 +20,7 @@ import msgspec
 import psutil
 
 from agent.process.home import Home
+from agent.process.host_text import host_text
 from discovery.member import addr_text
 
 DEFAULT_PORT = 7420
@@ -133,7 +134,7 @@ def option(words: Sequence[str], name: str) -> str | None:
 def _describe(process: psutil.Process, words: Sequence[str]) -> OtherAgent:
     uid = process.uids().real
     try:
-        user = pwd.getpwuid(uid).pw_name
+        user = host_text(pwd.getpwuid(uid).pw_name)
     except KeyError:
         user = f"user {uid}"
     try:

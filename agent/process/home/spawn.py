@@ -22,6 +22,7 @@ import psutil
 import agent
 from agent.process.home import Boot, Home, RunEntry, make_identity, still_runs, write_private
 from agent.process.home.last_options import LastOptions
+from agent.process.host_text import host_text
 from discovery.errors import LocalError
 from discovery.identity import (
     Identity,
@@ -292,7 +293,7 @@ def last_log_line(log: Path, limit: int = 300) -> str:
     try:
         with log.open("rb") as f:
             f.seek(max(0, log.stat().st_size - 8192))
-            lines = f.read().decode("utf-8", "replace").splitlines()
+            lines = host_text(f.read()).splitlines()
     except OSError:
         return ""
     line = next((text.strip() for text in reversed(lines) if text.strip()), "")

@@ -9,8 +9,8 @@ import re
 import socket
 from pathlib import Path
 
-import psutil
-
+from agent.process.host_text import host_text
+from agent.process.system.interfaces import interface_addresses
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import MAX_ADDRS, Addr
 
@@ -34,30 +34,24 @@ def advertised_addresses(bind: str, port: int, advertise: tuple[str, ...] = ()) 
         return [(_numeric(bind), port)]
     passing = flagged_addresses(UNSTABLE_FLAGS)
     found: list[Addr] = []
-    for name, entries in sorted(psutil.net_if_addrs().items()):
-        if CONTAINER_BRIDGES.fullmatch(name):
+    for name, address in sorted(interface_addresses(), key=lambda each: each[0]):
+        if CONTAINER_BRIDGES.fullmatch(name) or (address.version == 6 and bind == EVERY_IPV4):
             continue
-        for entry in entries:
-            if entry.family not in (socket.AF_INET, socket.AF_INET6):
-                continue
-            if entry.family == socket.AF_INET6 and bind == EVERY_IPV4:
-                continue
-            address = ipaddress.ip_address(entry.address.split("%")[0])
-            if not (
-                address.is_loopback
-                or address.is_link_local
-                or address.is_multicast
-                or address.is_unspecified
-                or address in passing
-            ):
-                found.append((str(address), port))
+        if not (
+            address.is_loopback
+            or address.is_link_local
+            or address.is_multicast
+            or address.is_unspecified
+            or address in passing
+        ):
+            found.append((str(address), port))
     return sorted(found, key=lambda a: ":" in a[0])[:MAX_ADDRS] or [("127.0.0.1", port)]
 
 
 def flagged_addresses(flags: int) -> set[ipaddress.IPv6Address]:
     """Returns this host's IPv6 addresses that have one of these flags."""
     try:
-        lines = INTERFACES_IPV6.read_text().splitlines()
+        lines = INTERFACES_IPV6.read_bytes().splitlines()
     except OSError:
         return set()
     rows = (line.split() for line in lines)
@@ -100,7 +94,7 @@ def resolve(addr: Addr) -> list[Addr]:
 
 def host_fingerprint() -> bytes:
     """Returns 8 bytes that are equal for processes with the same loopback: a hash of boot id and network namespace."""
-    seed = socket.gethostname()
+    seed = host_text(socket.gethostname())
     try:
         seed = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         seed += str(Path("/proc/self/ns/net").stat().st_ino)

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from agent.process.host_text import host_text
+
 BROUGHT_MARK = "whole"
 """A file beside each Python that `qd deploy` has brought."""
 
@@ -43,4 +45,4 @@ def replaced_python() -> str:
     if same and os.path.exists(path) and os.path.exists(os.__file__):  # noqa: PTH110
         return ""
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return f"Python {version} was replaced by an upgrade; run `qd deploy --python bundled {socket.gethostname()}`"
+    return f"Python {version} was replaced by an upgrade; run `qd deploy --python bundled {host_text(socket.gethostname())}`"

@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-import platform
+import os
+import re
 import socket
 import time
+from collections.abc import Iterable
+from pathlib import Path
 
+from agent.process.host_text import host_text
 from agent.process.process_id import TICKS_A_S, stat_of
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
+
+OS_RELEASE = (Path("/etc/os-release"), Path("/usr/lib/os-release"))
+_ASSIGNMENT = re.compile(rb"""(\w+)=(["']?)(.*)\2""")
+_ESCAPED = re.compile(rb"""\\([\\$"'`])""")
 
 
 def host_facts() -> HostFacts:
     """Returns the current facts."""
-    return HostFacts(_printable(socket.gethostname())[:HOSTNAME_MAX], _system()[:OS_MAX], uptime_ms())
+    return HostFacts(_printable(host_name())[:HOSTNAME_MAX], system_name()[:OS_MAX], uptime_ms())
+
+
+def host_name() -> str:
+    """Returns the name of this host as text."""
+    return host_text(socket.gethostname())
 
 
 def uptime_ms() -> int:
@@ -25,13 +38,20 @@ def uptime_ms() -> int:
     return round(up_s * 1000)
 
 
-def _system() -> str:
+def system_name(files: Iterable[Path] = OS_RELEASE) -> str:
     """Returns text like `Debian GNU/Linux 12`, without the code name and other additions in brackets."""
-    with contextlib.suppress(OSError):
-        release = platform.freedesktop_os_release()
-        named = " ".join(filter(None, (release.get("NAME"), release.get("VERSION_ID"))))
-        return _printable(named or release.get("PRETTY_NAME", ""))
-    return _printable(f"{platform.system()} {platform.release()}")
+    for file in files:
+        with contextlib.suppress(OSError):
+            release = _parse_release(file.read_bytes())
+            return _printable(f"{release.get('NAME', 'Linux')} {release.get('VERSION_ID', '')}")
+    system = os.uname()
+    return _printable(host_text(f"{system.sysname} {system.release}"))
+
+
+def _parse_release(content: bytes) -> dict[str, str]:
+    """Parses os-release(5). `platform.freedesktop_os_release` fails at a byte that is not UTF-8."""
+    found = (_ASSIGNMENT.fullmatch(line.strip()) for line in content.splitlines())
+    return {each[1].decode(): host_text(_ESCAPED.sub(rb"\1", each[3])) for each in found if each}
 
 
 def _printable(text: str) -> str:

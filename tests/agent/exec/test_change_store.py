@@ -9,6 +9,7 @@ import pytest
 
 from agent.engine.copies.chunks import sha256
 from agent.exec.change_store import Change, ChangeStore
+from agent.process.host_text import host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.file_access import access_of
 
@@ -18,7 +19,7 @@ NEW = b"new"
 def stored_change(store: ChangeStore, path: Path, op_id: str = "01A") -> Change:
     """Replaces the file as a copy does, and returns the stored change."""
     deadline = Deadline.after(60_000, Clocks.read())
-    change = Change(op_id, "k3f9", "copy", str(path), "ops1", "SHA256:x", 1, deadline)
+    change = Change(op_id, "k3f9", "copy", host_text(path), "ops1", "SHA256:x", 1, deadline)
     change = store.keep_file(change, path, sha256(NEW).hexdigest())
     replace_file(path)
     return change
@@ -91,3 +92,14 @@ def test_incomplete_change_is_deleted_at_the_start(tmp_path: Path, store: Change
     change = stored_change(store, tmp_path / "file")
     (store.place_of(change) / "change.json").write_bytes(b'{"op_id":')
     assert store.load() == [] and not store.place_of(change).exists()
+
+
+def test_names_that_are_not_utf8_are_put_back(tmp_path: Path, store: ChangeStore) -> None:
+    file, link = tmp_path / "caf\udce9", tmp_path / "link"
+    file.write_bytes(b"old")
+    os.setxattr(file, b"user.caf\xe9", b"1")
+    link.symlink_to("gr\udcfcn")
+    for at, path in enumerate((file, link)):
+        stored_change(store, path, f"01{at}")
+    assert [store.restore_file(change) for change in store.load()] == [True, True]
+    assert file.read_bytes() == b"old" and str(link.readlink()) == "gr\udcfcn"

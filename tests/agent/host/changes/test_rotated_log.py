@@ -29,7 +29,7 @@ def test_compressed_logs_are_read_where_the_known_file_is_gone(tmp_path: Path) -
     (tmp_path / "dpkg.log.3.gz").write_bytes(b"no gzip")
     log.write_bytes(b"n\xe9w\n")
     lines, _ = read_new(log, Position(1, 10), 0)
-    assert list(lines) == ["old", "n�w"]
+    assert list(lines) == ["old", "n\\xe9w"]
 
 
 def test_log_that_was_cut_is_read_from_its_beginning(tmp_path: Path) -> None:

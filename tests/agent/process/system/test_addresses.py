@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import socket
+from ipaddress import ip_address
 from pathlib import Path
-from types import SimpleNamespace
 
-import psutil
 import pytest
 
 from agent.process.system import addresses
@@ -15,13 +13,12 @@ from agent.process.system.addresses import advertised_addresses, local_address
 
 def interfaces(monkeypatch: pytest.MonkeyPatch, **found: tuple[str, ...]) -> None:
     """Makes these the host's interfaces (`_` is `-`), each with its addresses."""
-
-    def entry(address: str) -> SimpleNamespace:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        return SimpleNamespace(family=family, address=address)
-
-    named = {name.replace("_", "-"): [entry(a) for a in several] for name, several in found.items()}
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: named)
+    named = [
+        (name.replace("_", "-"), ip_address(a.partition("%")[0]))
+        for name, several in found.items()
+        for a in several
+    ]
+    monkeypatch.setattr(addresses, "interface_addresses", lambda: named)
 
 
 @pytest.mark.parametrize(
@@ -37,9 +34,7 @@ def test_bridge_that_may_be_the_lan_is_advertised(monkeypatch: pytest.MonkeyPatc
     ["docker0", "br-4f1e2d3c4b5a", "docker_gwbridge", "podman0", "cni-podman0", "cni0", "virbr0", "lxdbr0"],
 )
 def test_bridge_of_a_container_engine_is_not_advertised(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setattr(
-        psutil, "net_if_addrs", lambda: {name: [SimpleNamespace(family=2, address="172.17.0.1")]}
-    )
+    monkeypatch.setattr(addresses, "interface_addresses", lambda: [(name, ip_address("172.17.0.1"))])
     assert advertised_addresses("::", 7420) == [("127.0.0.1", 7420)]
 
 

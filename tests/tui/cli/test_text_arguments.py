@@ -1,0 +1,30 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.tui.cli.run_qd import Qd, one_line
+
+ODD = "caf\udce9"
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("cordon", "n1", "--reason", ODD),
+        ("copy", "motd", f"n1:/{ODD}"),
+        ("logs", "n1", "--grep", ODD),
+        ("nodes", "--via", ODD),
+        ("run", "n1", "--confirm", "5m", "--undo", f"rm {ODD}", "--", "true"),
+        ("search", ODD),
+        ("tag", "n1", f"zone={ODD}"),
+    ],
+    ids=lambda words: words[0],
+)
+def test_argument_that_is_not_utf8_is_refused_in_one_line(qd: Qd, words: tuple[str, ...]) -> None:
+    assert qd(*words) == 2
+    assert "caf\\xe9: not UTF-8, and nodes take only text" in one_line(qd.err)
+
+
+def test_missing_local_file_is_named_with_its_byte(qd: Qd) -> None:
+    assert qd("apply", f"{ODD}.toml") == 2
+    assert "caf\\xe9.toml: " in one_line(qd.err) and "UTF-8" not in qd.err
