@@ -12,10 +12,12 @@ from agent.engine import build_support
 from agent.exec.confirm_methods import ConfirmMethods
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.jobs.job_methods import JobMethods
+from agent.exec.self_test import SelfTest
 from agent.mesh.network.call_params import (
     ANY_ROLE,
     ANYBODY,
     CARRIERS,
+    HOME,
     JOIN,
     KNOCK,
     MEMBER,
@@ -183,6 +185,7 @@ class NodeMethods:
             base.life,
             report_failure=lambda what, why: engine.publish_nowait(LocalFailure("unconfirmed", what, why)),
         )
+        self._self_test = SelfTest(context)
         self._confirm_methods = ConfirmMethods(
             context, fanout, [self.exec_sessions.unconfirmed_rows, chains.trial.rows]
         )
@@ -321,6 +324,7 @@ class NodeMethods:
             **self._confirm_methods.methods(),
             "resolve": calls(READERS, looking.resolve),
             "doctor": calls(READERS, self._doctor_methods.doctor),
+            "self_test": calls({HOME}, self._self_test.run),
             "keyring": calls({MEMBER}, self._keys.serve),
             "keys": calls(READERS, self._keys.serve_status),
             "invite": calls(READERS, ops.invite),

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.core.node_context import NodeContext
+from agent.core.self_test_result import last_self_test
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.copies.member_fitness import is_draining
 from agent.engine.node_chains import NodeChains
@@ -101,6 +102,7 @@ class NodePages:
             "backpressure": bool(snapshot["local"].get("backpressure")) if is_self else None,
             "counters": dict(self._counters()) if is_self else None,
             "code": msgspec.to_builtins(running_code()) if is_self else None,
+            "self_test": msgspec.to_builtins(last_self_test(me.place.path)) if is_self else None,
         }
 
     def _with_held(self, replicas: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -1,12 +1,14 @@
-"""Tests of the version trial, with the program that `qd deploy` runs on a host: a version that does not start is
-replaced by the one before. This machine is the host."""
+"""Tests of the version trial, with the program that `qd deploy` runs on a host: a version that does not start, or
+fails its self-test, is replaced by the one before. This machine is the host."""
 
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -34,6 +36,14 @@ def install_version(here: LocalHost, name: str, change: str) -> str:
     program.write_text(f"#!{here.code}/current/bin/python3\nfrom agent.cli import main\nmain()\n")
     program.chmod(0o755)
     return name
+
+
+def last_self_test(here: LocalHost) -> Any:
+    """Returns the check of `qd doctor` that shows the node's last self-test."""
+    words = [here.code / "current/bin/python3", "-P", "-m", "tui.cli", "doctor", "--json"]
+    done = subprocess.run([*words, "--home", here.code / "home"], capture_output=True, timeout=60)
+    (check,) = [check for check in json.loads(done.stdout)["checks"] if check["what"] == "self-test"]
+    return check
 
 
 def test_failing_version_is_rolled_back_and_a_working_one_stays(
@@ -70,6 +80,16 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **told)
         assert second["done"]["build"] != first["done"]["build"] and pid() == began
         assert sorted(path.name for path in (here.code / "versions").iterdir()) == ["1-a", "3-c"]
+        assert here.order("self_test") == {"done": None}
+        assert last_self_test(here)["ok"] is True
+
+        no_commands = "import agent.exec.command_monitor as monitor; monitor.__file__ = '/nowhere.py'"
+        refused = here.order("run", version=install_version(here, "4-d", no_commands), **told)
+        assert "self-test failed" in refused["failed"] and "/nowhere.py" in refused["failed"]
+        assert "went back to 3-c" in refused["failed"]
+        assert here.order("stand")["done"]["row"]["build"] == second["done"]["build"]
+        check = last_self_test(here)
+        assert check["ok"] is None and "/nowhere.py" in check["text"] and "runs now" in check["text"]
     finally:
         assert here.order("remove") == {"done": {"there": True}}
     wait_for(lambda: not Path(f"/proc/{began}").exists(), "its process is gone")

@@ -68,8 +68,8 @@ def deploy(
     A host needs sshd and systemd, but no Python and no internet access. Port 7420, TCP and UDP, has to be open between
     the hosts.
 
-    Hosts that run already are upgraded one by one. A host where the new version doesn't start within 30 s goes back
-    to the old one.
+    Hosts that run already are upgraded one by one. At the end each agent has to start a harmless program. A host
+    where the new version fails this self-test, or doesn't start within 30 s, goes back to the old one.
 
     \b
     Example:
@@ -291,6 +291,8 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
     if host.has(new, work.settings):
         row = host.stand["row"]
         await _remember(work, membership, row)
+        work.step = "self-test"
+        await host.self_test()
         work.end("unchanged", version=new.number, build=row["build"])
         work.tell(f"has {new.version} already")
         return
@@ -361,6 +363,9 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
             f"its agent runs, but no other node of {membership.mesh} can reach it; open port {port}, TCP and UDP"
         )
         return
+    if _is_new(work):  # an upgrade has passed it on the host, which goes back by itself
+        work.step = "self-test"
+        await host.self_test()
     work.end("done")
     work.tell(f"alive in {membership.mesh} as {work.settings.name}, {new.version}")
 

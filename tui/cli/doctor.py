@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.process.home import Home, RunEntry, read_identity, read_secret
-from discovery.errors import LocalError, QuarterdeckError
+from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from tui.cli.common import Scope, colours, document, out, run, scoped
-from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
+    from tui.client.client import Client, Row
 
 Check = dict[str, Any]
 """`{"what", "ok": true|false|null, "text", "node"}`; null is a warning."""
@@ -32,6 +32,7 @@ MDNS_GROUP_IPV6 = "ff02::fb"
 CLOCK_LIMIT_MS = 30_000
 PAGES_AT_ONCE = 16
 """At most this many nodes are asked for their page at the same time."""
+SELF_TEST = "self-test"
 MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red")}
 OTHER_VARIABLES = frozenset(
     {
@@ -45,25 +46,32 @@ TOLD_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 
 
 @click.command()
+@click.option(
+    "--self-test",
+    is_flag=True,
+    help="Only have the agents of this machine start a harmless program, as at the end of `qd deploy`.",
+)
 @scoped()
-def doctor(scope: Scope) -> int:
+def doctor(scope: Scope, self_test: bool) -> int:
     """Check this machine and its nodes for common problems, and say how to fix each.
 
-    It checks ports, multicast, keys, operators, clock, disk, journal and version. With --via it checks only that
-    node.
+    It checks ports, multicast, keys, operators, clock, disk, journal and version, and shows the last self-test of
+    each host. With --via it checks only that node.
 
     \b
     Example:
       qd doctor
     """
-    return run(_doctor(scope))
+    return run(_doctor(scope, self_test))
 
 
-async def _doctor(scope: Scope) -> int:
+async def _doctor(scope: Scope, self_test: bool) -> int:
     from agent.process.build_id import fingerprint
 
     build = fingerprint()
-    if scope.via is not None:
+    if self_test:
+        checks = await _run_self_tests(scope)
+    elif scope.via is not None:
         asked = time.time()
         async with await scope.attach() as client:
             checks = await _told_by(client, asked)
@@ -75,6 +83,41 @@ async def _doctor(scope: Scope) -> int:
     else:
         out("\n".join(map(_line, checks)))
     return FAILED if wrong else OK
+
+
+async def _run_self_tests(scope: Scope) -> list[Check]:
+    """Has the nodes of this home run their self-test, or the one of --via."""
+    from tui.client.attach import no_agent_text
+    from tui.client.connect import BUSY_LIMIT_S, attach_entry
+
+    if scope.via is not None:
+        async with await scope.attach() as client:
+            return [await _run_self_test(client)]
+    checks = []
+    for entry in scope.home.running():
+        if scope.mesh in (None, entry.mesh):
+            async with await attach_entry(scope.home, entry, limit_s=BUSY_LIMIT_S) as client:
+                checks.append(await _run_self_test(client))
+    if not checks:
+        raise Fail(UNREACHABLE, no_agent_text(scope.home, "run this on the host that you want to test"))
+    return checks
+
+
+async def _run_self_test(client: Client) -> Check:
+    from tui.deploy.self_test_check import OLDER, self_test_verdict
+
+    try:
+        result = await client.self_test()
+    except Refused as why:
+        if why.code == "login":
+            raise Fail(USAGE, f"{client.name}: not a node of this machine; run this on its host") from why
+        if why.code != "unknown_method":
+            raise
+        return _check(SELF_TEST, *OLDER, client.name)
+    return {
+        **_check(SELF_TEST, *self_test_verdict(result, None), client.name),
+        "reason": result.get("reason"),
+    }
 
 
 async def _of_home(scope: Scope) -> list[Check]:
@@ -305,33 +348,42 @@ async def _told_by(client: Client, asked: float) -> list[Check]:
             for c in await client.checks()
             if c.get("what") != "clock"
         ]
-        checks += await _pythons(client)
+        checks += await _of_hosts(client)
     except QuarterdeckError as why:
         checks.append(_check("its own checks", None, f"not available: {why}", name))
     return checks
 
 
-async def _pythons(client: Client) -> list[Check]:
-    """Returns a warning for the hosts of the node's mesh whose agents need another Python."""
+async def _of_hosts(client: Client) -> list[Check]:
+    """Returns the last self-test of each host of the node's mesh, and a warning for those that need another Python."""
     from tui.deploy.python_builds import list_builds
-    from tui.deploy.python_check import python_problems
+    from tui.deploy.python_check import is_deploy_target, python_problems
+    from tui.deploy.self_test_check import OLDER, UNKNOWN, self_test_verdict
 
-    async def page(row: dict[str, Any]) -> dict[str, Any]:
+    async def own_page(row: Row) -> Row | None:
+        """Returns the page that the node itself has sent; None if it didn't answer."""
         async with few:
             try:
-                found = await client.node(row["id"])
-                python = found["node"].get("python")
-            except (QuarterdeckError, KeyError, TypeError, AttributeError):
-                return {**row, "python": None}
-        is_older = python is None and found.get("told_by") == row["name"]
-        return row if is_older else {**row, "python": python}
+                page = await client.node(row["id"])
+            except QuarterdeckError:
+                return None
+        return page if page.get("told_by") == row["name"] and isinstance(page.get("node"), dict) else None
 
-    few, builds = asyncio.Semaphore(PAGES_AT_ONCE), []
-    rows = await asyncio.gather(*(page(row) for row in await client.nodes(client.mesh)))
+    few, builds, here = asyncio.Semaphore(PAGES_AT_ONCE), [], socket.gethostname()
+    rows = sorted(await client.nodes(client.mesh), key=lambda row: str(row["name"]))
+    checks, with_python = [], []
+    for row, page in zip(rows, await asyncio.gather(*map(own_page, rows)), strict=True):
+        if page is None:
+            verdict = UNKNOWN
+        else:
+            python = page["node"].get("python")
+            with_python.append(row if python is None else {**row, "python": python})
+            verdict = self_test_verdict(page["self_test"], row.get("build")) if "self_test" in page else OLDER
+        if is_deploy_target(row, here) or (page or {}).get("self_test"):
+            checks.append(_check(SELF_TEST, *verdict, row["name"]))
     with contextlib.suppress(LocalError):  # `qd deploy` says more about a list that can't be read
         builds = await asyncio.to_thread(list_builds)
-    texts = python_problems(rows, builds, socket.gethostname())
-    return [_check("Python", None, text) for text in texts]
+    return [*checks, *(_check("Python", None, text) for text in python_problems(with_python, builds, here))]
 
 
 def _clock(hello: dict[str, Any], asked: float, took_s: float, name: str) -> list[Check]:

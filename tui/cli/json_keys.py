@@ -162,6 +162,7 @@ ANSWERS: dict[str, Answer] = {
                 "`state`, `since_ms`, `reason`, `deadline_ms`, `deadline_in_ms`, `left` (what still "
                 "runs), `by`, `op_id`"
             ),
+            "self_test": "its last self-test: `ok`, `reason`, `at_ms`, `build`; null if it has had none",
             "backpressure": "true if it has more to do than it can",
             "stats": "counters of its engine since its start, by name",
             "counters": "input that it refused or dropped since its start, by code",

@@ -290,6 +290,10 @@ class Client:
     async def checks(self) -> list[Row]:
         return _rows((await self.ask("doctor")).get("checks"))
 
+    async def self_test(self) -> Row:
+        """Has the agent start a harmless program, and returns the result. Only its own home may ask for that."""
+        return await self.ask("self_test")
+
     async def challenge(self, target: str) -> dict[str, Any]:
         """Returns `{"nonce","wall_ms","mesh","name","route"}` of the target, asked through this agent."""
         return as_map(await self.call("challenge", {"target": target}, OP_LIMIT_S))

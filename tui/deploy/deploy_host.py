@@ -227,8 +227,8 @@ class DeployHost:
         await self._order("join", token.encode() + b"\n", version=parcel.version, mesh=mesh)
 
     async def run(self, parcel: Bundle, settings: Settings) -> Mapping[str, Any]:
-        """Starts a version and returns its node's row. HostError if the node isn't alive in time; the version before
-        runs again then."""
+        """Starts a version and returns its node's row. HostError if the node isn't alive in time, or an upgrade
+        fails its self-test; the version before runs again then."""
         row: Mapping[str, Any] = await self._order(
             "run",
             version=parcel.version,
@@ -239,6 +239,10 @@ class DeployHost:
             tags=dict(settings.tags),
         )
         return row
+
+    async def self_test(self) -> None:
+        """Has the running agent start a harmless program. HostError if it can't."""
+        await self._order("self_test")
 
     async def leave(self, leaves: bool) -> None:
         """Tells a drain to leave adopted services running, or no longer."""

@@ -40,6 +40,8 @@ TRIAL_S = 30.0
 """Time for a new version to come alive."""
 FIRST_S = 60.0
 """The same for a first installation, where there is no version to go back to."""
+SELF_TEST_TRIES = 3
+"""An agent that has just started may be too busy to answer."""
 OTHERS_S = 120.0
 """Time to wait for another deployment of this host."""
 UP = ("alive", "degraded", "draining")
@@ -172,8 +174,8 @@ class Here:
                 raise Trouble(last(asked.stderr) or f"qd join: exit {asked.returncode}")
 
     def run(self, _: Any) -> Order:
-        """Runs a version as the service with the order's settings, and goes back if the node isn't alive in time. A
-        separate process does this, so that it survives a lost connection."""
+        """Runs a version as the service with the order's settings, and goes back if the node isn't alive in time or
+        fails its self-test. A separate process does this, so that it survives a lost connection."""
         reading, writing = os.pipe()
         child = os.fork()
         if child == 0:
@@ -205,6 +207,12 @@ class Here:
             raise Trouble(answer["failed"])
         done: Order = answer["done"]
         return done
+
+    def self_test(self, _: Any) -> None:
+        """Has the running agent start a harmless program. Trouble if it can't."""
+        with Alone(self):
+            if why := self.self_test_failure(read(self.record_file) or {}):
+                raise Trouble(why)
 
     def leave(self, _: Any) -> Order:
         """Tells the following drain to leave the host's own services running (`adoption.LEAVING_FILE`), or
@@ -288,6 +296,11 @@ class Here:
             why = why or f"the agent was not alive within {TRIAL_S:g} s{self.last_words()}"
             self.back()
             raise Trouble(f"{why}; went back to {before}")
+        if why := self.self_test_failure(record):
+            self.back(restart=True)
+            if found["build"] == was["row"]["build"]:
+                self.self_test_failure(was)  # or `qd doctor` would take the failure for that of what runs now
+            raise Trouble(f"the self-test failed: {why}; went back to {before}")
         write(self.record_file, {**record, "row": found})
         self.settled()
         for folder in (self.code / "versions").iterdir():
@@ -326,8 +339,29 @@ class Here:
             time.sleep(0.3)
         return None
 
-    def back(self) -> None:
-        """Restores the version before. Restarts nothing if that one never stopped; otherwise its daemons go on."""
+    def self_test_failure(self, record: Order) -> str:
+        """Returns why the running agent fails its self-test; empty if it passes, or is of a version that has none."""
+        words = ("doctor", "--self-test", "--json", "--mesh", record["mesh"], "--via", record["name"])
+        for _ in range(SELF_TEST_TRIES):
+            asked = self.qd(str(self.version()), *words)
+            if "No such option" in asked.stderr:
+                say(step="this version has no self-test")
+                return ""
+            try:
+                (check,) = json.loads(asked.stdout)["checks"]
+            except (ValueError, KeyError, TypeError):
+                time.sleep(1.0)
+            else:
+                return (
+                    ""
+                    if check["ok"]
+                    else f"the agent can't run commands: {check.get('reason') or check['text']}"
+                )
+        return last(asked.stderr) or f"qd doctor: exit {asked.returncode}"
+
+    def back(self, restart: bool = False) -> None:
+        """Restores the version before. Restarts nothing if that one never stopped; otherwise its daemons go on.
+        `restart`: the new version is known to run. Its build may be the same, as with only another Python."""
         trial = read(self.trial_file)
         if trial is None:
             return
@@ -335,7 +369,7 @@ class Here:
         self.point(trial["version"])
         self.keeper.install(record["unit"])
         row = self.row(record)
-        if row is None or row["state"] not in UP or row["build"] != record["row"]["build"]:
+        if restart or row is None or row["state"] not in UP or row["build"] != record["row"]["build"]:
             self.keeper.kill()  # a goodbye would end its daemons
             time.sleep(0.5)
             self.keeper.restart()

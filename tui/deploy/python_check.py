@@ -13,6 +13,11 @@ NAMED = 10
 """At most this many hosts are named."""
 
 
+def is_deploy_target(row: Mapping[str, Any], here: str) -> bool:
+    """Returns True for a node on a server other than this machine, whose hostname is `here`."""
+    return row["kind"] != CONSOLE and not row.get("workstation") and row.get("host") not in (None, here)
+
+
 def python_problems(rows: Iterable[Mapping[str, Any]], builds: Sequence[Build], here: str) -> list[str]:
     """Returns a sentence for the hosts whose Python an upgrade of their system may replace, and one for those with an older
     Python than `builds` has. `here` is the hostname of this machine, which is not deployed to."""
@@ -21,7 +26,7 @@ def python_problems(rows: Iterable[Mapping[str, Any]], builds: Sequence[Build], 
         newest[build.version[1]] = max(build.version, newest.get(build.version[1], ()))
     systems, older = [], []
     for row in rows:
-        if row["kind"] == CONSOLE or row.get("workstation") or row.get("host") in (None, here):
+        if not is_deploy_target(row, here):
             continue
         python = row.get("python", {"bundled": False})  # an older agent doesn't tell, and was given none
         if python is None:  # it didn't answer

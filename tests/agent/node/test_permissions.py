@@ -99,6 +99,7 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("machine", "inventory", "ages"), MEMBER),
     **dict.fromkeys(("unconfirmed", "orders"), PEOPLE),
     "arrive": set(),  # of a gateway that is a member by gossip, which nobody here is
+    "self_test": {"home"},
     "admission": {"newcomer"},
     "join": {"newcomer"},
     "knock": {"holder of the mesh's key"},

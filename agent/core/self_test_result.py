@@ -1,0 +1,26 @@
+"""The result of a node's self-test, and its file in the node's folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+SELF_TEST_FILE = "self-test.json"
+
+
+class SelfTestResult(msgspec.Struct, frozen=True):
+    """Outcome of one self-test. `reason` is None if it passed; `build` is that of the agent that ran it."""
+
+    ok: bool
+    reason: str | None
+    at_ms: int
+    build: str
+
+
+def last_self_test(folder: Path) -> SelfTestResult | None:
+    """Returns the last result of the node with this folder; None if there is none that can be read."""
+    try:
+        return msgspec.json.decode((folder / SELF_TEST_FILE).read_bytes(), type=SelfTestResult)
+    except (OSError, ValueError, msgspec.MsgspecError):
+        return None
