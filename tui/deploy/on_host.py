@@ -28,6 +28,7 @@ from typing import IO, Any
 from tui.deploy.agent_service import Loop, Systemd, put, ran, read
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
 from tui.deploy.host_facts import RECORD, others, unknown_certificates
+from tui.deploy.needrestart import exempt_agent, remove_exemption
 
 MARK = "quarterdeck "
 NOEXEC = "its file system is mounted noexec, so no program runs from there; mount it with exec"
@@ -42,6 +43,8 @@ FIRST_S = 60.0
 """The same for a first installation, where there is no version to go back to."""
 SELF_TEST_TRIES = 3
 """An agent that has just started may be too busy to answer."""
+FULL_BYTES = 2**20
+"""A disk with less free space counts as full."""
 OTHERS_S = 120.0
 """Time to wait for another deployment of this host."""
 UP = ("alive", "degraded", "draining")
@@ -138,29 +141,15 @@ class Here:
             if target.is_dir():
                 return
             new = versions / f".{target.name}"
-            interpreter = Path(self.order["python"]["path"])
-            site = new / "lib" / "python{}.{}".format(*self.order["python"]["version"]) / "site-packages"
-            site.mkdir(parents=True)
-            (new / "bin").mkdir()
-            with tarfile.open(fileobj=payload, mode="r|gz") as archive:
-                if hasattr(tarfile, "data_filter"):
-                    archive.extraction_filter = tarfile.data_filter
-                archive.extractall(site)
-            settings = f"home = {interpreter.parent}\ninclude-system-site-packages = false\n"
-            (new / "pyvenv.cfg").write_text(settings, encoding="utf-8")
-            for name in ("python3", "python"):
-                (new / "bin" / name).symlink_to(interpreter)
-            for name, module in self.order["programs"].items():
-                begin = first_lines(self.current / "bin" / "python3")
-                program = new / "bin" / name
-                text = f"{begin}\nimport sys\n\nfrom {module} import main\n\nsys.exit(main())\n"
-                program.write_text(text, encoding="utf-8")
-                program.chmod(0o755)
-            if file := unknown_certificates(new / "bin" / "python3"):
-                text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
-                (site / "sitecustomize.py").write_text(text, encoding="utf-8")
-            os.sync()  # a name that is there after a power cut stands for a version that is whole
-            new.rename(target)
+            try:
+                self.unpack(payload, new)
+                os.sync()  # a name that is there after a power cut stands for a version that is whole
+                new.rename(target)
+            except OSError:
+                self.discard(new)
+                raise
+            finally:
+                shutil.rmtree(new, ignore_errors=True)
 
     def join(self, payload: IO[bytes]) -> None:
         """Joins a mesh. The token comes on stdin, so it appears in no command line and in no file."""
@@ -186,10 +175,11 @@ class Here:
             answer: Order
             try:
                 with Alone(self, mend=True):
-                    if self.config() != self.wanted_config():
-                        put(self.config_file, self.wanted_config())
-                    self.offer_command()
-                    answer = {"done": self.tried() if self.has_run() else self.begun()}
+                    try:
+                        self.configure()
+                        answer = {"done": self.tried() if self.has_run() else self.begun()}
+                    finally:
+                        self.make_room()
             except Trouble as why:
                 answer = {"failed": str(why)}
             except Exception as why:
@@ -238,6 +228,7 @@ class Here:
             unlink_command(self.code, self.commands)
             if not self.order["user"]:
                 remove_group(self.code)
+                remove_exemption()
             say(step="deleting code, state and keys")
             for folder in (self.home, self.code):
                 if folder.is_dir():
@@ -250,6 +241,46 @@ class Here:
             ):
                 forsake(folder, Path(self.order["folder"]))
         return {"there": True}
+
+    # --- files of a version
+
+    def unpack(self, payload: IO[bytes], new: Path) -> None:
+        """Makes a virtual environment in `new` with the packages of the archive."""
+        interpreter = Path(self.order["python"]["path"])
+        site = new / "lib" / "python{}.{}".format(*self.order["python"]["version"]) / "site-packages"
+        site.mkdir(parents=True)
+        (new / "bin").mkdir()
+        with tarfile.open(fileobj=payload, mode="r|gz") as archive:
+            if hasattr(tarfile, "data_filter"):
+                archive.extraction_filter = tarfile.data_filter
+            archive.extractall(site)
+        settings = f"home = {interpreter.parent}\ninclude-system-site-packages = false\n"
+        (new / "pyvenv.cfg").write_text(settings, encoding="utf-8")
+        for name in ("python3", "python"):
+            (new / "bin" / name).symlink_to(interpreter)
+        for name, module in self.order["programs"].items():
+            begin = first_lines(self.current / "bin" / "python3")
+            program = new / "bin" / name
+            text = f"{begin}\nimport sys\n\nfrom {module} import main\n\nsys.exit(main())\n"
+            program.write_text(text, encoding="utf-8")
+            program.chmod(0o755)
+        if file := unknown_certificates(new / "bin" / "python3"):
+            text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
+            (site / "sitecustomize.py").write_text(text, encoding="utf-8")
+
+    def discard(self, folder: Path) -> None:
+        """Removes a version that the disk can't take, and the Python that an upgrade has brought for it."""
+        shutil.rmtree(folder, ignore_errors=True)
+        if self.has_run():
+            self.forget_pythons()
+
+    def make_room(self) -> None:
+        """Removes the ordered version if it doesn't run and the disk is full: it has fitted, but its compiled files have
+        taken the rest."""
+        ordered = self.order["version"]
+        unused = ordered != self.version() and not self.trial_file.exists()
+        if unused and shutil.disk_usage(self.code).free < FULL_BYTES:
+            self.discard(self.code / "versions" / ordered)
 
     # --- trying a version
 
@@ -380,6 +411,17 @@ class Here:
         self.keeper.guard(None, self.current)
         if self.trial_file.exists():
             self.trial_file.unlink()
+
+    def configure(self) -> None:
+        """Sets up what the agent needs on the host besides its code and unit."""
+        if self.config() != self.wanted_config():
+            put(self.config_file, self.wanted_config())
+        self.offer_command()
+        if not self.order["user"]:
+            try:
+                exempt_agent()
+            except OSError as why:
+                say(step=f"needrestart may restart the agent and its daemons: {why.filename}: {why.strerror}")
 
     def offer_command(self) -> None:
         """Lets those who log in here use `qd`. The agent runs all the same if that fails."""

@@ -1,7 +1,7 @@
 """Builds the archive for a host: Quarterdeck and its requirements, from the local installation or from wheels.
 
 Each package comes from the first source that has one for the host: the folder of --wheels, this installation, the
-cache of earlier downloads, the package index.
+cache of earlier downloads, the package index. The last two give the version that is installed here.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ import io
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from email.parser import HeaderParser
 from functools import partial
 from pathlib import Path
-from shutil import which
 
 from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
@@ -114,8 +114,10 @@ def gathered(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, P
     here = [(package, machine.runs(tags, own)) for package, tags in _installed(sys.path)]
     versions = {package.name: package.version for package, _ in here}
     given = _wheels(wheels, machine) if wheels is not None else []
+    asked: set[str] = set()
     while True:
-        fetched = [package for package, _ in _installed([str(cache)])]
+        cached = (package for package, _ in _installed([str(cache)]))
+        fetched = [each for each in cached if versions.get(each.name, each.version) == each.version]
         offers = [*given, *(package for package, runs in here if runs), *fetched]
         found, missing = _collected(machine, offers)
         if not missing:
@@ -125,7 +127,21 @@ def gathered(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, P
             raise LocalError(
                 f"{wheels}: no wheel for {machine} of {', '.join(wanted)}; put them there, or leave out --wheels"
             )
+        if again := asked.intersection(wanted):
+            raise LocalError(
+                f"packages for {machine}: the download of {', '.join(sorted(again))} doesn't meet Quarterdeck's "
+                "requirements; install Quarterdeck on this machine again"
+            )
+        asked.update(wanted)
+        _forget(missing, cache)
         _fetch(wanted, machine, cache)
+
+
+def _forget(names: Collection[str], cache: Path) -> None:
+    """Removes the records of these packages from the cache. pip replaces their files, but leaves an older record."""
+    for record in cache.glob("*.dist-info"):
+        if canonicalize_name(record.name.partition("-")[0]) in names:
+            shutil.rmtree(record)
 
 
 def _collected(machine: Platform, offers: Sequence[Package]) -> tuple[dict[str, Package], dict[str, str]]:
@@ -242,7 +258,7 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
     """Downloads wheels for that platform with this environment's installer, and unpacks them."""
     python = f"{machine.python[0]}.{machine.python[1]}"
     only = ["--no-deps", "--only-binary", ":all:", "--python-version", python, "--target", str(cache)]
-    uv = next((str(p) for p in (Path(sys.executable).with_name("uv"),) if p.exists()), which("uv"))
+    uv = next((str(p) for p in (Path(sys.executable).with_name("uv"),) if p.exists()), shutil.which("uv"))
     if importlib.util.find_spec("pip") is not None:
         platforms = [word for name in machine.platforms for word in ("--platform", name)]
         command = [

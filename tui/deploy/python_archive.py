@@ -118,7 +118,9 @@ def _pack(source: Path, store: Path, digest: str) -> PythonArchive:
     while program is not None and isinstance(program[1], str):
         name = os.path.normpath(PurePosixPath(name).parent / program[1])
         program = files.get(name)
-    library = next((name for name in files if re.fullmatch(r"lib/python3\.\d+/os\.py", name)), None)
+    libraries = [each for each in files if re.fullmatch(r"lib/python3\.\d+/os\.py", each)]
+    own = f"lib/{PurePosixPath(name).name}/os.py"
+    library = own if own in libraries else max(libraries, key=lambda each: (len(each), each), default=None)
     if program is None or library is None:
         raise LocalError(f"{source}: has no python/bin/python3 with its library; {LAYOUT}")
     binary, folder = program[1], library.removesuffix("/os.py")
@@ -189,9 +191,11 @@ def _files_of_folder(source: Path) -> Iterator[Entry]:
 
 
 def _below(top: Path) -> Iterable[Path]:
-    """Returns the files that a Python consists of. The folder may be one like /usr, which has many others."""
+    """Returns the files that a Python consists of. The folder may be one like /usr, which has many others.
+    A second name of the library is left out, such as the link `python3.1` that conda makes to `python3.11`."""
     found = [*top.glob("bin/python3*"), *top.glob("lib/*.so*"), *top.glob("include/python3.*/patchlevel.h")]
-    return [*found, *(path for library in top.glob("lib/python3.*") for path in library.rglob("*"))]
+    libraries = [path for path in top.glob("lib/python3.*") if path.resolve().name == path.name]
+    return [*found, *(path for library in libraries for path in library.rglob("*"))]
 
 
 def _files_of_archive(source: Path) -> Iterator[Entry]:

@@ -24,7 +24,7 @@ from agent.process.event_log import plain
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import Addr, addr_text
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
-from tui.deploy import agent_service, host_command, host_facts, on_host
+from tui.deploy import agent_service, host_command, host_facts, needrestart, on_host
 from tui.deploy.login_key import LoginKey, find_login_key, without_debug
 
 DESTINATION = re.compile(r"(?:([^@\s-][^@\s]*)@)?([^@\s-][^@\s]*)")
@@ -115,7 +115,7 @@ def _program() -> tuple[int, bytes]:
     """Returns the program for the host, and the length of its loader, which the first command reads."""
     texts = {
         module.__name__: Path(str(module.__file__)).read_bytes()
-        for module in (agent_service, host_command, host_facts, on_host)
+        for module in (agent_service, host_command, host_facts, needrestart, on_host)
     }
     loader = LOADER.format(modules=[(name, len(text)) for name, text in texts.items()]).encode()
     return len(loader), loader + b"".join(texts.values())

@@ -3,6 +3,7 @@ unit."""
 
 from __future__ import annotations
 
+import importlib.metadata
 import io
 import os
 import socket
@@ -21,10 +22,12 @@ from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
+from tests.needs import small_disk
+from tests.tui.deploy.python_mirror import archive_of
 from tui.cli.deploy import _plan
 from tui.cli.host_tasks import HostTask
 from tui.cli.undeploy import _report_nothing
-from tui.deploy import host_facts
+from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop
 from tui.deploy.deploy_host import DeployHost, Settings, node_name
 from tui.deploy.host_scripts import ssh_port
@@ -152,7 +155,7 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     more = {"version": parcel.version, "programs": {"qd": "tui.cli"}}
     assert "incomplete" in here.order("put", data[: len(data) // 2], **more)["failed"]
     folder = tmp_path / "code" / "versions" / parcel.version
-    assert not folder.exists()
+    assert not [*folder.parent.iterdir()]
     assert here.order("put", data, **more) == {"done": None}
     if os.geteuid() == 0:
         for path in (here.code, *here.code.rglob("*")):
@@ -168,6 +171,44 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
         assert not [name for name in file.getnames() if "__pycache__" in name or name.startswith(("/", ".."))]
     assert here.order("remove") == {"done": {"there": True}}
     assert not (tmp_path / "code").exists()
+
+
+def test_upgrade_without_room_leaves_neither_its_part_nor_its_python(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "disk", "1m") as disk:
+        here = LocalHost(disk)
+        for folder in ("versions/1-a/bin", "python/old/bin", "python/new/bin"):
+            (here.code / folder).mkdir(parents=True)
+        (here.code / "versions/1-a/bin/python3").symlink_to(here.code / "python/old/bin/python3")
+        (here.code / "python/old/bin/python3").touch()
+        (here.code / "current").symlink_to("versions/1-a")
+        (here.code / host_facts.RECORD).write_text('{"row": {"id": "1"}}')
+        data = archive_of({"large": bytes(2 << 20)})
+        assert "make room" in here.order("put", data, version="2-b", programs={})["failed"]
+        assert sorted(path.name for path in here.code.glob("[pv]*/*")) == ["1-a", "old"]
+
+
+def test_host_of_another_processor_gets_the_versions_that_are_installed_here(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install(name: str, version: str) -> None:
+        (record := tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (record / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+
+    def fetch(wanted: list[str], *_: object) -> None:
+        asked.extend(wanted)
+        for text in wanted:
+            name, _equals, version = text.partition("==")
+            install(name.replace("-", "_"), version)
+
+    asked: list[str] = []
+    monkeypatch.setattr(packages, "_fetch", fetch)
+    other = Platform((3, 11), "riscv64", ("glibc", 2, 36))
+    install("msgspec", "999.0")
+    found = gathered(other, tmp_path, None)
+    assert found["msgspec"].version == importlib.metadata.version("msgspec")
+    assert len([*tmp_path.glob("msgspec-*")]) == 1
+    asked.clear()
+    assert gathered(other, tmp_path, None).keys() == found.keys() and not asked
 
 
 def node(name: str, **more: str | bool) -> dict[str, object]:

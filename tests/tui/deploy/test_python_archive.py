@@ -143,6 +143,7 @@ def test_python_is_packed_without_what_no_agent_needs(tmp_path: Path, kind: str)
     if kind != "archive":
         with tarfile.open(source) as archive:
             archive.extractall(tmp_path / "there")
+        (tmp_path / "there/python/lib/python3.1").symlink_to("python3.13")  # as conda makes it
         source = tmp_path / "there" / ("python" if kind == "python folder" else "")
     found = python_from(source, Home.open(tmp_path / "home"))
     assert (found.number, found.arch, found.libc) == ("3.13.2", "aarch64", "musl")
