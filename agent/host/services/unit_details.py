@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agent.core.spec.unit_names import SUFFIX
 from agent.host.services.service import unit_reason
 from agent.host.services.systemd_dbus import SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
@@ -32,8 +33,26 @@ async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None
     """
     (file_state,) = await manager.get_all(path, "Unit.UnitFileState")
     if file_state in BY_OTHERS:
-        return any(await manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy"))
+        return await _is_wanted_at_boot(manager, path, set())
     return file_state == "enabled" if file_state else None
+
+
+async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[str]) -> bool:
+    """Returns True if a target, a device or an enabled service pulls a unit in, also through other services.
+
+    A scope doesn't outlast a boot. The scope of a login wants `user@UID.service`, which requires `user-runtime-dir@`.
+    """
+    wanted_by, required_by = await manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy")
+    names = {name for name in (*wanted_by, *required_by) if not name.endswith(".scope")} - seen
+    if any(not name.endswith(SUFFIX) for name in names):
+        return True
+    seen |= names
+    for name in sorted(names):
+        other = await manager.load_unit(name)
+        (state,) = await manager.get_all(other, "Unit.UnitFileState")
+        if state == "enabled" or (state in BY_OTHERS and await _is_wanted_at_boot(manager, other, seen)):
+            return True
+    return False
 
 
 class UnitOutput(NamedTuple):

@@ -67,6 +67,36 @@ def test_start_names_the_condition_and_stop_names_what_starts_it_again(
     run_scene(socket_folder, monkeypatch, scene)
 
 
+@needs("dbus-daemon")
+def test_unit_without_install_section_starts_with_the_host_only_if_what_wants_it_does(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    units: dict[str, tuple[str, list[str], bool]] = {
+        "user@1000": ("static", ["session-4.scope"], False),
+        "user-runtime-dir@1000": ("static", ["user@1000.service"], False),
+        "sshd@3-10.0.0.1:22": ("static", [], False),
+        "run-u7": ("transient", [], False),
+        "by-hand": ("disabled", [], False),
+        "helper": ("static", ["run-u7.service", "by-hand.service"], False),
+        "hen": ("static", ["egg.service"], False),
+        "egg": ("static", ["hen.service"], False),
+        "nfs": ("enabled", [], True),
+        "mountd": ("static", ["session-4.scope", "nfs.service"], True),
+        "idmapd": ("static", ["mountd.service"], True),
+        "ifup@eth0": ("static", ["sys-subsystem-net-devices-eth0.device"], True),
+    }
+
+    async def check(there: FakeSystemd) -> None:
+        for name, (state, wanted_by, _) in units.items():
+            there.add(f"{name}.service", UnitFileState=state, WantedBy=wanted_by)
+        rows, _ = await SystemdServices(dict).rows(True)
+        assert {row.name: row.enabled for row in rows} == {
+            f"{name}.service": starts for name, (_, _, starts) in units.items()
+        }
+
+    run_scene(socket_folder, monkeypatch, check)
+
+
 def test_missing_bus_of_a_user_is_noted_with_its_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
