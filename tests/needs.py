@@ -5,7 +5,7 @@
     with small_disk(tmp_path / "d", "4m"):  # a file system that can be filled
 
 If `CI` is set, a missing program fails the test instead, so that no test is skipped unnoticed. `python -m tests.needs`
-lists the packages that `make test` lacks.
+lists the packages that `make test` and `make hosts` lack.
 """
 
 from __future__ import annotations
@@ -38,13 +38,17 @@ PACKAGES = {
     "tmux": "tmux",
 }
 """The Debian package of each program that `make test` can use."""
-SOAK_PACKAGES = {
+HOSTS_PACKAGES = {
     "debootstrap": "debootstrap",
+    "findmnt": "util-linux",
     "nsenter": "util-linux",
-    "prometheus": "prometheus",
     "systemd-nspawn": "systemd-container",
 }
+"""The Debian packages of the programs that only `make hosts` uses."""
+SOAK_PACKAGES = {"prometheus": "prometheus"}
 """The Debian packages of the programs that only `make soak` uses."""
+UNPACKAGED = {"micromamba": "install micromamba, from conda-forge"}
+"""Programs that Debian doesn't have, and how to get them."""
 
 needs = pytest.mark.needs
 
@@ -64,9 +68,10 @@ def need(*programs: str, root: bool = False) -> None:
     if not lacking:
         return
     reason = f"needs {', '.join(lacking)}"
-    if missing:
-        packages = PACKAGES | SOAK_PACKAGES
-        reason += f": apt install {' '.join(sorted({packages[program] for program in missing}))}"
+    reason += "".join(f"; {UNPACKAGED[program]}" for program in missing if program in UNPACKAGED)
+    packages = PACKAGES | HOSTS_PACKAGES | SOAK_PACKAGES
+    if names := {packages[program] for program in missing if program not in UNPACKAGED}:
+        reason += f": apt install {' '.join(sorted(names))}"
     if missing and os.environ.get("CI"):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)
@@ -102,4 +107,5 @@ def summary(reasons: Iterable[str]) -> str:
 
 
 if __name__ == "__main__":
-    print(*sorted({package for program, package in PACKAGES.items() if find(program) is None}))
+    wanted = PACKAGES | HOSTS_PACKAGES
+    print(*sorted({package for program, package in wanted.items() if find(program) is None}))

@@ -1,8 +1,7 @@
 """Boots real Debian hosts for tests, each with its own systemd and sshd, in a network without a way to the outside.
 
-A host is a systemd-nspawn container on an overlay. All hosts share one template below /var/tmp, which debootstrap
-creates once (2 min). The hosts are like a fresh Debian, without pip and python3-venv. The folder `upper` holds every
-file that was written on a host.
+A host is a systemd-nspawn container on an overlay of the template that all share. The folder `upper` holds every file that
+was written on a host. The user `ann` is logged in from the time a test switches a host on until it goes down.
 """
 
 from __future__ import annotations
@@ -11,46 +10,19 @@ import contextlib
 import os
 import shutil
 import subprocess
-import sysconfig
 import time
 from pathlib import Path
 
 import psutil
 
-from tests.needs import need
+from tests.fleet.harness import wait_for
+from tests.hosts.downloads import debian_template, run
 
-TEMPLATES = Path(os.environ.get("QD_TEST_HOSTS", "/var/tmp/quarterdeck-hosts"))
-PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,iproute2,procps,python3,sudo"
-TOOLS = ("systemd-nspawn", "debootstrap", "ssh", "ip", "nsenter")
 BOOT_S = 120.0
-
-
-def need_hosts() -> None:
-    """Skips the test, with the reason, if such hosts can't be created."""
-    need(*TOOLS, root=True)
-
-
-def debian_template(suite: str, more: str = "") -> Path:
-    """Returns the folder with the Debian template for hosts of `suite` (bookworm: Python 3.11, trixie: 3.13), with `more`
-    packages. Creates it if needed."""
-    name = "-".join([suite, *more.split(",")] if more else [suite])
-    folder, ready = TEMPLATES / name, TEMPLATES / f"{name}.ready"
-    if not ready.exists():
-        shutil.rmtree(folder, ignore_errors=True)
-        TEMPLATES.mkdir(parents=True, exist_ok=True)
-        subprocess.run(
-            [
-                "debootstrap",
-                "--variant=minbase",
-                f"--include={PACKAGES}{more and f',{more}'}",
-                suite,
-                str(folder),
-            ],
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
-        ready.touch()
-    return folder
+USER = "ann"
+ADD_USER = (
+    f"id {USER} || {{ useradd -m -s /bin/bash {USER} && cp -r ~/.ssh ~{USER} && chown -R {USER}: ~{USER}; }}"
+)
 
 
 class NspawnHost:
@@ -65,16 +37,25 @@ class NspawnHost:
             path.mkdir(parents=True)
         layers = f"lowerdir={template},upperdir={self.upper},workdir={self.folder / 'work'}"
         subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, self.root], check=True)
-        self._write("etc/hostname", f"{name}\n")
-        self._write("etc/machine-id", "")
-        self._write("root/.ssh/authorized_keys", (network.folder / "key.pub").read_text())
+        self.write("etc/hostname", f"{name}\n")
+        self.write("etc/machine-id", "")
+        self.write("etc/resolv.conf", "")
+        self.write("root/.ssh/authorized_keys", (network.folder / "key.pub").read_text())
         net = f"[Match]\nName=host0\n[Network]\nAddress={self.addr}/24\nGateway=10.98.0.1\n"
-        self._write("etc/systemd/network/10.network", net)
+        self.write("etc/systemd/network/10.network", net)
         wants = self.root / "etc/systemd/system/multi-user.target.wants/systemd-networkd.service"
         wants.symlink_to("/lib/systemd/system/systemd-networkd.service")
+        for link in self.root.glob("etc/systemd/system/*.wants/podman*"):
+            link.unlink()  # Podman fails within a container, unless a test sets it up
+        # All hosts see the load of the machine that runs the tests, which is no trouble of theirs.
+        self.write(
+            "etc/systemd/system.conf.d/tests.conf", "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100\n"
+        )
         self._keeper: subprocess.Popen[bytes] | None = None
+        self._login: subprocess.Popen[bytes] | None = None
 
-    def _write(self, name: str, text: str) -> None:
+    def write(self, name: str, text: str) -> None:
+        """Writes a file of the host. `name` is relative to its root."""
         path = self.root / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
@@ -86,9 +67,14 @@ class NspawnHost:
         boot = (
             f"systemd-nspawn --boot --system-call-filter='@keyring bpf' --network-bridge=br0 -D {self.root} "
         )
-        boot += f"--machine={self.network.name}-{self.number} --register=no --keep-unit"
+        boot += f"--machine={self.network.name}-{self.number} --register=no --keep-unit --resolv-conf=off"
         log_file = self.folder / "console.log"
-        again = f"while {boot}; grep -q 'is being rebooted' {log_file}; do : >{log_file}; done"
+        # In one cgroup, the systemd of one host would take the units of another for its own.
+        cgroup = self.network.cgroup / str(self.number)
+        _remove_cgroup(cgroup)
+        cgroup.mkdir(parents=True, exist_ok=True)
+        again = f"echo $$ >{cgroup}/cgroup.procs; "
+        again += f"while {boot}; grep -q 'is being rebooted' {log_file}; do : >{log_file}; done"
         self._keeper = subprocess.Popen(
             self.network.inside("sh", "-c", again),
             stdin=subprocess.DEVNULL,
@@ -99,12 +85,23 @@ class NspawnHost:
         )
 
     def wait(self) -> NspawnHost:
-        """Waits until ssh reaches the host."""
+        """Waits until ssh reaches the host, and logs the user in."""
         end = time.monotonic() + BOOT_S
-        while self.ssh("true").returncode:
+        while self.ssh(f"test ! -e /run/nologin && {{ {ADD_USER}; }}").returncode:
             assert time.monotonic() < end, (self.folder / "console.log").read_text(errors="replace")[-2000:]
-            time.sleep(0.3)
+            time.sleep(0.5)
+        self._log_out()
+        self._login = subprocess.Popen(
+            self.ssh_command("cat", USER), stdin=subprocess.PIPE, stderr=subprocess.DEVNULL
+        )
+        wait_for(lambda: self.ssh(f"pgrep -xu {USER} cat").stdout, f"{USER} is logged in", BOOT_S)
         return self
+
+    def _log_out(self) -> None:
+        if self._login is not None:
+            self._login.kill()
+            self._login.communicate()
+            self._login = None
 
     @property
     def off(self) -> bool:
@@ -112,6 +109,7 @@ class NspawnHost:
 
     def unplug(self) -> None:
         """Ends all its processes at once, like a power failure."""
+        self._log_out()
         if self._keeper is not None:
             all_of_it = psutil.Process(self._keeper.pid).children(recursive=True)
             self._keeper.kill()
@@ -122,15 +120,25 @@ class NspawnHost:
             self._keeper.wait()
             self._keeper = None
 
+    def ssh_command(self, command: str, user: str = "root", *options: str) -> list[str]:
+        """Returns the command line that runs a shell command on the host."""
+        return self.network.inside("ssh", *self.network.ssh_words, *options, f"{user}@{self.addr}", command)
+
     def ssh(self, command: str, user: str = "root") -> subprocess.CompletedProcess[str]:
-        words = ["ssh", *self.network.ssh_words, f"{user}@{self.addr}", command]
         return subprocess.run(
-            self.network.inside(*words), capture_output=True, text=True, stdin=subprocess.DEVNULL
+            self.ssh_command(command, user), capture_output=True, text=True, stdin=subprocess.DEVNULL
         )
+
+    def output(self, command: str, user: str = "root") -> str:
+        """Returns the output of a shell command that has to succeed."""
+        done = self.ssh(command, user)
+        assert done.returncode == 0, f"{self.name}: {command}: {done.stdout}{done.stderr}"
+        return done.stdout
 
     def close(self) -> None:
         self.unplug()
-        subprocess.run(["umount", self.root], check=False)
+        if subprocess.run(["umount", self.root]).returncode == 0:
+            shutil.rmtree(self.upper)
 
 
 class HostNetwork:
@@ -140,8 +148,7 @@ class HostNetwork:
         self.folder = folder
         self.name = f"qd{os.getpid()}"
         self.machines: list[NspawnHost] = []
-        self.settings: dict[str, str] = {}
-        """Further environment variables for `qd`."""
+        self.cgroup = Path(run("findmnt", "-nt", "cgroup2", "-o", "TARGET").split()[0]) / self.name
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key"], check=True)
         subprocess.run(["ip", "netns", "add", self.name], check=True)
         for words in (
@@ -153,51 +160,37 @@ class HostNetwork:
             subprocess.run(self.inside("ip", *words.split()), check=True)
 
     @property
-    def options(self) -> list[str]:
-        """Returns the values for `ssh -o`."""
-        known = self.folder / "known_hosts"
-        return [
+    def ssh_words(self) -> list[str]:
+        """Returns the options with which the tests themselves log in."""
+        options = (
             f"IdentityFile={self.folder / 'key'}",
             "StrictHostKeyChecking=no",
-            f"UserKnownHostsFile={known}",
-        ]
-
-    @property
-    def ssh_words(self) -> list[str]:
-        more = ["LogLevel=ERROR", "ConnectTimeout=3", "BatchMode=yes"]
-        return [word for option in (*self.options, *more) for word in ("-o", option)]
+            "UserKnownHostsFile=/dev/null",
+            "KexAlgorithms=curve25519-sha256",  # a tenth of the default's processor time
+            "LogLevel=ERROR",
+            "ConnectTimeout=10",
+            "BatchMode=yes",
+        )
+        return ["-F", "/dev/null", *(word for option in options for word in ("-o", option))]
 
     def inside(self, *words: str) -> list[str]:
         """Returns the command that runs `words` on this machine, in the hosts' network."""
         return ["nsenter", f"--net=/run/netns/{self.name}", *words]
 
-    def up(self, *names: str, suite: str = "bookworm", more: str = "") -> list[NspawnHost]:
-        """Boots a host for each name, all at the same time. `more`: Debian packages, separated by commas."""
+    def up(self, *names: str) -> list[NspawnHost]:
+        """Boots a host for each name, all at the same time. All hosts know each other by name."""
         first = len(self.machines) + 1
-        template = debian_template(suite, more)
-        new = [NspawnHost(self, number, template, name) for number, name in enumerate(names, first)]
+        new = [NspawnHost(self, number, debian_template(), name) for number, name in enumerate(names, first)]
         self.machines += new
+        known = "".join(f"{machine.addr} {machine.name}\n" for machine in self.machines)
+        for machine in self.machines:
+            machine.write("etc/hosts", f"127.0.0.1 localhost\n{known}")
         for machine in new:
             machine.begin()
         return [machine.wait() for machine in new]
 
-    def qd(self, *words: str, home: Path, timeout_s: float = 300.0) -> subprocess.CompletedProcess[str]:
-        """Runs `qd` on this machine, in the hosts' network."""
-        process = self.begin(*words, home=home)
-        out, err = process.communicate(timeout=timeout_s)
-        return subprocess.CompletedProcess(words, process.returncode, out, err)
-
-    def begin(self, *words: str, home: Path) -> subprocess.Popen[str]:
-        """Starts `qd` without waiting for its end."""
-        env = {k: v for k, v in os.environ.items() if not k.startswith("QD_") and k != "SSH_AUTH_SOCK"}
-        env |= {"QD_HOME": str(home), "HOME": str(home), "QD_NO_MDNS": "1", "QD_DEPLOY_PYTHON": "system"}
-        env |= self.settings
-        program = Path(sysconfig.get_path("scripts")) / "qd"
-        pipe = subprocess.PIPE
-        command = self.inside(str(program), *words)
-        return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True, env=env
-        )
+    def __getitem__(self, name: str) -> NspawnHost:
+        return next(machine for machine in self.machines if machine.name == name)
 
     def __enter__(self) -> HostNetwork:
         return self
@@ -206,3 +199,11 @@ class HostNetwork:
         for machine in self.machines:
             machine.close()
         subprocess.run(["ip", "netns", "del", self.name], check=False)
+        _remove_cgroup(self.cgroup)
+
+
+def _remove_cgroup(cgroup: Path) -> None:
+    """Removes a cgroup and those below it, as far as they are empty."""
+    for folder, _, _ in os.walk(cgroup, topdown=False):
+        with contextlib.suppress(OSError):
+            Path(folder).rmdir()

@@ -1,24 +1,18 @@
 """Tests of agents with a Python of their own, on real hosts whose system's Python is taken away.
 
-The Python is conda-forge's, in an archive of the layout that uv's builds have. Each test continues with the hosts of the one
-before.
+Each test continues with the hosts of the one before.
 """
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.fleet.harness import wait_for
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost, need_hosts
-from tests.hosts.test_deploy import Operator
-from tests.needs import find
-from tests.tui.deploy.python_mirror import build_list, use_list
+from tests.hosts.nspawn_hosts import NspawnHost
+from tests.hosts.operator_machine import Operator
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
 
@@ -33,43 +27,6 @@ restart_on_update = false
 REMOVE_PYTHON = "rm -r /usr/bin/python3* /usr/lib/python3*"
 
 
-def make_mirror(folder: Path) -> dict[str, str]:
-    """Makes a folder with the archive of a Python of this version, and returns uv's settings for it."""
-    if find("micromamba") is None:
-        pytest.skip("needs micromamba, from conda-forge")
-    minor = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    make = [
-        "micromamba",
-        "create",
-        "-y",
-        "-q",
-        "-p",
-        folder / "python",
-        "-c",
-        "conda-forge",
-        f"python={minor}",
-    ]
-    subprocess.run(make, check=True, capture_output=True)
-    program = [folder / "python/bin/python3", "-c", "import platform; print(platform.python_version())"]
-    number = subprocess.check_output(program, text=True).strip()
-    archive = folder / f"20260101/cpython-{number}+20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
-    archive.parent.mkdir()
-    parts = ("python/bin", "python/lib", "python/include")
-    subprocess.run(["tar", "-czf", archive, "-C", folder, *parts], check=True)
-    builds = use_list(folder, build_list(archive.read_bytes(), number))
-    return {"UV_PYTHON_INSTALL_MIRROR": folder.as_uri(), "UV_PYTHON_DOWNLOADS_JSON_URL": builds}
-
-
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    need_hosts()
-    with HostNetwork(tmp_path_factory.mktemp("hosts")) as network:
-        network.settings = {"QD_DEPLOY_PYTHON": "", **make_mirror(tmp_path_factory.mktemp("mirror"))}
-        found = Operator(network, network.folder / "operator")
-        yield found
-        found.end()
-
-
 @pytest.fixture(scope="module")
 def hosts(operator: Operator) -> list[NspawnHost]:
     """Returns a host without Python, and one with it."""
@@ -80,7 +37,7 @@ def hosts(operator: Operator) -> list[NspawnHost]:
 
 def page(operator: Operator, node: str) -> dict[str, object]:
     """Returns the row of a node, as it reports itself."""
-    done = operator.network.qd("node", node, "--json", home=operator.home)
+    done = operator.qd("node", node, "--json")
     found: dict[str, object] = json.loads(done.stdout)["node"]
     return found
 
@@ -91,7 +48,7 @@ def runs_counter(host: NspawnHost) -> str:
 
 
 def test_host_without_python_becomes_a_member_and_runs_programs_of_the_sdk(
-    operator: Operator, hosts: list[NspawnHost], tmp_path: Path
+    operator: Operator, hosts: list[NspawnHost]
 ) -> None:
     bare, debian = (f"root@{host.addr}" for host in hosts)
     (plan,) = operator.deploy(bare, "--mesh", "lab", "--dry-run")
@@ -103,11 +60,9 @@ def test_host_without_python_becomes_a_member_and_runs_programs_of_the_sdk(
     assert isinstance(python, dict) and python["bundled"], python
     assert python["path"].startswith("/opt/quarterdeck/python/3.")
     assert page(operator, "debian")["python"]["bundled"] is False  # type: ignore[index]
-    spec = tmp_path / "fleet.toml"
-    spec.write_text(SPEC)
-    for words in (("copy", str(COUNTER), "kind:compute:/srv/"), ("apply", str(spec), "--yes")):
-        done = operator.network.qd(*words, home=operator.home)
-        assert done.returncode == 0, done.stderr
+    operator.write("counter.py", COUNTER.read_text())
+    operator.output("qd copy counter.py kind:compute:/srv/")
+    operator.apply(SPEC)
     wait_for(lambda: all(map(runs_counter, hosts)), "the program of the SDK runs on both", 60)
 
 
@@ -118,7 +73,7 @@ def test_agent_whose_python_an_upgrade_removes_names_the_cure_which_spares_its_d
     hosts[1].ssh(REMOVE_PYTHON)
     cure = "run `qd deploy --python bundled debian`"
     wait_for(lambda: cure in str(page(operator, "debian")["reason"]), "the agent names the cure", 60)
-    assert "--python bundled debian" in operator.network.qd("doctor", home=operator.home).stdout
+    assert "--python bundled debian" in operator.qd("doctor").stdout
     (row,) = operator.deploy(f"root@{hosts[1].addr}", "--python", "bundled")
     assert row["result"] == "done", row
     assert page(operator, "debian")["python"]["bundled"] is True  # type: ignore[index]

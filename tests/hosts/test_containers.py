@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from tests.fleet.harness import wait_for
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost, need_hosts
-from tests.hosts.test_deploy import Operator
-from tests.hosts.test_units import ask
+from tests.hosts.nspawn_hosts import NspawnHost
+from tests.hosts.operator_machine import Operator
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
-PACKAGES = "podman,runc,containernetworking-plugins"
-"""The last one, because debootstrap does not look for what provides a virtual package."""
 SETTINGS = """\
 [containers]
 pids_limit = 0
@@ -42,45 +38,32 @@ systemctl start podman.socket
 SPEC = "\n".join(f'[[daemon]]\nname = "{name}"\ncontainer = "{name}"' for name in ("slow", "deaf", "sick"))
 
 
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    """Returns an operator who has deployed web-1 and adopted its three containers."""
-    need_hosts()
-    with HostNetwork(tmp_path_factory.mktemp("hosts")) as network:
-        (host,) = network.up("web-1", more=PACKAGES)
-        (host.root / "etc/containers/containers.conf").write_text(SETTINGS)
-        (host.root / "etc/containers/storage.conf").write_text(STORAGE)
-        done = host.ssh(IMAGE)
-        assert done.returncode == 0, done.stderr
-        found = Operator(network, network.folder / "operator")
-        assert {row["result"] for row in found.deploy(f"root@{host.addr}", "--mesh", "lab")} == {"done"}
-        spec = network.folder / "spec.toml"
-        spec.write_text(SPEC)
-        done = network.qd("apply", str(spec), "--yes", home=found.home)
-        assert done.returncode == 0, done.stderr
-        wait_for(lambda: set(states(found)) == {"running"}, "all containers are adopted", 30)
-        yield found
-        found.end()
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", autouse=True)
 def host(operator: Operator) -> NspawnHost:
-    return operator.network.machines[0]
+    """Returns web-1, deployed, with three adopted containers."""
+    (host,) = operator.network.up("web-1")
+    host.write("etc/containers/containers.conf", SETTINGS)
+    host.write("etc/containers/storage.conf", STORAGE)
+    host.output(IMAGE)
+    operator.make_mesh("web-1")
+    operator.apply(SPEC)
+    wait_for(lambda: states(operator) == ["running"] * 3, "all containers are adopted", 30)
+    return host
 
 
 def daemon(operator: Operator, name: str) -> dict[str, Any]:
-    row: dict[str, Any] = next(row for row in ask(operator, "daemons") if row["name"] == name)
+    row: dict[str, Any] = next(row for row in operator.ask("daemons") if row["name"] == name)
     return row
 
 
 def states(operator: Operator) -> list[str]:
-    return [row["state"] for row in ask(operator, "daemons")]
+    return [row["state"] for row in operator.ask("daemons")]
 
 
 def test_container_that_stops_slowly_runs_again_after_resume(operator: Operator) -> None:
     pid = daemon(operator, "slow")["pid"]
-    ask(operator, "drain", "web-1", "--yes")
-    ask(operator, "resume", "web-1", "--yes")
+    operator.ask("drain", "web-1", "--yes")
+    operator.ask("resume", "web-1", "--yes")
     wait_for(lambda: daemon(operator, "slow")["pid"] not in (pid, None), "it was started again", 30)
     assert daemon(operator, "slow")["state"] == "running"
 
@@ -101,7 +84,7 @@ def test_container_is_as_healthy_as_its_own_check_says(operator: Operator, host:
     wait_for(lambda: daemon(operator, "sick")["health"] == "unhealthy", "its health check fails", 30)
     assert host.ssh("podman pause slow").returncode == 0
     wait_for(lambda: daemon(operator, "slow")["health"] == "degraded", "it is paused", 30)
-    ask(operator, "start", "web-1/slow", "--yes")
+    operator.ask("start", "web-1/slow", "--yes")
     wait_for(lambda: daemon(operator, "slow")["health"] is None, "it goes on", 30)
 
 
@@ -115,7 +98,7 @@ def test_container_that_podman_restarts_at_once_is_listed_only_if_it_crashed(
         )
 
     def reasons(*names: str) -> dict[str, str | None]:
-        rows = ask(operator, "services", *names)
+        rows = operator.ask("services", *names)
         return {row["name"]: row["reason"] for row in rows if row["state"] == "running" and row["restarts"]}
 
     wait_for(lambda: reasons().get("flap") == "restarted after a crash: exit status 3", "it is listed", 30)
@@ -125,6 +108,6 @@ def test_container_that_podman_restarts_at_once_is_listed_only_if_it_crashed(
 
 def test_start_of_container_that_crashes_within_a_second_fails(operator: Operator, host: NspawnHost) -> None:
     host.ssh("podman create --name typo --restart always box /bin/sh -c 'sleep 0.3; exit 2'")
-    (started,) = ask(operator, "start", "web-1/typo")
+    (started,) = operator.ask("start", "web-1/typo")
     assert "typo did not start: exit status 2" in started["reason"]
     host.ssh("podman rm -f -t 0 typo")

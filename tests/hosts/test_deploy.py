@@ -1,70 +1,25 @@
 """Tests of `qd deploy` on real Debian hosts: first deployment, power failure, upgrade, interrupted upgrade and
 undeploy.
 
-Each test continues with the hosts of the one before, so their order matters. `make soak` runs them.
+Each test continues with the hosts of the one before, so their order matters.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import signal
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.fleet.harness import wait_for
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost, need_hosts
+from tests.hosts.downloads import ROOT
+from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
+from tests.hosts.operator_machine import Operator, build_wheel
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
-ROOT = Path(__file__).parents[2]
 SPEC = '[[daemon]]\nname = "sleeper"\ncommand = ["sleep", "100000"]\non = "kind=compute"\nall = true\n'
-
-
-class Operator:
-    """An operator on this machine with a home of their own, who has only ssh keys for the hosts."""
-
-    def __init__(self, network: HostNetwork, home: Path) -> None:
-        self.network, self.home = network, home
-        home.mkdir()
-
-    def deploy(self, *words: str, verb: str = "deploy") -> list[dict[str, Any]]:
-        """Runs `qd deploy` and returns the result of each host. Checks that the exit status agrees with them."""
-        done = self.network.qd(*self.argv(verb, *words), home=self.home)
-        assert done.stdout, done.stderr
-        rows: list[dict[str, Any]] = json.loads(done.stdout)
-        assert (done.returncode == 0) == all(row["result"] != "failed" for row in rows), done.stderr
-        return rows
-
-    def argv(self, verb: str, *words: str) -> list[str]:
-        options = [word for option in self.network.options for word in ("--ssh-option", option)]
-        return [verb, *words, *options, "--json"]
-
-    def states(self) -> dict[str, str]:
-        done = self.network.qd("nodes", "--json", home=self.home)
-        return {row["name"]: row["state"] for row in json.loads(done.stdout or "[]")}
-
-    def sees(self, *names: str) -> bool:
-        states = self.states()
-        return all(states.get(name) in ("alive", "degraded") for name in names)
-
-    def end(self) -> None:
-        """Ends the agents that run on the operator's machine."""
-        for path in (self.home / "run").glob("*.json"):
-            os.kill(json.loads(path.read_text())["pid"], signal.SIGTERM)
-
-
-@pytest.fixture(scope="module")
-def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostNetwork]:
-    need_hosts()
-    with HostNetwork(tmp_path_factory.mktemp("hosts")) as found:
-        yield found
 
 
 @pytest.fixture(scope="module")
@@ -72,16 +27,9 @@ def hosts(network: HostNetwork) -> list[NspawnHost]:
     return network.up("web-1", "web-2", "web-3")
 
 
-@pytest.fixture(scope="module")
-def operator(network: HostNetwork) -> Iterator[Operator]:
-    found = Operator(network, network.folder / "operator")
-    yield found
-    found.end()
-
-
-def build_release(folder: Path, number: str, broken_on: str = "") -> Path:
-    """Builds the wheel of another version and returns its folder. The agent of that version fails at its start on the
-    host `broken_on`."""
+def build_release(operator: Operator, folder: Path, number: str, broken_on: str) -> str:
+    """Builds the wheel of another version and returns its folder on the operator's machine. The agent of that version
+    fails at its start on the host `broken_on`."""
     source = folder / "source"
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*", "__pycache__", "tests", "bench"))
     project = source / "pyproject.toml"
@@ -91,9 +39,8 @@ def build_release(folder: Path, number: str, broken_on: str = "") -> Path:
     fault = f'        if os.uname().nodename == "{broken_on}":\n            raise RuntimeError("not here")\n'
     assert start in node.read_text()
     node.write_text(node.read_text().replace(start, fault + start, 1))
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder / "wheels")]
-    subprocess.run(build, cwd=source, check=True, capture_output=True)
-    return folder / "wheels"
+    build_wheel(source, operator.home / number)
+    return number
 
 
 def test_fleet_comes_from_nothing_by_one_command(operator: Operator, hosts: list[NspawnHost]) -> None:
@@ -101,15 +48,15 @@ def test_fleet_comes_from_nothing_by_one_command(operator: Operator, hosts: list
     rows = operator.deploy(*where, "--mesh", "lab", "--tag", "zone=a")
     assert [(r["host"], r["node"], r["result"]) for r in rows] == [(h.addr, h.name, "done") for h in hosts]
     assert operator.sees("web-1", "web-2", "web-3")
-    key = (operator.home / "config" / "operator_ed25519").read_text().splitlines()[2]
+    key = (operator.home / ".config/quarterdeck/operator_ed25519").read_text().splitlines()[2]
     for host in hosts:
         assert host.ssh(f"grep -rlF '{key}' /var/lib/quarterdeck /opt/quarterdeck").stdout == ""
         assert host.ssh("find /var/lib/quarterdeck -name '*ed25519' -perm /077").stdout == ""
     assert {row["result"] for row in operator.deploy(*where)} == {"unchanged"}
     assert operator.deploy(where[0], "--tag", "role=db")[0]["result"] == "done"
-    operator.network.qd("tag", "web-1", "rack=3", "--untag", "role", home=operator.home)
+    operator.qd("tag", "web-1", "rack=3", "--untag", "role")
     assert operator.deploy(where[0])[0]["result"] == "unchanged"
-    rows = json.loads(operator.network.qd("nodes", "--json", home=operator.home).stdout)
+    rows = json.loads(operator.qd("nodes", "--json").stdout)
     assert {"zone": "a", "rack": "3"} in [row["tags"] for row in rows]
 
 
@@ -130,7 +77,7 @@ def test_host_that_was_switched_off_is_passed_over_and_comes_back(
 ) -> None:
     hosts[2].unplug()
     wait_for(lambda: not operator.sees("web-3"), "web-3 is missed", 60)
-    operator.end()
+    operator.output(f"qd kill {operator.workstation()}")
     wait_for(lambda: operator.sees("web-1", "web-2"), "the others answer in the place of this machine", 60)
     hosts[2].begin()
     hosts[2].wait()
@@ -141,14 +88,10 @@ def test_host_that_was_switched_off_is_passed_over_and_comes_back(
 def test_version_that_fails_on_one_host_goes_back_there_and_no_further(
     operator: Operator, hosts: list[NspawnHost], tmp_path: Path
 ) -> None:
-    (tmp_path / "fleet.toml").write_text(SPEC)
-    assert (
-        operator.network.qd("apply", str(tmp_path / "fleet.toml"), "--yes", home=operator.home).returncode
-        == 0
-    )
-    wheels = build_release(tmp_path, "0.90.0", broken_on="web-2")
+    operator.apply(SPEC)
+    wheels = build_release(operator, tmp_path, "0.90.0", broken_on="web-2")
     where = [f"root@{host.addr}" for host in hosts]
-    rows = operator.deploy(*where, "--wheels", str(wheels))
+    rows = operator.deploy(*where, "--wheels", wheels)
     by_name = {row["node"]: row for row in rows}
     assert by_name["web-2"]["result"] == "failed" and "not here" in by_name["web-2"]["reason"]
     assert "went back" in by_name["web-2"]["reason"] and by_name["web-2"]["version"] != "0.90.0"
@@ -160,15 +103,13 @@ def test_version_that_fails_on_one_host_goes_back_there_and_no_further(
 def test_trial_that_is_cut_short_by_the_line_or_the_plug_ends_with_the_version_before(
     operator: Operator, hosts: list[NspawnHost], tmp_path: Path
 ) -> None:
-    wheels = build_release(tmp_path, "0.91.0", broken_on="web-2")
+    wheels = build_release(operator, tmp_path, "0.91.0", broken_on="web-2")
     before = hosts[1].ssh("readlink /opt/quarterdeck/current").stdout
-    argv = operator.argv("deploy", f"root@{hosts[1].addr}", "--wheels", str(wheels))
     for end in (lambda: None, hosts[1].unplug):
-        command = operator.network.begin(*argv, home=operator.home)
+        operator.begin("deploy", f"root@{hosts[1].addr}", "--wheels", wheels)
         on_trial = hosts[1].root / "opt/quarterdeck/trial.json"
         wait_for(on_trial.exists, "the new version is on trial", 120)
-        command.kill()
-        command.wait()
+        operator.kill_begun()
         end()
         if hosts[1].off:
             hosts[1].begin()
@@ -180,7 +121,7 @@ def test_trial_that_is_cut_short_by_the_line_or_the_plug_ends_with_the_version_b
 def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: list[NspawnHost]) -> None:
     make = "useradd -m ops1 && mkdir ~ops1/.ssh && cp ~/.ssh/authorized_keys ~ops1/.ssh && chown -R ops1 ~ops1/.ssh"
     assert hosts[0].ssh(make).returncode == 0
-    done = operator.network.qd(*operator.argv("deploy", f"ops1@{hosts[0].addr}"), home=operator.home)
+    done = operator.qd("deploy", f"ops1@{hosts[0].addr}", "--json")
     (row,) = json.loads(done.stdout)
     assert (row["node"], row["result"]) == ("web-1-2", "done")
     assert "loginctl enable-linger ops1" in done.stderr

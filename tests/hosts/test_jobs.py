@@ -1,18 +1,18 @@
-"""Tests a rolling reboot of real hosts, while a web service answers all the time and the operator's laptop is closed."""
+"""Tests a rolling reboot of real hosts, while a web service answers all the time and the operator's laptop is closed.
+
+Somebody is logged in to each host before its reboot, and not after it.
+"""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from tests.fleet.harness import wait_for
-from tests.hosts.nspawn_hosts import HostNetwork, need_hosts
-from tests.hosts.test_deploy import Operator
+from tests.hosts.operator_machine import Operator
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
@@ -45,56 +45,30 @@ while True:
 """
 
 
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    need_hosts()
-    with HostNetwork(tmp_path_factory.mktemp("hosts")) as network:
-        hosts = network.up(*NAMES)
-        found = Operator(network, network.folder / "operator")
-        where = [f"root@{host.addr}" for host in hosts]
-        assert {row["result"] for row in found.deploy(*where, "--mesh", "lab")} == {"done"}
-        yield found
-        found.end()
-
-
-def ask(operator: Operator, *words: str) -> Any:
-    return json.loads(operator.network.qd(*words, "--json", home=operator.home).stdout or "[]")
-
-
 def test_hosts_reboot_one_after_the_other_without_a_request_that_fails(operator: Operator) -> None:
     network = operator.network
-    spec = network.folder / "web.toml"
-    spec.write_text(SPEC)
-    assert network.qd("apply", str(spec), home=operator.home).returncode == 0
+    hosts = network.up(*NAMES)
+    operator.make_mesh(*NAMES)
+    operator.apply(SPEC)
     wait_for(
-        lambda: [row["health"] for row in ask(operator, "daemons")] == ["healthy"] * 2, "the service runs", 60
+        lambda: [row["health"] for row in operator.ask("daemons")] == ["healthy"] * 2, "the service runs", 60
     )
-    boots = [host.ssh("cat /proc/sys/kernel/random/boot_id").stdout for host in network.machines]
+    boots = [host.ssh("cat /proc/sys/kernel/random/boot_id").stdout for host in hosts]
     visitor = subprocess.Popen(
-        network.inside(sys.executable, "-c", VISITOR, *(host.addr for host in network.machines)),
+        network.inside(sys.executable, "-c", VISITOR, *(host.addr for host in hosts)),
         stdout=subprocess.PIPE,
         text=True,
     )
     try:
-        words = [
-            "run",
-            "--rolling",
-            "--drain",
-            "--reboot",
-            "always",
-            "kind:compute",
-            "--",
-            "touch",
-            "/patched",
-        ]
-        laptop = network.begin(*words, home=operator.home)
-        wait_for(
-            lambda: [row["done"] for row in ask(operator, "view", "jobs")] == [1], "one host is done", 300
+        operator.begin(
+            "run", "--rolling", "--drain", "--reboot", "always", "kind:compute", "--", "touch", "/patched"
         )
-        laptop.kill()
-        laptop.communicate()
+        wait_for(
+            lambda: [row["done"] for row in operator.ask("view", "jobs")] == [1], "one host is done", 300
+        )
+        operator.kill_begun()
         (job,) = wait_for(
-            lambda: (rows := ask(operator, "view", "jobs")) and rows[0]["state"] != "running" and rows,
+            lambda: (rows := operator.ask("view", "jobs")) and rows[0]["state"] != "running" and rows,
             "the job has ended",
             600,
         )
@@ -104,6 +78,6 @@ def test_hosts_reboot_one_after_the_other_without_a_request_that_fails(operator:
     assert (job["state"], job["done"]) == ("done", 3), job
     asked, failed = json.loads(lines[-1])
     assert failed == 0 and asked > 100
-    for host, boot in zip(network.machines, boots, strict=True):
+    for host, boot in zip(hosts, boots, strict=True):
         assert host.ssh("cat /proc/sys/kernel/random/boot_id").stdout != boot
         assert host.ssh("test -e /patched").returncode == 0

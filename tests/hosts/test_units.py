@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from tests.fleet.harness import wait_for
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost, need_hosts
-from tests.hosts.test_deploy import Operator
+from tests.hosts.nspawn_hosts import NspawnHost
+from tests.hosts.operator_machine import Operator
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
 
@@ -37,53 +35,34 @@ unit = "save"
 """
 
 
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    """Returns an operator who has deployed web-1, with UNITS on it."""
-    need_hosts()
-    with HostNetwork(tmp_path_factory.mktemp("hosts")) as network:
-        (host,) = network.up("web-1")
-        for name, text in UNITS.items():
-            (host.root / "etc/systemd/system" / name).write_text(text)
-        done = host.ssh(
-            "systemctl daemon-reload && systemctl enable --now mariadb save.timer && systemctl start echo.socket echo long"
-        )
-        assert done.returncode == 0, done.stderr
-        found = Operator(network, network.folder / "operator")
-        assert {row["result"] for row in found.deploy(f"root@{host.addr}", "--mesh", "lab")} == {"done"}
-        yield found
-        found.end()
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", autouse=True)
 def host(operator: Operator) -> NspawnHost:
-    return operator.network.machines[0]
-
-
-def ask(operator: Operator, *words: str) -> Any:
-    done = operator.network.qd(*words, "--json", home=operator.home)
-    assert done.stdout, done.stderr
-    return json.loads(done.stdout)
+    """Returns web-1, deployed, with UNITS on it."""
+    (host,) = operator.network.up("web-1")
+    for name, text in UNITS.items():
+        host.write(f"etc/systemd/system/{name}", text)
+    host.output(
+        "systemctl daemon-reload && systemctl enable --now mariadb save.timer && systemctl start echo.socket echo long"
+    )
+    operator.make_mesh("web-1")
+    return host
 
 
 def test_start_stop_and_log_say_what_systemd_knows(operator: Operator) -> None:
-    (idle,) = ask(operator, "start", "web-1/idle")
+    (idle,) = operator.ask("start", "web-1/idle")
     assert "ConditionPathExists=/nowhere does not hold on web-1" in idle["reason"]
-    (stopped,) = ask(operator, "stop", "web-1/echo")
+    (stopped,) = operator.ask("stop", "web-1/echo")
     assert "echo.socket starts it again at the next connection" in stopped["reason"]
-    log = operator.network.qd("logs", "web-1/long", home=operator.home).stdout
+    log = operator.qd("logs", "web-1/long").stdout
     assert 5000 * "7" in log
-    assert {row["name"] for row in ask(operator, "services", "my")} == {"mariadb.service"}
+    assert {row["name"] for row in operator.ask("services", "my")} == {"mariadb.service"}
 
 
 def test_adopted_alias_is_restarted_and_failed_job_is_unhealthy(operator: Operator, host: NspawnHost) -> None:
-    spec = operator.network.folder / "spec.toml"
-    spec.write_text(SPEC)
-    done = operator.network.qd("apply", str(spec), "--yes", home=operator.home)
-    assert done.returncode == 0, done.stderr
+    operator.apply(SPEC)
 
     def daemon(name: str) -> dict[str, Any]:
-        return next((row for row in ask(operator, "daemons") if row["name"] == name), {})
+        return next((row for row in operator.ask("daemons") if row["name"] == name), {})
 
     wait_for(lambda: daemon("db").get("state") == daemon("backup").get("state") == "running", "both run", 30)
     before = daemon("db")["pid"]
@@ -100,11 +79,11 @@ def test_adopted_alias_is_restarted_and_failed_job_is_unhealthy(operator: Operat
 def test_failed_unit_marks_its_node_and_leaves_its_state(operator: Operator, host: NspawnHost) -> None:
     host.ssh("systemctl kill -s KILL echo; systemctl start echo; systemctl kill -s SEGV echo")
     wait_for(
-        lambda: [row["target"] for row in ask(operator, "failures") if row["source"] == "unit"], "listed", 30
+        lambda: [row["target"] for row in operator.ask("failures") if row["source"] == "unit"], "listed", 30
     )
-    (row,) = [row for row in ask(operator, "nodes") if row["name"] == "web-1"]
+    (row,) = [row for row in operator.ask("nodes") if row["name"] == "web-1"]
     assert row["state"] in ("alive", "degraded") and "echo.service failed" in row["reason"]
-    assert "web-1: echo.service failed" in operator.network.qd("doctor", home=operator.home).stdout
+    assert "web-1: echo.service failed" in operator.qd("doctor").stdout
 
 
 def test_unit_that_systemd_restarts_at_once_is_listed_only_if_it_crashed(
@@ -113,17 +92,17 @@ def test_unit_that_systemd_restarts_at_once_is_listed_only_if_it_crashed(
     host.ssh("systemctl start worker flap")
     row = wait_for(
         lambda: next(
-            (r for r in ask(operator, "services") if (r["name"], r["state"]) == ("flap.service", "running")),
+            (r for r in operator.ask("services") if (r["name"], r["state"]) == ("flap.service", "running")),
             None,
         ),
         "it is listed while it runs",
         30,
     )
     assert row["reason"] == "restarted after a crash: exit status 3: ERROR no database"
-    wait_for(lambda: "flap.service" in [row["target"] for row in ask(operator, "failures")], "a failure", 30)
+    wait_for(lambda: "flap.service" in [row["target"] for row in operator.ask("failures")], "a failure", 30)
     wait_for(
         lambda: (
-            [(r["state"], r["reason"]) for r in ask(operator, "services", "worker") if r["restarts"]]
+            [(r["state"], r["reason"]) for r in operator.ask("services", "worker") if r["restarts"]]
             == [("running", None)]
         ),
         "the worker is restarted without a crash",
@@ -133,5 +112,16 @@ def test_unit_that_systemd_restarts_at_once_is_listed_only_if_it_crashed(
 
 
 def test_start_of_unit_that_crashes_within_a_second_fails(operator: Operator) -> None:
-    (started,) = ask(operator, "start", "web-1/typo")
+    (started,) = operator.ask("start", "web-1/typo")
     assert "typo.service did not start: exit status 2: ERROR bad setting" in started["reason"]
+
+
+def test_units_of_a_login_or_one_run_do_not_count_as_starting_with_the_host(
+    operator: Operator, host: NspawnHost
+) -> None:
+    host.output("systemd-run --unit once sleep 1000")
+    enabled = {row["name"]: row["enabled"] for row in operator.ask("services", "web-1", "--all")}
+    for name in ("user@1000", "user-runtime-dir@1000", "once"):
+        assert enabled[f"{name}.service"] is False, name
+    for name in ("ssh", "dbus", "systemd-journald", "systemd-logind"):
+        assert enabled[f"{name}.service"] is True, name

@@ -1,0 +1,104 @@
+"""Downloads what the test hosts are made of, once: a Debian system, the agent's Python and the packages for it.
+
+All are kept below /var/tmp/quarterdeck-hosts, or where `QD_TEST_HOSTS` says. Each program takes its sources from this
+machine's own settings. `python -m tests.hosts.downloads` fetches all three.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from tomllib import loads
+
+ROOT = Path(__file__).parents[2]
+CACHE = Path(os.environ.get("QD_TEST_HOSTS", "/var/tmp/quarterdeck-hosts"))
+SUITE, PYTHON = "bookworm", "3.11"
+"""The release of Debian and the version of its Python, which the agent's own Python has too."""
+PACKAGES = (
+    "systemd,systemd-sysv,libpam-systemd,dbus,openssh-server,iproute2,procps,python3,sudo,nginx-light,nftables,"
+    "podman,runc,containernetworking-plugins"
+)
+"""The last one, because debootstrap does not look for what provides a virtual package."""
+
+
+def made_once(folder: Path, make: Callable[[Path], None]) -> Path:
+    """Returns `folder`, which `make` fills unless an earlier call did. Other processes wait meanwhile."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    ready = Path(f"{folder}.ready")
+    with Path(f"{folder}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not ready.exists():
+            shutil.rmtree(folder, ignore_errors=True)
+            make(folder)
+            ready.touch()
+    return folder
+
+
+def run(*words: str | Path, cwd: Path | None = None) -> str:
+    """Runs a program and returns its output. Fails with the end of that output."""
+    done = subprocess.run(words, cwd=cwd, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+    assert done.returncode == 0, f"{words[0]} failed: {done.stdout[-1000:]}{done.stderr[-2000:]}"
+    return done.stdout
+
+
+def _folder_for(name: str, recipe: str) -> Path:
+    return CACHE / f"{name}-{hashlib.sha256(recipe.encode()).hexdigest()[:8]}"
+
+
+def debian_template() -> Path:
+    """Returns the folder with the Debian system of all hosts. Like a fresh Debian, it has neither pip nor python3-venv."""
+
+    def make(folder: Path) -> None:
+        run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, folder)
+
+    return made_once(_folder_for(SUITE, PACKAGES), make)
+
+
+def agent_python() -> Path:
+    """Returns a folder with conda-forge's Python: as `python/`, and as `python.tar.gz` in the layout of uv's builds.
+
+    It stands for the build that `qd deploy` downloads: both are made for old C libraries, and lack the same calls.
+    """
+
+    def make(folder: Path) -> None:
+        run(
+            "micromamba",
+            "create",
+            "-qy",
+            "-p",
+            folder / "python",
+            "-c",
+            "conda-forge",
+            f"python={PYTHON}",
+            "pip",
+        )
+        parts = ("python/bin", "python/lib", "python/include")
+        run("tar", "--exclude=*.pyc", "-czf", "python.tar.gz", *parts, cwd=folder)
+
+    return made_once(CACHE / f"python-{PYTHON}", make)
+
+
+def dependency_wheels() -> Path:
+    """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt."""
+    pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
+    wanted = loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+
+    def make(folder: Path) -> None:
+        folder.mkdir()
+        (folder / "pins.txt").write_text(pins)
+        pip = (agent_python() / "python/bin/python3", "-m", "pip")
+        run(*pip, "download", "--only-binary=:all:", "-c", "pins.txt", "pip", *wanted, cwd=folder)
+
+    return made_once(_folder_for("wheels", f"{PYTHON} {pins} {wanted}"), make)
+
+
+if __name__ == "__main__":
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda download: download(), (debian_template, dependency_wheels)))

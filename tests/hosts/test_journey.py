@@ -1,0 +1,222 @@
+"""Follows README and manual from the first `qd deploy` to `qd undeploy`, with the commands as they are printed.
+
+Each test is one step, and continues with the hosts of the one before. A new feature adds its step above the last three, and
+leaves the hosts in service. `User.types` takes only lines that a page has, so the manual can't change unnoticed.
+"""
+
+from __future__ import annotations
+
+import re
+from textwrap import dedent
+
+import pytest
+
+from tests.fleet.harness import wait_for
+from tests.fleet.terminal import Terminal
+from tests.hosts.downloads import ROOT
+from tests.hosts.nspawn_hosts import NspawnHost
+from tests.hosts.operator_machine import Operator
+from tests.needs import needs
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
+
+HOSTS = ("web-1", "web-2", "db-1")
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+MANUAL = README + "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md")))
+BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
+
+
+def printed_lines(text: str) -> set[str]:
+    """Returns the lines of a page's examples without their comments, and what it has between backticks."""
+    examples = [re.split(r"\s+# ", line)[0] for line in re.findall(r"^    (\S.*)", text, re.MULTILINE)]
+    return {*examples, *re.findall(r"`([^`\n]+)`", text)}
+
+
+class User:
+    """A reader of the manual, who types its commands on the operator's machine."""
+
+    def __init__(self, operator: Operator) -> None:
+        self._operator = operator
+        self._printed = printed_lines(MANUAL)
+        self.typed: set[str] = set()
+
+    def _filled(self, line: str, values: dict[str, str]) -> str:
+        assert line in self._printed, f"no page has this line: {line}"
+        self.typed.add(line)
+        return re.sub(r"\b[A-Z]+\b", lambda word: values.get(word[0], word[0]), line)
+
+    def types(self, line: str, **values: str) -> str:
+        """Returns the output of a printed line, which has to succeed. `values` replace words such as NODE."""
+        return self._operator.output(self._filled(line, values))
+
+    def opens(self, line: str, **values: str) -> Terminal:
+        """Returns a terminal that runs a printed line."""
+        return self._operator.terminal(self._filled(line, values))
+
+
+@pytest.fixture(scope="module")
+def hosts(operator: Operator) -> list[NspawnHost]:
+    return operator.network.up(*HOSTS)
+
+
+@pytest.fixture(scope="module")
+def user(operator: Operator, hosts: list[NspawnHost]) -> User:
+    return User(operator)
+
+
+def first_spec() -> str:
+    """Returns the spec below "A first program"."""
+    section = (ROOT / "docs/programs.md").read_text(encoding="utf-8").partition("## A first program\n\n")[2]
+    return dedent(section.partition("\n\n")[0]) + "\n"
+
+
+def healthy_on(operator: Operator) -> list[str]:
+    """Returns the nodes on which a daemon is healthy."""
+    return [row["node"] for row in operator.ask("daemons") if row["health"] == "healthy"]
+
+
+def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operator: Operator) -> None:
+    user.types("qd deploy root@web-1 root@web-2 root@db-1 --mesh lab")
+    table = user.types("qd nodes")
+    for name in HOSTS:
+        assert name in table and operator.ask("node", name)["node"]["python"]["bundled"]
+    user.types("qd deploy root@web-1 root@web-2 --mesh lab --tag zone=a")
+    assert {row["name"] for row in operator.ask("nodes") if row["tags"] == {"zone": "a"}} == {
+        "web-1",
+        "web-2",
+    }
+
+
+def test_console_shows_all_hosts(user: User) -> None:
+    with user.opens("qd") as console:
+        console.shows(*HOSTS)
+        console.keys("q")
+        console.shows("LEFT 0")
+
+
+def test_command_runs_on_all_hosts(user: User) -> None:
+    assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
+    with user.opens("qd ssh web-1") as shell:
+        shell.shows("ann@web-1:")
+        shell.keys("exit", "Enter")
+        shell.shows("LEFT 0")
+
+
+def test_service_is_restarted_and_its_log_is_followed(user: User, hosts: list[NspawnHost]) -> None:
+    assert "nginx" in user.types("qd services web-1 --all")
+    pid = hosts[0].output("systemctl show -p MainPID nginx")
+    with user.opens("qd logs web-1/nginx --follow") as log:
+        assert "Stopped" not in log.shows("Started")
+        user.types("qd restart web-1/nginx")
+        log.shows("Stopped")
+    assert hosts[0].output("systemctl show -p MainPID nginx") not in (pid, "MainPID=0\n")
+    assert "qd-agent" in user.types("qd top web-1 --by mem")
+
+
+def test_file_is_copied_to_the_selected_hosts(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    text = hosts[0].output("cat /etc/nginx/nginx.conf") + "# ours\n"
+    operator.write("nginx.conf", text)
+    user.types("qd copy nginx.conf 'tag.zone=a:/etc/nginx/'")
+    assert [host.output("cat /etc/nginx/nginx.conf") == text for host in hosts] == [True, True, False]
+    wait_for(lambda: "nginx.conf" in user.types("qd changes web-1"), "the change is listed", 60)
+
+
+def test_changes_stay_if_they_are_confirmed_and_else_are_undone(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    network_file = "cat /etc/systemd/network/10.network"
+    text = hosts[0].output(network_file) + "# ours\n"
+    operator.write("10.network", text)
+    user.types("qd copy 10.network web-1:/etc/systemd/network/ --confirm 5m")
+    user.types("qd run web-1 --confirm 5m --undo 'systemctl stop nftables' -- systemctl start nftables")
+    assert "nftables" in user.types("qd confirm --dry-run")
+    user.types("qd confirm")
+    assert hosts[0].output(network_file) == text and hosts[0].output("systemctl is-active nftables")
+    assert "nftables" not in operator.qd("confirm", "--dry-run").stdout
+
+    operator.output("qd run web-2 --confirm 10s --undo 'mv /srv/new /srv/undone' -- touch /srv/new")
+    wait_for(lambda: hosts[1].output("ls /srv") == "undone\n", "the change is undone", 60)
+
+
+def test_daemon_of_a_spec_runs_and_moves_at_a_drain(user: User, operator: Operator) -> None:
+    operator.write("fleet.toml", first_spec())
+    assert "web" in user.types("qd apply fleet.toml --dry-run")
+    user.types("qd apply fleet.toml")
+    (first,) = wait_for(lambda: healthy_on(operator), "the daemon is healthy", 60)
+    assert "http.server" in user.types("qd apply --show") and first in user.types("qd services")
+    assert "GET /" in user.types("qd logs NODE/NAME", NODE=first, NAME="web")
+    user.types("qd drain NODE", NODE=first)
+    wait_for(lambda: (nodes := healthy_on(operator)) and first not in nodes, "it has moved", 60)
+    user.types("qd resume NODE", NODE=first)
+    user.types("qd drain web-1")
+    assert operator.states()["web-1"] == "draining"
+    user.types("qd resume web-1")
+    wait_for(lambda: operator.sees(*HOSTS), "all are in service", 60)
+
+
+def test_hosts_are_patched_one_after_the_other(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    boots = [host.output(BOOT_ID) for host in hosts]
+    hosts[1].output("touch /run/reboot-required")
+    user.types("qd run --rolling --drain --reboot needed kind:compute -- apt-get -y upgrade")
+    hosts[1].wait()
+    assert [host.output(BOOT_ID) not in boots for host in hosts] == [False, True, False]
+    (job,) = operator.ask("view", "jobs")
+    assert (job["state"], job["done"]) == ("done", len(HOSTS))
+    assert "apt-get" in user.types("qd jobs")
+
+
+def test_hosts_reboot_while_somebody_is_logged_in(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    boots = {host.output(f"systemctl is-active user@1000 && {BOOT_ID}").split()[1] for host in hosts}
+    own_boot = operator.output(BOOT_ID)
+    user.types("qd reboot kind:compute")
+    assert not boots & {host.wait().output(BOOT_ID).strip() for host in hosts}
+    assert operator.output(BOOT_ID) == own_boot
+    wait_for(lambda: operator.sees(*HOSTS) and healthy_on(operator), "all are back, with the daemon", 60)
+
+
+def test_trouble_is_looked_into(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
+    assert "refused" in operator.qd("reach", "db-1:5432").stdout
+    hosts[2].output("systemd-run systemd-socket-activate --accept -l 5432 true")
+    assert "open" in user.types("qd reach db-1:5432")
+    before = set(operator.home.iterdir())
+    user.types("qd incident")
+    (saved,) = set(operator.home.iterdir()) - before
+    assert saved.stat().st_size > 0
+    assert "apt-get" in user.types("qd audit")
+
+
+def test_ssh_key_with_a_role_opens_the_console_on_a_host(user: User) -> None:
+    user.types("qd operators grant ~/.ssh/id_ed25519.pub --role operate")
+    with user.opens("ssh -p 7420 operator@web-1") as console:
+        console.shows(*HOSTS)
+
+
+def test_doctor_finds_no_error_and_no_failed_service(user: User) -> None:
+    findings = user.types("qd doctor").splitlines()
+    assert findings and [line for line in findings if "services:" in line and not line.startswith("ok")] == []
+
+
+def test_undeploy_leaves_nothing_on_the_hosts(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    user.types("qd undeploy root@web-2")
+    assert "web-2" not in operator.states()
+    for name in ("web-1", "db-1"):
+        user.types("qd undeploy HOST", HOST=f"root@{name}")
+    user.types("qd kill NAME", NAME=operator.workstation())
+    for host in hosts:
+        assert [path for path in host.upper.rglob("*quarterdeck*") if path.exists()] == []
+        assert host.ssh("pgrep -af '[q]d-agent|[h]ttp.server'").stdout == ""
+
+
+def test_each_example_of_the_readme_was_typed(user: User) -> None:
+    examples = {
+        line for line in printed_lines(README) if line.startswith("qd ") and f"\n    {line}" in README
+    }
+    assert {line for line in examples if not any(typed.startswith(line) for typed in user.typed)} == set()
