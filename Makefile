@@ -12,7 +12,7 @@ UV     := $(shell command -v uv 2>/dev/null)
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test check format lint types contracts bench soak screens reference setup lock newest clean
+.PHONY: demo quick test hosts check format lint types contracts bench soak screens reference setup lock newest clean
 
 setup: $(VENV)/.ready
 
@@ -51,6 +51,10 @@ demo: setup
 
 test: setup
 	$(BIN)/python -m pytest -m 'not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+# Each file boots up to four hosts, and the longest begins first.
+hosts: setup
+	$(BIN)/python -m pytest tests/hosts -n 3 --dist loadfile
 
 soak: setup
 	$(BIN)/python -m pytest -m 'soak or hypothesis' --hypothesis-profile=soak --timeout=3600
