@@ -49,10 +49,15 @@ newest:
 demo: setup
 	@$(BIN)/python demo_fleet.py
 
+# Without the tests that start agents, simulate a fleet or draw the console.
+quick: setup
+	$(BIN)/python -m pytest -m 'not soak and not fleet' $(addprefix --ignore=tests/,fleet hosts sim stored tui/console) \
+	  -n 4 --dist loadfile --no-loadscope-reorder
+
 test: setup
 	$(BIN)/python -m pytest -m 'not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-# Each file boots up to four hosts, and the longest begins first.
+# Each file boots up to four hosts; more files at a time only wait for the processors.
 hosts: setup
 	$(BIN)/python -m pytest tests/hosts -n 3 --dist loadfile
 
