@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.fleet.harness import wait_for
 from tests.fleet.terminal import Terminal
 from tests.hosts.downloads import ROOT, agent_python, dependency_wheels, made_once, run
 from tests.hosts.nspawn_hosts import USER, HostNetwork
@@ -132,6 +133,10 @@ class Operator:
         """Deploys the mesh `lab` to hosts that are up."""
         rows = self.deploy(*(f"root@{name}" for name in names), "--mesh", "lab")
         assert {row["result"] for row in rows} == {"done"}, rows
+
+    def python_of(self, node: str) -> Any:
+        """Returns what an agent reports about its Python. The page lacks it while the agent is slow to answer."""
+        return wait_for(lambda: self.ask("node", node)["node"]["python"], f"{node} answers", 60)
 
     def workstation(self) -> str:
         """Returns the name of the node that `qd deploy` has started on this machine."""

@@ -56,10 +56,10 @@ def test_host_without_python_becomes_a_member_and_runs_programs_of_the_sdk(
     assert hosts[0].ssh("ls /opt").stdout == ""
     assert operator.deploy(bare, "--mesh", "lab")[0]["result"] == "done"
     assert operator.deploy(debian, "--python", "system")[0]["result"] == "done"
-    python = page(operator, "bare")["python"]
-    assert isinstance(python, dict) and python["bundled"], python
+    python = operator.python_of("bare")
+    assert python["bundled"], python
     assert python["path"].startswith("/opt/quarterdeck/python/3.")
-    assert page(operator, "debian")["python"]["bundled"] is False  # type: ignore[index]
+    assert operator.python_of("debian")["bundled"] is False
     operator.write("counter.py", COUNTER.read_text())
     operator.output("qd copy counter.py kind:compute:/srv/")
     operator.apply(SPEC)
@@ -76,7 +76,7 @@ def test_agent_whose_python_an_upgrade_removes_names_the_cure_which_spares_its_d
     assert "--python bundled debian" in operator.qd("doctor").stdout
     (row,) = operator.deploy(f"root@{hosts[1].addr}", "--python", "bundled")
     assert row["result"] == "done", row
-    assert page(operator, "debian")["python"]["bundled"] is True  # type: ignore[index]
+    assert operator.python_of("debian")["bundled"] is True
     assert runs_counter(hosts[1]) == daemon
 
 

@@ -79,7 +79,7 @@ def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operato
     user.types("qd deploy root@web-1 root@web-2 root@db-1 --mesh lab")
     table = user.types("qd nodes")
     for name in HOSTS:
-        assert name in table and operator.ask("node", name)["node"]["python"]["bundled"]
+        assert name in table and operator.python_of(name)["bundled"]
     user.types("qd deploy root@web-1 root@web-2 --mesh lab --tag zone=a")
     assert {row["name"] for row in operator.ask("nodes") if row["tags"] == {"zone": "a"}} == {
         "web-1",
@@ -188,7 +188,7 @@ def test_trouble_is_looked_into(user: User, operator: Operator, hosts: list[Nspa
     user.types("qd incident")
     (saved,) = set(operator.home.iterdir()) - before
     assert saved.stat().st_size > 0
-    assert "apt-get" in user.types("qd audit")
+    assert "uptime: exit 0" in user.types("qd audit")
 
 
 def test_ssh_key_with_a_role_opens_the_console_on_a_host(user: User) -> None:
