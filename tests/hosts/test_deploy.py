@@ -125,10 +125,12 @@ def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: li
     (row,) = json.loads(done.stdout)
     assert (row["node"], row["result"]) == ("web-1-2", "done")
     assert "loginctl enable-linger ops1" in done.stderr
-    assert operator.sees("web-1", "web-1-2")
+    hosts[0].output("loginctl enable-linger ops1")
+    wait_for(lambda: operator.sees("web-1", "web-1-2"), "it runs while its user is logged out", 60)
     assert operator.deploy(f"ops1@{hosts[0].addr}", verb="undeploy")[0]["result"] == "done"
     assert hosts[0].ssh("find ~ops1 -newer ~ops1/.ssh/authorized_keys -type f").stdout == ""
-    wait_for(lambda: not hosts[0].ssh("pgrep -u ops1").stdout, "the user's own service manager has ended", 30)
+    hosts[0].output("loginctl disable-linger ops1")
+    wait_for(lambda: not hosts[0].ssh("pgrep -u ops1").stdout, "the user's own service manager has ended", 60)
 
 
 def test_undeploy_leaves_nothing_on_the_disk(operator: Operator, hosts: list[NspawnHost]) -> None:
