@@ -98,6 +98,7 @@ class AlertManager:
         self._evaluator: Evaluator | None = None
         self._tasks = Tasks("alerts")
         self._contacts_check: asyncio.Task[None] | None = None
+        self._programs_lock = asyncio.Lock()
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
         self._handed_over_until: dict[str, float] = {}
@@ -122,6 +123,7 @@ class AlertManager:
             self._changed_members = self._swim.watch_changes()
         self._changed_members.update(self._swim.members)
         self.publish_capabilities()
+        self._tasks.spawn(self._check_programs())
         self.members_changed()
         self._update_role()
         if self._evaluator is not None:
@@ -251,6 +253,16 @@ class AlertManager:
                 self.publish_capabilities()
                 self._update_role()
             await asyncio.sleep(CONTACTS_CHECK_S)
+            await self._check_programs()
+
+    async def _check_programs(self) -> None:
+        """Publishes this node's capabilities again if the program of an alert has come or gone."""
+        async with self._programs_lock:
+            before = self.contacts.program_problems
+            await self.contacts.look_for_programs(self.capabilities.needs.values())
+        if self.contacts.program_problems != before:
+            self.publish_capabilities()
+            self._update_role()
 
     @property
     def is_settled(self) -> bool:

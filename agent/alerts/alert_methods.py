@@ -214,7 +214,7 @@ class AlertMethods:
             spec = read_spec(octets(params, "content").decode("utf-8", "replace"), in_force=True)
         except LocalError as why:
             raise Refused("bad_spec", str(why)) from why
-        found = self._lacking(spec.alert)
+        found = await self._lacking(spec.alert)
         if found:
             asked = {"content": msgspec.json.encode({"alert": [a for a in spec.alert if a.name in found]})}
             for _, answer in await self._fanout.call_all(
@@ -232,11 +232,11 @@ class AlertMethods:
             spec = msgspec.json.decode(octets(params, "content"), type=FleetSpec)
         except msgspec.MsgspecError as why:
             raise Refused("bad_spec", str(why)) from why
-        return {"alerts": self._lacking(spec.alert)}
+        return {"alerts": await self._lacking(spec.alert)}
 
-    def _lacking(self, alerts: Iterable[AlertSpec]) -> dict[str, str]:
+    async def _lacking(self, alerts: Iterable[AlertSpec]) -> dict[str, str]:
         contacts = self._alerts.contacts
-        return {alert.name: why for alert in alerts if (why := contacts.missing(needs_of(alert)))}
+        return {alert.name: why for alert in alerts if (why := await contacts.missing_now(needs_of(alert)))}
 
     def methods(self) -> dict[str, Handler]:
         return {

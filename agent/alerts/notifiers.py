@@ -10,7 +10,6 @@ import asyncio
 import base64
 import contextlib
 import os
-import signal
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -19,8 +18,8 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from agent.alerts.receivers import Receiver, ReceiverProblem, is_plain_json
-from agent.daemons.exec_errors import exec_error
-from agent.process.host_text import host_text
+from agent.daemons.exec_errors import start_error
+from agent.process.run_program import START_ERRORS, Program, run_to_end, status_of
 
 CONNECT_S = 10.0
 ANSWER_S = 60.0
@@ -131,25 +130,12 @@ async def _process(argv: tuple[str, ...], given: bytes, within_s: float) -> tupl
 
     Raises ReceiverProblem if the program can't start or takes too long.
     """
+    program = Program(argv)
     try:
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-            start_new_session=True,
-        )
-    except OSError as why:
-        raise ReceiverProblem(f"{argv[0]}: {exec_error(argv, os.environ, None, why)}") from why
-    try:
-        async with asyncio.timeout(within_s):
-            _, errors = await process.communicate(given)
+        end, errors = await run_to_end(program, within_s, given=given, errors_only=True)
     except TimeoutError as why:
         raise ReceiverProblem(f"{argv[0]}: took longer than {within_s:.0f} s") from why
-    finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-    lines = [line.strip() for line in host_text(errors).splitlines() if line.strip()]
-    return process.returncode or 0, (lines[-1] if lines else "")[:REASON_CHARS_MAX]
+    except START_ERRORS as why:
+        raise ReceiverProblem(await start_error(program, why)) from why
+    lines = [line.strip() for line in errors.splitlines() if line.strip()]
+    return status_of(end), (lines[-1] if lines else "")[:REASON_CHARS_MAX]

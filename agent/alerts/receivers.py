@@ -7,14 +7,14 @@ import asyncio
 import contextlib
 import importlib.util
 import os
-import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.core.spec.alert_rules import ReceiverNeeds, is_url
 from agent.core.spec.spec_file import AlertSpec
+from agent.process.system.path_calls import find_program
 from agent.process.system.textfiles import decode_text
 
 FOLDER = "contacts"
@@ -54,6 +54,13 @@ def has_apprise() -> bool:
     return importlib.util.find_spec("apprise") is not None
 
 
+async def _program_problem(program: str) -> str:
+    try:
+        return "" if await find_program(program) else f"{program}: not an executable program"
+    except OSError as why:
+        return str(why.strerror)
+
+
 class Receivers:
     """Reads the contacts of one home whenever they are needed, so that a correction counts at once."""
 
@@ -61,6 +68,13 @@ class Receivers:
         self.folder = config / FOLDER
         self.slots = asyncio.Semaphore(CONCURRENT_MAX)
         """Limits the notifications that are sent at once."""
+        self.program_problems: dict[str, str] = {}
+        """Result of the last `look_for_programs`, by program."""
+
+    async def look_for_programs(self, needs: Iterable[ReceiverNeeds]) -> None:
+        """Finds out which of the needed programs this host has."""
+        programs = {each.program for each in needs if each.program}
+        self.program_problems = {program: await _program_problem(program) for program in programs}
 
     def urls(self, name: str) -> list[str]:
         """Returns the URLs of a contact. Raises ReceiverProblem if its file is missing or empty."""
@@ -79,13 +93,21 @@ class Receivers:
         return urls
 
     def missing(self, needs: ReceiverNeeds) -> str:
-        """Returns what this node lacks for these needs; empty if it lacks nothing."""
+        """Returns what this node lacks for these needs; empty if it lacks nothing. A program counts as present until
+        `look_for_programs` has missed it."""
+        return self._missing(needs, self.program_problems.get(needs.program or "", ""))
+
+    async def missing_now(self, needs: ReceiverNeeds) -> str:
+        """Returns the same as `missing` after a new look for the program."""
+        return self._missing(needs, await _program_problem(needs.program) if needs.program else "")
+
+    def _missing(self, needs: ReceiverNeeds, program_problem: str) -> str:
         try:
             urls = [url for name in needs.contacts for url in self.urls(name)]
         except ReceiverProblem as why:
             return str(why)
-        if needs.program and shutil.which(needs.program) is None:
-            return f"{needs.program}: not an executable program"
+        if program_problem:
+            return program_problem
         if (needs.apprise or not all(map(is_plain_json, urls))) and not has_apprise():
             return "Apprise is not installed (quarterdeck[alerts])"
         return ""

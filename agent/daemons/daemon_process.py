@@ -19,14 +19,13 @@ from agent.daemons.adopted import taken_over_text
 from agent.daemons.control_delivery import ControlSender, hook_environment, limit_grace
 from agent.daemons.daemon_log import DaemonLog
 from agent.daemons.exec_errors import failure_hint, resource_error
-from agent.daemons.exit_status import CLEAN_END, ExitContext, explain_exit
+from agent.daemons.exit_status import CLEAN_END, ExitContext, explain_exit, with_full_disk
 from agent.daemons.health_checks import run_checks
 from agent.daemons.launch import (
     command_of,
     launch,
     other_user,
     readiness_of,
-    release_process,
     stop_signal,
     user_of,
 )
@@ -50,6 +49,9 @@ from agent.process.process_id import (
     signal_one,
     stat_of,
 )
+from agent.process.run_program import release_process
+from agent.process.system.full_disk import FullDisk
+from agent.process.system.path_calls import call_on_path
 
 EARLY_EXIT_S = 60.0
 """An exit before this time is taken for a fault of the command or its settings, and explained with its output."""
@@ -113,10 +115,12 @@ class DaemonProcess:
         self._watchdog = Watchdog(watchdog_s, self._on_watchdog_timeout)
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._health_check: asyncio.Task[None] | None = None
+        self._early_notifications: list[Notification] = []
+        """Notifications that came before `start` had learnt the pid."""
         self._killed = self._closed = False
 
     @classmethod
-    def start(cls, context: SupervisorContext, spec: DaemonSpec, log: DaemonLog) -> DaemonProcess:
+    async def start(cls, context: SupervisorContext, spec: DaemonSpec, log: DaemonLog) -> DaemonProcess:
         """Executes the daemon's command. DispatchError says why that is impossible; nothing is left behind then."""
         run = new_run(spec)
         stop_signal(spec)
@@ -129,7 +133,7 @@ class DaemonProcess:
             try:
                 run.log_file = log.file
                 run.write(path)
-                pid, fd = launch(spec, process._env, output)
+                pid, fd = await launch(spec, process._env, output)
             finally:
                 os.close(output)
         except BaseException as error:
@@ -141,6 +145,9 @@ class DaemonProcess:
         process.run.leader = identify(pid)
         process._write_run_file()
         process._supervise()
+        early, process._early_notifications = process._early_notifications, []
+        for notification in early:
+            process._on_notification(notification)
         return process
 
     @classmethod
@@ -322,6 +329,9 @@ class DaemonProcess:
     def _on_notification(self, notification: Notification) -> None:
         if self._closed:
             return
+        if self.run.leader is None:
+            self._early_notifications.append(notification)
+            return
         if notification.status is not None:
             self.status = notification.status
         if notification.main_pid is not None:
@@ -439,14 +449,18 @@ class DaemonProcess:
         self._loop.remove_reader(fd)
         if fd != self._main_fd:
             end_of(fd, reap=True)
-        elif self._failure or self._killed:
+        elif self._failure:
+            self._context.run_in_background(self._find_cause(fd, end))
+        elif self._killed:
             self._finish(fd, end)
         elif self.run.stop_requested:
             self._context.run_in_background(self._wait_for_group(fd, end))
         elif end.status == 0 and self._exits_early:
             self._context.run_in_background(self._end_background_processes(fd, end))
-        else:
+        elif end.status == 0 and self.run.ready:
             self._finish(fd, end)
+        else:
+            self._context.run_in_background(self._find_cause(fd, end))
 
     async def _wait_for_group(self, fd: int, end: ProcessEnd) -> None:
         """Gives the rest of the process group the same time to end: a shell ends before the program that it runs."""
@@ -472,9 +486,31 @@ class DaemonProcess:
         names = dict.fromkeys(filter(None, map(name_of, pids)))
         kill_run(pids, self.run.id)
         if not self._closed:
-            self._finish(fd, end, " and ".join(names))
+            await self._find_cause(fd, end, " and ".join(names))
 
-    def _finish(self, fd: int, end: ProcessEnd, background: str = "") -> None:
+    async def _find_cause(self, fd: int, end: ProcessEnd, background: str = "") -> None:
+        """Looks for the cause of a crash in the daemon's files and disks, as far as they answer, and then finishes."""
+        if self._closed:
+            return
+        self._signal_all(signal.SIGKILL)
+        self._cancel_timers("start")
+        self._watchdog.stop()
+        hint, command, cwd = "", command_of(self.spec), self.spec.cwd
+        if end.status and self._exits_early:
+            with contextlib.suppress(OSError):
+                hint = await call_on_path(cwd or command[0], lambda: failure_hint(command, self._env, cwd))
+        full_disk = await self._context.find_full_disk(self.spec)
+        if not self._closed:
+            self._finish(fd, end, background, hint, full_disk)
+
+    def _finish(
+        self,
+        fd: int,
+        end: ProcessEnd,
+        background: str = "",
+        hint: str = "",
+        full_disk: FullDisk | None = None,
+    ) -> None:
         """Kills the rest of the process group, closes everything, and publishes the end with its reason."""
         self._signal_all(signal.SIGKILL)
         end_of(fd, reap=True)
@@ -485,16 +521,15 @@ class DaemonProcess:
             return
         self._closed = True
         self.poll_log()
-        event = explain_exit(self.run, end, self._exit_context(end, background))
+        event = with_full_disk(
+            explain_exit(self.run, end, self._exit_context(end, background, hint)), full_disk
+        )
         self._close()
         self._remove_files()
         self._publish(event)
         self._context.on_exit(self.run.daemon)
 
-    def _exit_context(self, end: ProcessEnd, background: str) -> ExitContext:
-        hint = ""
-        if end.status and self._exits_early:
-            hint = failure_hint(command_of(self.spec), self._env, self.spec.cwd)
+    def _exit_context(self, end: ProcessEnd, background: str, hint: str) -> ExitContext:
         return ExitContext(
             failure=self._failure,
             killed_after_s=self._loop.time() - self._stopped_at if self._killed else None,

@@ -16,6 +16,8 @@ from pathlib import Path
 
 from agent.daemons.daemon_log import escaped
 from agent.process.host_text import host_text
+from agent.process.run_program import Program
+from agent.process.system.path_calls import PathHangs, call_on_path, visit
 
 HEAD_BYTES = 4096
 SHEBANG = b"#!"
@@ -50,6 +52,26 @@ def resource_error(error: OSError) -> str:
     return f"{error.strerror}; {cure}" if cure else str(error.strerror)
 
 
+async def start_error(program: Program, error: Exception) -> str:
+    """Explains why a program was not started, and names the program or its directory."""
+    name, cwd = escaped(program.words[0]), program.cwd
+    env = os.environ if program.env is None else program.env
+    if not isinstance(error, OSError) or isinstance(error, PathHangs):
+        return escaped(str(error)) if isinstance(error, PathHangs) else f"{name}: {error}"
+
+    def explain() -> str:
+        if cwd is not None and not os.path.isdir(cwd):  # noqa: PTH112 - never raises
+            return f"cwd {escaped(cwd)}: {directory_error(cwd, env)}"
+        if cwd is not None and error.filename == cwd:
+            return f"cwd {escaped(cwd)}: {error.strerror}"
+        return f"{name}: {exec_error(program.words, env, cwd, error)}"
+
+    try:
+        return await call_on_path(shlex.join(program.words), explain)
+    except OSError:
+        return f"{name}: {resource_error(error)}"
+
+
 def exec_error(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
     """Explains the error of a command that the system refused to execute."""
     return host_text(_explain(command, env, cwd, error))
@@ -73,11 +95,12 @@ def _explain(command: Sequence[str], env: Mapping[str, str], cwd: str | None, er
 def failure_hint(command: Sequence[str], env: Mapping[str, str], cwd: str | None) -> str:
     """Returns a probable cause for the failure of a program that was executed; "" when none is known.
 
-    The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows."""
+    The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows. Blocks."""
     for word in command[1:]:
         if word.startswith("~/"):
             return f"`~` is not expanded in `{escaped(word)}`; {_whole_path_hint(word, env)}"
     for word in command:
+        visit(Path(cwd or ".") / word)
         if _first_line(_head(Path(cwd or ".") / word)).endswith(b"\r"):
             return f"{escaped(word)} has Windows line endings; save it with Unix line endings"
     return ""
@@ -87,7 +110,7 @@ def directory_error(cwd: str, env: Mapping[str, str]) -> str:
     """Explains why a daemon can't start in its `cwd`."""
     if cwd.startswith("~"):
         return f"`~` is not expanded here; {_whole_path_hint(cwd, env)}"
-    return "is not a directory" if Path(cwd).exists() else "no such directory; create it"
+    return "is not a directory" if os.path.exists(cwd) else "no such directory; create it"  # noqa: PTH110
 
 
 def _find_program(program: str, env: Mapping[str, str], cwd: str | None) -> Path | None:

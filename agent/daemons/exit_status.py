@@ -6,10 +6,13 @@ import errno
 import os
 from typing import NamedTuple
 
+import msgspec
+
 from agent.core.reconciler.inputs import DaemonLifecycle
 from agent.daemons.daemon_log import escaped
 from agent.daemons.run_files import RunFile
 from agent.process.process_id import UNKNOWN_END, ProcessEnd, signal_name
+from agent.process.system.full_disk import FullDisk
 
 CLEAN_END = ProcessEnd(0, None)
 
@@ -52,6 +55,14 @@ def explain_exit(run: RunFile, end: ProcessEnd, context: ExitContext) -> DaemonL
         reason = f"{end.words()}: {context.last_line}" if context.last_line else ""
         return DaemonLifecycle(run.daemon, "exited_cleanly", reason=reason)
     return DaemonLifecycle(run.daemon, "crashed", reason=_crash_reason(run, end, context))
+
+
+def with_full_disk(event: DaemonLifecycle, full: FullDisk | None) -> DaemonLifecycle:
+    """Returns a crash with the full disk in its reason. Other events stay as they are."""
+    if full is None or event.signal != "crashed":
+        return event
+    reason = f"{event.reason}; disk {full.mount} is full: remove some files, and it starts at once"
+    return msgspec.structs.replace(event, reason=reason, full_disk=str(full.folder))
 
 
 def _crash_reason(run: RunFile, end: ProcessEnd, context: ExitContext) -> str:

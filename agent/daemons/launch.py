@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import pwd
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any
 
 from agent.core.reconciler.actions import DispatchError
 from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.daemon_log import escaped
-from agent.daemons.exec_errors import directory_error, exec_error
-from agent.process.host_text import host_text
-from agent.process.process_id import ProcessEnd, end_of, signal_group
+from agent.daemons.exec_errors import start_error
+from agent.process.process_id import ProcessEnd
+from agent.process.run_program import START_ERRORS, Account, Child, Program, run_to_end, start_program
 
 WITHHELD = re.compile(
     r"QD_.*|SSH_(AUTH_SOCK|AGENT_PID|CONNECTION|CLIENT|TTY|ORIGINAL_COMMAND)|SUDO_.*"
@@ -31,7 +27,7 @@ WITHHELD = re.compile(
 about the login that started the agent, and messages of the agent's own service manager (systemd.exec(5))."""
 USER_VARIABLES = re.compile(r"XDG_.*|DBUS_SESSION_BUS_ADDRESS|XAUTHORITY|MAIL|PWD|OLDPWD")
 """Variables that belong to the agent's user, and that a daemon of another user doesn't inherit."""
-OUTPUT_MAX_BYTES = 512
+LINE_MAX_CHARS = 512
 
 
 def environment(spec: DaemonSpec, variables: Mapping[str, str]) -> dict[str, str]:
@@ -82,13 +78,12 @@ def user_of(spec: DaemonSpec) -> pwd.struct_passwd | None:
         return None
 
 
-def _credentials(spec: DaemonSpec) -> dict[str, Any]:
-    """Returns the arguments that make Popen run a program as the daemon's user."""
-    user = other_user(spec)
-    if user is None:
-        return {}
-    groups = os.getgrouplist(user.pw_name, user.pw_gid)
-    return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": groups}
+def _program(command: Sequence[str], env: Mapping[str, str], spec: DaemonSpec) -> Program:
+    """Returns a command as it runs for a daemon: as its user, in its directory."""
+    account = None
+    if (user := other_user(spec)) is not None:
+        account = Account(user.pw_uid, user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid))
+    return Program(command, env, spec.cwd, account)
 
 
 def _find_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
@@ -113,8 +108,8 @@ def signal_by_name(name: str) -> signal.Signals:
         raise DispatchError(f"signal {escaped(name)}: not known on this host") from None
 
 
-def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> tuple[int, int]:
-    """Executes a daemon's command in a session of its own. Returns pid and pidfd; DispatchError says why it failed.
+async def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> Child:
+    """Executes a daemon's command in a session of its own. DispatchError says why it failed.
 
     The forked child shares all descriptors of the agent, with the supervisor's lock among them, until it has executed
     the program. Therefore `close_fds` is False, and every descriptor is set to close on exec, inherited ones too."""
@@ -122,52 +117,11 @@ def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> tuple[int, 
         if (fd := int(name)) > 2:
             with contextlib.suppress(OSError):
                 os.set_inheritable(fd, False)
-    process = _popen(command_of(spec), env, spec, output, close_fds=False)
-    return process.pid, _open_pidfd(process)
-
-
-def _popen(
-    command: Sequence[str], env: Mapping[str, str], spec: DaemonSpec, output: int, **options: Any
-) -> subprocess.Popen[bytes]:
-    """Starts a process as the daemon's user, in its directory, with no signal blocked. DispatchError says why it
-    failed."""
-    credentials = _credentials(spec)
-    if spec.cwd is not None and not Path(spec.cwd).is_dir():
-        raise DispatchError(f"cwd {escaped(spec.cwd)}: {directory_error(spec.cwd, env)}")
-    blocked_signals = signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    program = _program(command_of(spec), env, spec)
     try:
-        return subprocess.Popen(
-            list(command),
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            cwd=spec.cwd,
-            env=dict(env),
-            start_new_session=True,
-            **credentials,
-            **options,
-        )
-    except OSError as error:
-        if spec.cwd is not None and error.filename == spec.cwd:
-            raise DispatchError(f"cwd {escaped(spec.cwd)}: {error.strerror}") from error
-        raise DispatchError(f"{escaped(command[0])}: {exec_error(command, env, spec.cwd, error)}") from error
-    except (ValueError, subprocess.SubprocessError) as error:
-        raise DispatchError(f"{escaped(command[0])}: {error}") from error
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked_signals)
-
-
-def _open_pidfd(process: subprocess.Popen[bytes]) -> int:
-    """Returns a pidfd of a new child, and keeps Popen from reaping it. Kills the child if there is no pidfd to be
-    had."""
-    try:
-        fd = os.pidfd_open(process.pid)
-    except OSError as error:
-        process.kill()
-        process.wait()
-        raise DispatchError(f"process {process.pid}: can't be watched: {error.strerror}", 5_000) from error
-    process.returncode = 0
-    return fd
+        return await start_program(program, stdin=None, stdout=output, stderr=output, close_fds=False)
+    except START_ERRORS as error:
+        raise DispatchError(await start_error(program, error)) from error
 
 
 async def run_command(
@@ -177,63 +131,12 @@ async def run_command(
 
     The end is None when the command was killed after `timeout_s`. DispatchError when the command can't be
     executed."""
-    read_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-    loop = asyncio.get_running_loop()
-    output = bytearray()
+    program = _program(command, env, spec)
     try:
-        try:
-            os.set_blocking(write_fd, True)
-            process = _popen(command, env, spec, write_fd)
-        finally:
-            os.close(write_fd)
-        pid, pidfd = process.pid, _open_pidfd(process)
-        ended: asyncio.Future[None] = loop.create_future()
-        loop.add_reader(pidfd, _resolve, ended)
-        loop.add_reader(read_fd, _read_output, loop, read_fd, output)
-        in_time = True
-        try:
-            async with asyncio.timeout(timeout_s):
-                await ended
-        except TimeoutError:
-            in_time = False
-        finally:
-            loop.remove_reader(pidfd)
-            signal_group(pidfd, pid, "", signal.SIGKILL)
-            end = release_process(loop, pidfd)
-        _read_output(loop, read_fd, output)
-        lines = host_text(bytes(output)).strip().splitlines()
-        return (end if in_time else None), escaped(lines[-1].strip()) if lines else ""
-    finally:
-        loop.remove_reader(read_fd)
-        os.close(read_fd)
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
-
-
-def release_process(loop: asyncio.AbstractEventLoop, pidfd: int) -> ProcessEnd | None:
-    """Reaps a child and closes its pidfd. Returns None for a child that still runs; it is reaped when it has
-    ended."""
-    end = end_of(pidfd, reap=True)
-    loop.remove_reader(pidfd)
-    if end is None:
-        loop.add_reader(pidfd, release_process, loop, pidfd)
-    else:
-        os.close(pidfd)
-    return end
-
-
-def _read_output(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:
-    """Reads a pipe and keeps its last 512 bytes. Reads 1 MiB at most, so that it doesn't block the event loop."""
-    for _ in range(16):
-        try:
-            data = os.read(fd, 65536)
-        except OSError:
-            return
-        if not data:
-            loop.remove_reader(fd)
-            return
-        output += data
-        del output[:-OUTPUT_MAX_BYTES]
+        end, output = await run_to_end(program, timeout_s, end_group=True)
+    except TimeoutError:
+        return None, ""
+    except START_ERRORS as error:
+        raise DispatchError(await start_error(program, error)) from error
+    lines = output.strip()[-LINE_MAX_CHARS:].splitlines()
+    return end, escaped(lines[-1].strip()) if lines else ""

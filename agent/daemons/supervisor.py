@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -24,9 +24,11 @@ from agent.daemons.class_requirements import read_requirements
 from agent.daemons.daemon_log import DaemonLog
 from agent.daemons.daemon_process import DaemonProcess
 from agent.daemons.exec_errors import resource_error
+from agent.daemons.exit_status import with_full_disk
 from agent.daemons.run_files import RunFile, SupervisorLock, fingerprint_of, read_run
 from agent.daemons.supervisor_context import SupervisorContext
 from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run
+from agent.process.system.full_disk import FullDisk
 from discovery.topic import Topic
 
 POLL_INTERVAL_S = 1.0
@@ -61,12 +63,17 @@ class DaemonFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Times that the daemon had to wait because it sent too many notifications."""
 
 
+async def _no_full_disk(spec: DaemonSpec) -> None:
+    return None
+
+
 class Supervisor:
     """Supervises the daemons whose files are in `folder`, from one event loop. `adopt_processes` comes first.
 
     `on_event` gets the events for the engine. `on_failure(daemon, reason)` gets failures of the supervisor itself,
     after which it goes on. `admit(daemon, resources)` returns True when the node has enough free for a class with
-    these requirements. `adopted_units` are the units and containers that the spec names as daemons."""
+    these requirements. `adopted_units` are the units and containers that the spec names as daemons. `find_full_disk`
+    returns the full disk that may have made a daemon crash."""
 
     def __init__(
         self,
@@ -79,6 +86,7 @@ class Supervisor:
         mesh: str = "",
         admit: Callable[[str, Resources | None], bool] = lambda daemon, resources: True,
         adopted_units: AdoptedUnits | None = None,
+        find_full_disk: Callable[[DaemonSpec], Awaitable[FullDisk | None]] = _no_full_disk,
     ) -> None:
         self._admit = admit
         self._adopted_units = adopted_units
@@ -93,12 +101,15 @@ class Supervisor:
             on_failure,
             on_exit=self._on_process_end,
             on_snapshot=self.snapshots.publish,
+            find_full_disk=find_full_disk,
         )
         self._lock = SupervisorLock(folder / ".lock")
         self._specs: dict[str, DaemonSpec] = {}
         self._processes: dict[str, DaemonProcess] = {}
         self._starting: dict[str, DaemonSpec] = {}
         """Specs of the daemons that are being started or adopted now, and are not among the processes yet."""
+        self._launching: dict[str, asyncio.Event] = {}
+        """Daemons whose command is being executed now; the event is set when that has succeeded or failed."""
         self._logs: dict[str, DaemonLog] = {}
         self.output: Topic[[str]] = Topic()
         """A daemon wrote to its log; with its name."""
@@ -167,7 +178,7 @@ class Supervisor:
             if process.stop_requested:
                 raise DispatchError(f"daemon {name}: is still stopping", STOPPING_RETRY_MS)
             return
-        if name in self._starting:
+        if name in self._starting or self._closed:
             return
         spec = self._specs.get(name)
         try:
@@ -181,19 +192,36 @@ class Supervisor:
                     return  # stopped meanwhile, or held back by the engine
             if not spec.entry_point and not spec.command:
                 raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; say what to run")
-            self._processes[name] = DaemonProcess.start(self._context, spec, self._open_log(name))
+            await self._launch(spec)
         except OSError as error:
             reason = resource_error(error)
             self._context.on_event(DaemonLifecycle(name, "crashed", reason=f"not started: {reason}"))
             raise DispatchError(f"daemon {name}: {reason}") from error
         except DispatchError as error:
-            self._context.on_event(DaemonLifecycle(name, "crashed", reason=f"not started: {error.reason}"))
+            crash = DaemonLifecycle(name, "crashed", reason=f"not started: {error.reason}")
+            if spec is not None and spec.entry_point:  # its code has run, and may have written
+                crash = with_full_disk(crash, await self._context.find_full_disk(spec))
+            self._context.on_event(crash)
             raise
         finally:
             self._starting.pop(name, None)
         self._update_process(name)
         self._schedule_poll()
         self.snapshots.publish(name)
+
+    async def _launch(self, spec: DaemonSpec) -> None:
+        self._launching[spec.name] = asyncio.Event()
+        try:
+            self._processes[spec.name] = await DaemonProcess.start(
+                self._context, spec, self._open_log(spec.name)
+            )
+        finally:
+            self._launching.pop(spec.name).set()
+
+    async def _wait_for_launches(self) -> None:
+        """Waits until no command is being executed. A path that hangs delays this by its limit."""
+        while self._launching:
+            await next(iter(self._launching.values())).wait()
 
     async def stop(self, name: str, limit_ms: int | None) -> None:
         """Stops a daemon, and kills it after its grace period, or after `limit_ms` if that is less.
@@ -202,6 +230,8 @@ class Supervisor:
         if (unit := self._adopted_unit(name)) is not None:
             unit.stop(self._limit_s(limit_ms))
             return
+        while name in self._launching:
+            await self._launching[name].wait()
         process = self._processes.get(name)
         if process is None:
             self._starting.pop(name, None)
@@ -233,6 +263,7 @@ class Supervisor:
 
         Daemons run on if `keep` returns True for their latest spec."""
         stopping = {}
+        await self._wait_for_launches()
         self._starting.clear()
         self._stop_all_deadline = time.monotonic() + grace_s
         for name, process in tuple(self._processes.items()):
@@ -318,6 +349,7 @@ class Supervisor:
         if self._closed:
             return
         self._closed = True
+        await self._wait_for_launches()
         self._starting.clear()
         if self._adopted_units is not None:
             self._adopted_units.release()

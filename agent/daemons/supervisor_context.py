@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from agent.core.reconciler.inputs import DaemonLifecycle
+from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.launch import environment, readiness_of, user_of
 from agent.daemons.notify_socket import socket_name
 from agent.daemons.run_files import RunFile
 from agent.process.process_id import RUN_MARK
+from agent.process.system.full_disk import FullDisk
 
 
 class SupervisorContext(msgspec.Struct):
@@ -32,6 +34,7 @@ class SupervisorContext(msgspec.Struct):
     """Gets the name of a daemon whose process has ended, after the event that tells why."""
     on_snapshot: Callable[[str], None]
     """Gets the name of a daemon that has reported a new snapshot, or that it will have one."""
+    find_full_disk: Callable[[DaemonSpec], Awaitable[FullDisk | None]]
     background_tasks: set[asyncio.Task[None]] = msgspec.field(default_factory=set)
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:

@@ -43,12 +43,13 @@ from agent.core.reconciler.node_lifecycle import Transition
 from agent.core.reconciler.snapshot import Snapshot
 from agent.core.reconciler.tuning import EngineConfig
 from agent.core.spec.spec_file import DaemonSpec, Resources
+from agent.daemons.exit_status import with_full_disk
 from agent.daemons.supervisor import Supervisor
 from agent.engine.backoff_store import BackoffStore
 from agent.engine.copies.member_fitness import exempt_chains
 from agent.engine.engine_runtime import EngineRuntime
 from agent.engine.executor import journal_outcomes
-from agent.engine.full_disks import explain_crash, freed_disks, used_folders
+from agent.engine.full_disks import find_full_disk, freed_disks, full_disk_among, full_folders
 from agent.engine.history_writer import HistoryWriter
 from agent.engine.operator_state import read_operator_state, restored_events, save_operator_state
 from agent.engine.peer_monitor import PeerMonitor
@@ -59,7 +60,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.interpreter import replaced_python
-from agent.process.tasks import cause_text
+from agent.process.tasks import Tasks, cause_text
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
@@ -133,7 +134,9 @@ class Engine:
             on_failure=self._on_daemon_failure,
             admit=self._admit_class,
             adopted_units=self.adopting,
+            find_full_disk=find_full_disk,
         )
+        self._disk_checks = Tasks("vitals")
         self._published_counts = (0, 0, 0)
         self._failed_services: tuple[str, ...] = ()
         """Services of this host that failed, and that no daemon of the spec is."""
@@ -232,6 +235,7 @@ class Engine:
 
     async def close(self) -> None:
         """Ends the loop and releases the daemons; those that still run keep running."""
+        await self._disk_checks.close()
         await self.daemons.close()
         if hasattr(self, "runtime"):
             await self.runtime.shutdown()
@@ -266,12 +270,16 @@ class Engine:
 
     def record_vitals(self, vitals: Vitals) -> None:
         """Takes a sample of this host's load, and looks if a full disk has room again."""
-        for event in freed_disks(self.loop.state):
-            self.publish_nowait(event)
+        if (folders := full_folders(self.loop.state)) and not self._disk_checks:
+            self._disk_checks.spawn(self._publish_freed_disks(folders))
         self.publish_nowait(
             SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=replaced_python())
         )
         self._history.record_vitals(vitals)
+
+    async def _publish_freed_disks(self, folders: list[str]) -> None:
+        for event in await freed_disks(folders):
+            self.publish_nowait(event)
 
     def _on_service_change(self) -> None:
         self._assignments.evaluate()
@@ -285,10 +293,8 @@ class Engine:
             asyncio.get_running_loop().call_later(SAVE_BACKOFFS_AFTER_S, self._save_backoffs)
         if event.signal in ("starting", "started"):
             event = msgspec.structs.replace(event, version=self.daemons.fingerprint(str(event.daemon)))
-        elif event.signal == "crashed":
-            spec = self._assignments.daemon(str(event.daemon))
-            folders = used_folders(spec) if spec is not None else []
-            event = explain_crash(event, [self._context.place.path, *folders])
+        elif event.signal == "crashed" and not event.full_disk:
+            event = with_full_disk(event, full_disk_among([self._context.place.path]))
         self.publish_nowait(event)
         if event.signal == "started" and str(event.daemon) in self._awaiting_drain_finish:
             self._send_drain_finish(str(event.daemon))

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from agent.daemons.log_query import LogQuery
-from agent.host.disk_usage import DiskUsage
+from agent.host.disk_usage import fullest_disks
 from agent.host.kernel_log import KernelLog
 from agent.host.services.host_services import HostServices
 from agent.host.services.largest_processes import LargestProcesses
@@ -94,7 +94,6 @@ class HostReporter:
         self._process_rows: list[dict[str, Any]] = []
         self._processes_at, self._processes_load = float("-inf"), Vitals()
         """Time and load of the host when its processes were read."""
-        self._disks = DiskUsage()
         self._failed: tuple[str, ...] = ()
         self._lines_of: tuple[str, ...] = ()
         """Failed services whose lines were read."""
@@ -140,7 +139,7 @@ class HostReporter:
         report = HostReport(
             at_ms=wall_ms(),
             load=round(os.getloadavg()[0], 2),
-            disks=await self._disks.fullest(),
+            disks=await fullest_disks(),
             processes=await self._largest_processes(vitals),
             lines=sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
             **{key: None if value is None else value / 1000 for key, value in shares.items()},

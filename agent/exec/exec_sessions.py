@@ -24,6 +24,7 @@ from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.mesh.network.call_params import ANYBODY, MESH, OPERATE, octets, permit, streams, text_of
 from agent.process.host_text import host_text
 from agent.process.shutdown import Shutdown
+from agent.process.system.path_calls import call_on_path, release_later
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
@@ -242,7 +243,7 @@ class ExecSessions:
             target_file = await _open_target(args, self._file_keeper(request, args))
             try:
                 if self._unconfirmed is not None:
-                    self._unconfirmed.refuse_unconfirmed(target_file.path)
+                    self._unconfirmed.refuse_unconfirmed(target_file.real_path)
                 yield {"begun": True}
                 async with contextlib.aclosing(_receive_file(target_file, link)) as progress:
                     async for done in progress:
@@ -252,7 +253,7 @@ class ExecSessions:
                     self.changes.drop(request.op.op_id)
                 raise
             finally:
-                target_file.close()
+                release_later(target_file.close)
             request.reason = "in place"
             yield {
                 "result": "done",
@@ -337,17 +338,14 @@ async def _open_target(args: CopyArgs, before_replace: Callable[[Path], None]) -
     """Prepares the target file in a thread, because a disk may hang."""
     from agent.exec.file_write import FileWrite
 
-    opening = asyncio.create_task(asyncio.to_thread(FileWrite, args, before_replace))
     try:
-        return await asyncio.shield(opening)
-    except asyncio.CancelledError:
-        opening.add_done_callback(_close_target)
-        raise
-
-
-def _close_target(opening: asyncio.Task[FileWrite]) -> None:
-    if opening.exception() is None:
-        opening.result().close()
+        return await call_on_path(
+            args.path,
+            lambda: FileWrite(args, before_replace),
+            discard=lambda target: release_later(target.close),
+        )
+    except OSError as why:
+        raise Refused("disk", str(why.strerror)) from why
 
 
 async def _receive_file(target_file: FileWrite, link: Link) -> AsyncGenerator[int, None]:

@@ -10,14 +10,14 @@ directory could direct a root agent to any file.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
 import pwd
 import secrets
 import stat
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
@@ -26,9 +26,18 @@ from agent.engine.copies.partial_file import PartialFile
 from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
+from agent.process.system.path_calls import PathHangs, call_on_path, visit
 from discovery.errors import Refused
 
 DISK_FULL = "its disk is full"
+WRITE_LIMIT_S = 60.0
+"""Time for one step of writing. A large file gets more, because one step flushes all of it."""
+SLOW_BYTES_A_S = 2**20
+
+
+def real_path(path: Path) -> Path:
+    """Returns a path without links in its directories. Blocks."""
+    return path.parent.resolve() / path.name
 
 
 def is_open_to_all(path: Path) -> bool:
@@ -39,10 +48,25 @@ def is_open_to_all(path: Path) -> bool:
     )
 
 
+class _TargetPart(PartialFile):
+    """The file that is being written, on a disk that may hang. `FileWrite.close` releases it."""
+
+    call: Callable[[Callable[[], None]], Awaitable[None]]
+
+    async def in_thread(self, work: Callable[[], None]) -> None:
+        await self.call(work)
+
+    def close(self) -> None:
+        self._closing = True
+
+    def release(self) -> None:
+        super().close()
+
+
 class FileWrite:
     """Checks and prepares the target path. `before_replace` gets the path, in a thread, right before a file there is
     replaced. Refused `no_directory`, `is_directory`, `not_a_file`, `forbidden`, `no_user`,
-    `disk_full` or `disk`."""
+    `disk_full` or `disk`. Creating and closing it block."""
 
     def __init__(self, args: CopyArgs, before_replace: Callable[[Path], None] = lambda path: None) -> None:
         self._args = args
@@ -54,13 +78,17 @@ class FileWrite:
         self.open_to_all = True
         """False if some users of the host can't read the new file."""
         self.replaced = False
-        """True once the new file is in place."""
+        """True once the new file is in place, or is being put there."""
+        self._parts: list[_TargetPart] = []
+        self._moving = threading.Lock()
+        """Keeps the descriptors open for a thread that still uses them."""
         self._owner = self._find_owner()
         self._path = self.asked
         with self._system_errors():
             if args.name is not None and self.asked.is_dir():
                 self.asked /= args.name
             self._path, self.link_to = resolve_guarded(self.asked)
+            self.real_path = real_path(self._path)
             self._folder = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._temporary, self._file = "", -1
         try:
@@ -85,32 +113,42 @@ class FileWrite:
         """Fetches the file and moves it into place. `progress(bytes)` is called with the verified size."""
         args = self._args
         want = WantedBlob(args.hash, args.size, args.list)
-        file_path = Path(f"/proc/self/fd/{self._file}")
         try:
-            part = await fetch(
-                want,
-                [source],
-                lambda hashes: PartialFile(file_path, args.hash, args.size, hashes),
-                progress=progress,
-            )
-            try:
-                await asyncio.to_thread(part.finish)
-            finally:
-                part.close()
+            part = await fetch(want, [source], self._open_part, progress=progress)
+            await self._call(part.finish)
         except Refused as why:
             if why.code != "disk_full":
                 raise self._refusal(why.code, why.sentence) from why
             raise self._refusal(why.code, DISK_FULL) from why
-        moving = asyncio.create_task(asyncio.to_thread(self._move_into_place))
         try:
-            with self._system_errors():
-                await asyncio.shield(moving)
-        except asyncio.CancelledError:
-            await asyncio.wait([moving])  # the thread can't be cancelled, and still needs the open files
-            raise
+            await call_on_path(self.asked, self._move_into_place, limit_s=self._limit_s)
+        except OSError as why:
+            raise Refused("disk", str(why.strerror)) from why
+
+    @property
+    def _limit_s(self) -> float:
+        return WRITE_LIMIT_S + self._args.size / SLOW_BYTES_A_S
+
+    def _open_part(self, hashes: bytes) -> PartialFile:
+        part = _TargetPart(Path(f"/proc/self/fd/{self._file}"), self._args.hash, self._args.size, hashes)
+        part.call = self._call
+        self._parts.append(part)
+        return part
+
+    async def _call(self, work: Callable[[], None]) -> None:
+        try:
+            await call_on_path(self.asked, work, limit_s=self._limit_s)
+        except OSError as why:
+            raise Refused("disk", "its disk does not answer; check its mount") from why
 
     def close(self) -> None:
         """Deletes an unfinished file."""
+        for part in self._parts:
+            part.release()
+        with self._moving:
+            self._close()
+
+    def _close(self) -> None:
         if self._temporary:
             with contextlib.suppress(OSError):
                 os.unlink(self._temporary, dir_fd=self._folder)
@@ -188,6 +226,11 @@ class FileWrite:
 
     def _move_into_place(self) -> None:
         """Sets the access to the file, then gives it its name atomically."""
+        with self._moving, self._system_errors():
+            visit(self.asked)
+            self._rename()
+
+    def _rename(self) -> None:
         self._set_access()
         os.fsync(self._file)
         folder = self._folder
@@ -195,9 +238,15 @@ class FileWrite:
             name = self._free_name()
             os.link(f"/proc/self/fd/{self._file}", name, dst_dir_fd=folder, follow_symlinks=True)
             self._temporary = name
-        self._before_replace(self._path)
-        os.replace(self._temporary, self._path.name, src_dir_fd=folder, dst_dir_fd=folder)
-        self._temporary, self.replaced = "", True
+        self._before_replace(real_path(self._path))
+        self.replaced = True  # first, so that a rename that hangs can still be undone
+        try:
+            visit(self.asked)
+            os.replace(self._temporary, self._path.name, src_dir_fd=folder, dst_dir_fd=folder)
+        except OSError:
+            self.replaced = False
+            raise
+        self._temporary = ""
         os.fsync(folder)
         with contextlib.suppress(OSError):
             self.open_to_all = is_open_to_all(self._path)
@@ -207,6 +256,8 @@ class FileWrite:
         """Converts errors of the system to refusals."""
         try:
             yield
+        except PathHangs:
+            raise
         except (FileNotFoundError, NotADirectoryError) as why:
             folder = self.asked.parent
             if folder.is_dir():  # a link leads to another one

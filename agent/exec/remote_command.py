@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import math
 import os
 import pwd
 import select
@@ -20,14 +21,17 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from agent.daemons.exec_errors import exec_error, resource_error
+from agent.daemons.exec_errors import resource_error, start_error
 from agent.daemons.launch import WITHHELD
 from agent.exec import command_monitor as monitor
 from agent.host.services.host_services import own_unit
+from agent.process.run_program import Program
+from agent.process.system.path_calls import call_on_path, find_program
 from discovery.errors import Refused
 
 KEEPALIVE_S = 5.0
@@ -97,6 +101,14 @@ def _needs_shell(argv: Sequence[str]) -> str:
     return f"no shell reads this command; write `-- sh -c {shlex.quote(' '.join(argv))}`"
 
 
+async def _start_folder(home: str) -> str:
+    """Returns the home directory, or the root directory if that can't be entered or doesn't answer."""
+    with contextlib.suppress(OSError):
+        if await call_on_path(home, lambda: os.access(home, os.X_OK)):
+            return home
+    return "/"
+
+
 class RemoteCommand:
     """A command in its folder, running or ended."""
 
@@ -118,15 +130,24 @@ class RemoteCommand:
     ) -> RemoteCommand:
         """Starts a command. Refused `no_program` if that fails; then nothing is left."""
         env = program_environment(extra_env)
-        home = env.get("HOME", "/")
-        cwd = home if os.access(home, os.X_OK) else "/"
+        cwd = await _start_folder(env.get("HOME", "/"))
+        program = Program(argv, env, cwd)
         try:
+            await call_on_path(argv[0], program.look_up)
             folder.mkdir(parents=True, mode=0o700)
             (folder / RECORD).write_bytes(msgspec.json.encode(record))
             request = monitor.request(list(argv))
             words = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(limit_s or 0)]
-            process = await asyncio.to_thread(_start_monitor, words, folder, record.op_id, env, cwd)
-            answer = b"" if process is None else await asyncio.to_thread(_send_request, process, request)
+            process = await call_on_path(
+                folder,
+                partial(_start_monitor, await _find_systemd_run(), words, folder, record.op_id, env, cwd),
+                limit_s=math.inf,
+            )
+            answer = (
+                b""
+                if process is None
+                else await call_on_path(folder, partial(_send_request, process, request), limit_s=math.inf)
+            )
         except (OSError, ValueError) as why:
             shutil.rmtree(folder, ignore_errors=True)
             explanation = resource_error(why) if isinstance(why, OSError) else why
@@ -138,8 +159,9 @@ class RemoteCommand:
                 cause = f"failed: {last_line}" if last_line else "was ended; try again"
                 raise Refused("no_program", f"{argv[0]}: the process that starts it {cause}")
             error = OSError(int(answer), os.strerror(int(answer)), argv[0])
-            explanation = _needs_shell(argv) or exec_error(argv, env, cwd, error)
-            raise Refused("no_program", f"{argv[0]}: {explanation}")
+            if advice := _needs_shell(argv):
+                raise Refused("no_program", f"{argv[0]}: {advice}")
+            raise Refused("no_program", await start_error(program, error))
         return cls(folder, record)
 
     @classmethod
@@ -251,12 +273,18 @@ def _monitor_error(folder: Path) -> str:
     return lines[-1].strip()[:ERROR_CHARS_MAX] if lines else ""
 
 
+async def _find_systemd_run() -> str | None:
+    try:
+        return await find_program("systemd-run")
+    except OSError:
+        return None
+
+
 def _start_monitor(
-    words: Sequence[str], folder: Path, op_id: str, env: Mapping[str, str], cwd: str
+    systemd_run: str | None, words: Sequence[str], folder: Path, op_id: str, env: Mapping[str, str], cwd: str
 ) -> subprocess.Popen[bytes] | None:
     """Starts the monitor: in a scope of its own if this agent is a service, because systemd may end everything that is in
     the unit of a service. Returns None if the monitor ends at once."""
-    systemd_run = shutil.which("systemd-run")
     if systemd_run is not None and (own_unit() or "").endswith(".service"):
         whose = () if os.geteuid() == 0 else ("--user",)
         unit = f"--unit=quarterdeck-run-{op_id.lower()}"

@@ -11,6 +11,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
 from agent.mesh.access.processor import AuthorizedOp
 from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
+from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
 
@@ -73,8 +75,8 @@ class UnconfirmedChanges:
     # --- new changes
 
     def refuse_unconfirmed(self, path: Path) -> None:
-        """Refused `unconfirmed` if a change of this file waits."""
-        real = stored_path(str(_real(path)))
+        """Refused `unconfirmed` if a change of this file waits. The path has no links in its directories."""
+        real = stored_path(str(path))
         for change in self._waiting.values():
             if change.file is not None and change.file.path == real:
                 raise Refused(
@@ -96,7 +98,7 @@ class UnconfirmedChanges:
         def keep(path: Path) -> None:
             self.refuse_unconfirmed(path)
             change = replace(self._change_of(judged, confirm), what=host_text(path))
-            change = self._store.keep_file(change, _real(path), args.hash)
+            change = self._store.keep_file(change, path, args.hash)
             loop.call_soon_threadsafe(self._wait, change)
 
         return keep
@@ -188,7 +190,9 @@ class UnconfirmedChanges:
         reported = False
         while True:
             try:
-                if await asyncio.to_thread(self._store.restore_file, change):
+                if await call_on_path(
+                    change.what, partial(self._store.restore_file, change), limit_s=RETRY_S
+                ):
                     return True, "not confirmed in time, so what was there before is back"
                 return False, "not confirmed in time, but it was changed since, and is left as it is"
             except OSError as why:
@@ -229,11 +233,6 @@ async def _failure(command: RemoteCommand, ending: Ending) -> str:
     lines = host_text(text).split("\n")
     last = next((line.strip() for line in reversed(lines) if line.strip()), "")[:OUTPUT_CHARS]
     return f"exit {ending.status}{f': {last}' if last else ''}"
-
-
-def _real(path: Path) -> Path:
-    """Returns a path without links in its directories."""
-    return path.parent.resolve() / path.name
 
 
 def _wall_ms() -> int:

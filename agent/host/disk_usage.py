@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
-import threading
 from pathlib import Path
 from typing import Any
 
 from agent.process.host_text import host_text
 from agent.process.system.mounts import disk_kinds, read_mounts
+from agent.process.system.path_calls import call_on_path, visit
 
 SHOWN_MAX = 6
-TIMEOUT_S = 0.5
+TIMEOUT_S = 2.0
 READ_ONLY_TYPES = frozenset({"squashfs", "iso9660"})
 """Types of file systems that are always full."""
 NETWORK_TYPES = frozenset(
@@ -22,36 +21,13 @@ NETWORK_TYPES = frozenset(
 """Types of file systems that never answer if their server is gone."""
 
 
-class DiskUsage:
-    """Reads the use of the disks on request, one reading at a time. A disk that doesn't answer blocks only the thread that
-    reads it."""
-
-    def __init__(self) -> None:
-        self._reading: asyncio.Future[list[dict[str, Any]]] | None = None
-
-    async def fullest(self) -> list[dict[str, Any]]:
-        """Returns `{"path", "used"}` of the fullest file systems, with the used share from 0 to 1. Returns none if a disk
-        doesn't answer in time."""
-        if self._reading is None:
-            loop = asyncio.get_running_loop()
-            self._reading = loop.create_future()
-            threading.Thread(target=_read, args=(loop, self._reading), name="disks", daemon=True).start()
-        done, _ = await asyncio.wait({self._reading}, timeout=TIMEOUT_S)
-        if not done:
-            return []
-        found, self._reading = self._reading.result(), None
-        return found
-
-
-def _read(loop: asyncio.AbstractEventLoop, reading: asyncio.Future[list[dict[str, Any]]]) -> None:
-    found = disk_use(mounted_disks())
-
-    def deliver() -> None:
-        if not reading.done():
-            reading.set_result(found)
-
-    with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(deliver)
+async def fullest_disks() -> list[dict[str, Any]]:
+    """Returns `{"path", "used"}` of the fullest file systems, with the used share from 0 to 1. Returns none if a disk
+    doesn't answer in time; once that disk is known to hang, only it is left out."""
+    try:
+        return await call_on_path("the list of disks", lambda: disk_use(mounted_disks()), limit_s=TIMEOUT_S)
+    except OSError:
+        return []
 
 
 def mounted_disks() -> list[str]:
@@ -59,9 +35,17 @@ def mounted_disks() -> list[str]:
     paths = {"": "/"}
     kinds = disk_kinds() - READ_ONLY_TYPES
     for path, kind, source in read_mounts():
-        if kind in kinds and source not in ("", "none") and path != "/" and os.path.isdir(path):  # noqa: PTH112 - never raises
+        if kind in kinds and source not in ("", "none") and path != "/" and _is_folder(path):
             paths.setdefault(source, path)
     return list(paths.values())
+
+
+def _is_folder(path: str) -> bool:
+    try:
+        visit(path)
+        return Path(path).is_dir()
+    except OSError:
+        return False
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:
@@ -81,6 +65,7 @@ def disk_use(paths: list[str]) -> list[dict[str, Any]]:
     seen = set[int]()
     for path in paths:
         with contextlib.suppress(OSError):
+            visit(path)
             disk = os.statvfs(path)
             used = disk.f_blocks - disk.f_bfree
             if used + disk.f_bavail and disk.f_fsid not in seen:  # bind mounts show a file system twice

@@ -10,15 +10,14 @@ is None, never a guess.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from agent.host import host_load
 from agent.host.control_groups import CGROUPS, OWN_CGROUPS, Limit, cpu_limits, memory_limits
+from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks, contained
 from agent.process.ticker import tick
 from discovery.member import Vitals
@@ -86,15 +85,11 @@ class VitalsSampler:
             await tick(self._interval_s)
 
     def _begin_disk(self) -> None:
-        """Starts to read the disk usage, one reading at a time. It runs in a daemon thread, because a dead network mount
-        never answers, and must not block the exit."""
+        """Starts to read the disk usage, one reading at a time."""
         now = time.monotonic()
         if self._disk_reading is None and now - self._disk_at >= DISK_INTERVAL_S:
             self._disk_at = now
-            loop = asyncio.get_running_loop()
-            self._disk_reading = loop.create_future()
-            reading = (loop, self._disk_reading, self._disk_of)
-            threading.Thread(target=_read_disk, args=reading, name="disk", daemon=True).start()
+            self._disk_reading = self._tasks.spawn(_read_disk(self._disk_of))
 
     async def _look_at_disk(self) -> None:
         self._begin_disk()
@@ -106,15 +101,11 @@ class VitalsSampler:
             self._disk_reading = None
 
 
-def _read_disk(loop: asyncio.AbstractEventLoop, reading: asyncio.Future[int | None], path: Path) -> None:
-    found = _disk_permille(path)
-
-    def tell() -> None:
-        if not reading.done():
-            reading.set_result(found)
-
-    with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(tell)
+async def _read_disk(path: Path) -> int | None:
+    try:
+        return await call_on_path(path, lambda: _disk_permille(path), limit_s=DISK_INTERVAL_S)
+    except OSError:
+        return None
 
 
 class LimitReader:

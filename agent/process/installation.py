@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
+from agent.process.system.path_calls import ANSWER_LIMIT_S, call_on_path, visit, which
 from agent.process.systemd_unit import CODE
 
 USER_CODE = ".local/share/quarterdeck"
@@ -26,8 +26,9 @@ class RunningCode(msgspec.Struct, frozen=True):
     """Folders of other copies that are installed on this host."""
 
 
-def running_code() -> RunningCode:
-    """Returns the code of this process, and the copies that `qd deploy`, the PATH or Python's own folders lead to."""
+async def running_code(limit_s: float = ANSWER_LIMIT_S) -> RunningCode:
+    """Returns the code of this process, and the copies that `qd deploy`, the PATH or Python's own folders lead to. The
+    copies are left out if one of these places doesn't answer in time."""
     import importlib.metadata  # an agent starts without it
 
     own = Path(__file__).resolve().parents[2]
@@ -35,12 +36,17 @@ def running_code() -> RunningCode:
         version = importlib.metadata.version(DISTRIBUTION)
     except importlib.metadata.PackageNotFoundError:
         version = None
-    return RunningCode(str(own), version, [str(path) for path in _copies() if path != own])
+    try:
+        copies = await call_on_path(CODE, _copies, limit_s=limit_s)
+    except OSError:
+        copies = []
+    return RunningCode(str(own), version, [str(path) for path in copies if path != own])
 
 
 def _copies() -> list[Path]:
     folders = [Path(entry) for entry in sys.path if entry]
     for environment in _environments():
+        visit(environment)
         for packages in environment.glob("lib/python3*/site-packages"):
             folders += [packages, *_linked(packages)]
     found = (folder.resolve() for folder in folders if (folder / "agent" / "build_id.py").is_file())
@@ -51,7 +57,7 @@ def _environments() -> Iterator[Path]:
     """Yields the Python environments in which the program may be installed."""
     yield Path(CODE, "current")
     yield Path.home() / USER_CODE / "current"
-    if command := shutil.which("qd"):
+    if command := which("qd"):
         yield Path(os.path.realpath(command)).parents[1]
 
 

@@ -16,7 +16,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.reachability import check_members, check_reachability
 from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
-from agent.process.installation import running_code
+from agent.process.installation import RunningCode, running_code
 from agent.rpc.disk_check import disk_check
 from agent.rpc.fanout import Fanout
 from agent.rpc.local_node import LocalNode
@@ -109,9 +109,8 @@ class DoctorMethods:
         ]
 
 
-def _other_copies() -> list[dict[str, Any]]:
+def _other_copies(code: RunningCode) -> list[dict[str, Any]]:
     """Returns a warning if other copies of the code are installed on this host."""
-    code = running_code()
     if not code.others:
         return []
     text = (
@@ -145,9 +144,12 @@ class SelfChecks:
 
     async def run(self) -> list[dict[str, Any]]:
         """Returns the results, one row each."""
-        return [*self._rows(), await asyncio.to_thread(disk_check, self._context.place.path)]
+        return [
+            *self._rows(await running_code()),
+            await asyncio.to_thread(disk_check, self._context.place.path),
+        ]
 
-    def _rows(self) -> list[dict[str, Any]]:
+    def _rows(self, code: RunningCode) -> list[dict[str, Any]]:
         me, meshes, stale_code = self._context, self._federation, self._code_watch.stale
         problems = self._chains.authority.problems
         listed, backbone = meshes.authorized_meshes.problems, meshes.backbone
@@ -157,7 +159,7 @@ class SelfChecks:
                 "ok": not stale_code,
                 "text": f"runs build {me.build}" + (f", stale: {stale_code}" if stale_code else ""),
             },
-            *_other_copies(),
+            *_other_copies(code),
             {"what": "clock", "ok": None, "text": "wall clock", "wall_ms": wall_ms()},
             {
                 "what": "operators",

@@ -30,6 +30,8 @@ from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
 
+CODE_LIMIT_S = 1.0
+"""Time to look for other copies of the code; less than another node waits for the page."""
 EVENTS_MAX = 20
 PLACEMENT_KINDS = ("placement.",)
 ACTION_KINDS = (*PLACEMENT_KINDS, "daemon.", "daemons.")
@@ -101,9 +103,16 @@ class NodePages:
             "local": snapshot.get("local"),
             "backpressure": bool(snapshot["local"].get("backpressure")) if is_self else None,
             "counters": dict(self._counters()) if is_self else None,
-            "code": msgspec.to_builtins(running_code()) if is_self else None,
+            "code": None,
             "self_test": msgspec.to_builtins(last_self_test(me.place.path)) if is_self else None,
         }
+
+    async def page_with_code(self, member: Member) -> dict[str, Any]:
+        """Returns the page of a node, and for this very node also where its code is installed."""
+        if member.id != self._context.id:
+            return self.page(member)
+        code = await running_code(CODE_LIMIT_S)
+        return {**self.page(member), "code": msgspec.to_builtins(code)}
 
     def _with_held(self, replicas: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Adds to each replica how many holders count, as `qd chains` does: those that are in reach and not drained."""

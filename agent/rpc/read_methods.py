@@ -93,7 +93,7 @@ class ReadMethods:
         target = await self._forwarder.resolve_target(link, text_of(params, "id"))
         if target is not None and target.state is State.DEAD and target.record.mesh == me.mesh:
             return for_login(await pages.page_of_dead(target), link)
-        page = pages.page(pages.member(text_of(params, "id")))
+        page = await pages.page_with_code(pages.member(text_of(params, "id")))
         if target is not None and target.present:
             request = {"id": id_text(target.id)}
             with contextlib.suppress(QuarterdeckError):

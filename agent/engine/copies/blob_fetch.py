@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -134,7 +135,7 @@ async def fetch(
         hashes = await _fetch_list(want, sources, wrong_lists)
         part = await asyncio.to_thread(open_part, hashes)
         try:
-            await asyncio.to_thread(part.open)
+            await part.in_thread(part.open)
             progress(part.verified)
             await _fetch_chunks(part, sources, progress, on_bad, stall_s)
             if want.list is None and not part.intact:
@@ -180,7 +181,7 @@ async def _fetch_chunks(
     while not part.complete:
         if part.has_seed:
             before = part.verified
-            await asyncio.to_thread(part.add_seed_chunks)
+            await part.in_thread(part.add_seed_chunks)
             if part.verified > before:
                 progress(part.verified)
                 failures, corrupt_sources = 0, set()
@@ -247,7 +248,7 @@ async def _read_chunks(
                     raise SourceStalled(f"{source.name}: sent nothing for {stall_s:g} s") from None
             chunk, buffer = bytes(buffer[:needed]), buffer[needed:]
             try:
-                await asyncio.to_thread(part.add_chunk, chunk)
+                await part.in_thread(partial(part.add_chunk, chunk))
             except Refused as why:
                 raise LocalDiskRefusal(why.code, why.sentence) from why
             progress(part.verified)

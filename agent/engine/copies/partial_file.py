@@ -6,6 +6,7 @@ the download did, and needs no record that may be wrong after a power cut.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import threading
@@ -74,6 +75,10 @@ class PartialFile:
     def has_seed(self) -> bool:
         """True if a damaged copy of the file exists whose good chunks can be reused."""
         return self._seed_handle is not None
+
+    async def in_thread(self, work: Callable[[], None]) -> None:
+        """Runs work on this file outside the event loop."""
+        await asyncio.to_thread(work)
 
     def open(self) -> None:
         """Opens the file and keeps the chunks that match. Refused after a disk error, or if the disk lacks space for

@@ -6,15 +6,16 @@ started in any other way, as in a demo or a test, does so only with the setting 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from agent.host.services.host_services import own_unit
 from agent.process.host_text import host_text
 from agent.process.run_program import run_program
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused
 
 ASK_TIMEOUT_S = 60.0
@@ -47,15 +48,20 @@ async def reboot_reason(root: Path = Path("/")) -> str | None:
     for name in NEEDED_FILES:
         if (root / name).exists():
             return f"/{name} exists"
-    if shutil.which("needs-restarting") is not None:
-        status, _ = await run_quietly(["needs-restarting", "-r"])
-        if status == 1:
-            return "needs-restarting asks for it"
+    status, _ = await run_quietly(["needs-restarting", "-r"])
+    if status == 1:
+        return "needs-restarting asks for it"
     running = os.uname().release
-    installed = [path.name.removeprefix("vmlinuz-") for path in (root / "boot").glob("vmlinuz-*")]
-    installed += [path.parent.name for path in (root / "usr/lib/modules").glob("*/vmlinuz")]
+    installed = []
+    with contextlib.suppress(OSError):
+        installed = await call_on_path(root / "boot", lambda: _installed_kernels(root))
     newer = newer_kernel(running, installed)
     return None if newer is None else host_text(f"kernel {newer} is installed, {running} runs")
+
+
+def _installed_kernels(root: Path) -> list[str]:
+    installed = [path.name.removeprefix("vmlinuz-") for path in (root / "boot").glob("vmlinuz-*")]
+    return installed + [path.parent.name for path in (root / "usr/lib/modules").glob("*/vmlinuz")]
 
 
 def newer_kernel(running: str, installed: Iterable[str]) -> str | None:

@@ -20,6 +20,7 @@ from agent.host.changes.files import FileState, compare_folder, is_listed
 from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
+from agent.process.system.path_calls import visit
 
 FOLDERS_MAX = 5_000
 UNWATCHED_EVERY_S = 60.0
@@ -58,7 +59,7 @@ class FolderTree:
     """Files below some folders. The caller keeps their states, so that nothing of it stays in memory."""
 
     def __init__(self, roots: Iterable[str]) -> None:
-        self._roots = list(dict.fromkeys(os.path.realpath(root) for root in roots))
+        self._roots = list(dict.fromkeys(os.path.realpath(_visited(root)) for root in roots))
         self._watcher = FileWatcher(MASK | ATTRIBUTES)
         self._is_watched = True
         self._listed_at = float("-inf")
@@ -70,7 +71,11 @@ class FolderTree:
         found = self._watcher.changed_folders()
         if not self._is_watched and time.monotonic() - self._listed_at >= UNWATCHED_EVERY_S:
             return None
-        return None if found is None else found | {root for root in self._missing if os.path.isdir(root)}  # noqa: PTH112
+        return (
+            None
+            if found is None
+            else found | {root for root in self._missing if os.path.isdir(_visited(root))}  # noqa: PTH112
+        )
 
     def update(self, known: Folders, changed: set[str] | None, since_ms: int | None) -> Iterator[Change]:
         """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
@@ -87,6 +92,7 @@ class FolderTree:
             if folder in seen or (key not in known and len(known) >= FOLDERS_MAX):
                 continue
             seen.add(folder)
+            visit(folder)
             watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
             listing = _list_folder(folder)
             if changed is not None:
@@ -101,6 +107,11 @@ class FolderTree:
             if before != known[key]:
                 yield from _compare(folder, before, listing)
         self._missing = [root for root in self._roots if stored_path(root) not in known]
+
+
+def _visited(folder: str) -> str:
+    visit(folder)
+    return folder
 
 
 def _folders_in(folder: str, known: Iterable[str]) -> Iterator[str]:

@@ -7,17 +7,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 from agent.core.node_context import NodeContext
 from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import PathHangs, call_on_path
 from agent.process.ticker import due
 
 if TYPE_CHECKING:
     from agent.host.changes.host_watch import HostWatch
 
+T = TypeVar("T")
+
+LOOK_LIMIT_S = 120.0
+"""Time for one look, which may list all folders and ask rpm."""
 FIRST_CHECK_S = 3.0
 """Delay after the start. By then the node knows the others on its host."""
 CHECK_EVERY_S = 5.0
@@ -68,27 +74,33 @@ class ChangeTracker:
 
             if self._watch is None:
                 me = self._context
-                self._watch = await asyncio.to_thread(
-                    HostWatch,
-                    me.place.path.parent / "host.state",
-                    agent=version_text(me.build),
-                    started_ms=me.start_ms,
+                file, version = me.place.path.parent / "host.state", version_text(me.build)
+                self._watch = await self._look(
+                    partial(HostWatch, file, agent=version, started_ms=me.start_ms)
                 )
                 news = ALL
             else:
-                news = self._watch.news()
+                news = await self._look(self._watch.news)
             now_ms, images = wall_ms(), dict(self._images())
             step = self._watch.clock_step()
             found = [step] if step is not None else []
             looks = bool(news) or images != self._seen_images
             if looks:
-                found += await asyncio.to_thread(self._watch.changes, news, images)
+                found += await self._look(partial(self._watch.changes, news, images))
                 self._seen_images = images
             if found or self._damper.is_due(now_ms):
                 for body in record_bodies(self._damper.take(found, now_ms)):
                     self._context.journal.append(CHANGES_KIND, body)
             if looks:
                 await asyncio.to_thread(self._watch.save)
+
+    async def _look(self, work: Callable[[], T]) -> T:
+        """Returns the result of a look at the host's files. PathHangs; the next check begins anew then."""
+        try:
+            return await call_on_path("a watched folder", work, limit_s=LOOK_LIMIT_S)
+        except PathHangs:
+            self.close()
+            raise
 
     def close(self) -> None:
         """Gives the watches back to the kernel."""

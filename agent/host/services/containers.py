@@ -23,10 +23,11 @@ from agent.host.services.container_state import (
 )
 from agent.host.services.container_units import BootRules, read_boot_rules, starts_again
 from agent.host.services.docker_api import DockerApi
-from agent.host.services.engine_sockets import find_engines, status_command
+from agent.host.services.engine_sockets import EngineSockets, find_engines, status_command
 from agent.host.services.service import CRASH_SHOWN_MS, START_CHECK_S, Service, State, with_crash
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
 LIST_TIMEOUT_S = 3.0
@@ -140,7 +141,7 @@ class Containers:
 
     async def rows(self) -> HostContainers:
         """Lists all containers."""
-        sockets, notes = find_engines()
+        sockets, notes = await _find_engines()
         complete = True
         rows: dict[str, Service] = {}
         ids: dict[str, str] = {}
@@ -239,7 +240,7 @@ class Containers:
 
     async def look_up(self, name: str, timeout_s: float = LIST_TIMEOUT_S) -> LookUp:
         """Looks for a container by name in all engines. `timeout_s`: the time for each."""
-        sockets, notes = find_engines()
+        sockets, notes = await _find_engines()
         answered = bool(sockets)
         for engine in map(DockerApi, sockets):
             try:
@@ -436,3 +437,11 @@ def parse_log_line(raw: bytes) -> dict[str, Any]:
     stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None
     return {"at_ms": at_ms, "line": escaped(text if at_ms is not None else f"{stamp}{space}{text}")}
+
+
+async def _find_engines() -> EngineSockets:
+    """Finds the engines outside the event loop, because that looks at DOCKER_HOST, PATH and the home directory."""
+    try:
+        return await call_on_path("a folder of the container engines", find_engines)
+    except OSError as why:
+        return EngineSockets([], [f"no containers are shown: {why.strerror}"])

@@ -10,6 +10,7 @@ from typing import Any
 
 from agent.host.services.journalctl import ENTRY_MAX_BYTES, parse_entry
 from agent.process.host_text import host_json
+from agent.process.system.path_calls import find_program
 
 UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Fields that name the service of a line. The first two are in lines of systemd itself about a service."""
@@ -23,6 +24,7 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[dict
     argv += [f"--output-fields={','.join(('MESSAGE', 'CONTAINER_NAME', *UNIT_FIELDS))}"]
     argv += [f"--grep={re.escape(text)}", *([] if since_ms is None else [f"--since=@{since_ms // 1000}"])]
     try:
+        argv[0] = await find_program(argv[0]) or argv[0]
         process = await asyncio.create_subprocess_exec(
             *argv,
             stdin=asyncio.subprocess.DEVNULL,

@@ -17,6 +17,7 @@ from agent.host.services.process_table import user_of
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.system.log_levels import level_of
+from agent.process.system.path_calls import find_program
 from discovery.errors import Refused
 
 ENTRY_MAX_BYTES = 1 << 20
@@ -123,6 +124,7 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[d
     # without --all, fields over 4 KiB are null
     argv += ["--all", "--output-fields=MESSAGE,SYSLOG_IDENTIFIER"]
     try:
+        argv[0] = await find_program(argv[0]) or argv[0]
         process = await asyncio.create_subprocess_exec(
             *argv,
             stdin=asyncio.subprocess.DEVNULL,

@@ -6,12 +6,20 @@ import errno
 import os
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.process.system.disk_reserve import FREE_MIN_BYTES
 
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 TEST_BYTES = 64 * 1024
 """A quota shows only when something is written: the figures of the disk don't contain it."""
+
+
+class FullDisk(NamedTuple):
+    """A folder without room, and the folder at which its disk is mounted."""
+
+    folder: Path
+    mount: Path
 
 
 def is_full(folder: Path) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -119,18 +120,18 @@ def test_contact_file_has_one_url_a_line(tmp_path: Path) -> None:
 def test_program_without_a_path_is_found_like_that_of_a_daemon(tmp_path: Path) -> None:
     contacts = Receivers(tmp_path)
     (spec,) = read_spec(alert(run='["sh", "-c", "true"]')).alert
-    assert contacts.missing(needs_of(spec)) == ""
+    assert asyncio.run(contacts.missing_now(needs_of(spec))) == ""
     (spec,) = read_spec(alert(run='["no-such-program"]')).alert
-    assert "not an executable program" in contacts.missing(needs_of(spec))
+    assert "not an executable program" in asyncio.run(contacts.missing_now(needs_of(spec)))
 
 
 def test_missing_program_is_reported(tmp_path: Path) -> None:
     (spec,) = read_spec(alert(run=f'["{tmp_path}/page"]')).alert
     contacts = Receivers(tmp_path)
-    assert "not an executable program" in contacts.missing(needs_of(spec))
+    assert "not an executable program" in asyncio.run(contacts.missing_now(needs_of(spec)))
     (tmp_path / "page").write_text("#!/bin/sh\n")
     (tmp_path / "page").chmod(0o755)
-    assert contacts.missing(needs_of(spec)) == ""
+    assert asyncio.run(contacts.missing_now(needs_of(spec))) == ""
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from pathlib import Path
 
@@ -24,7 +25,7 @@ def test_other_copies_are_found_on_pythons_path_and_behind_the_command(
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     own = str(Path(agent.__file__).resolve().parents[1])
-    assert (running_code().folder, running_code().others) == (own, [])
+    assert (asyncio.run(running_code()).folder, asyncio.run(running_code()).others) == (own, [])
 
     shadowed = copy_in(tmp_path / "checkout")
     deployed = copy_in(tmp_path / "opt/versions/1/lib/python3.11/site-packages")
@@ -38,4 +39,4 @@ def test_other_copies_are_found_on_pythons_path_and_behind_the_command(
     (environment / "bin/qd").touch(mode=0o755)
     (tmp_path / "bin/qd").symlink_to(environment / "bin/qd")
     monkeypatch.setattr(sys, "path", [*sys.path, str(shadowed)])
-    assert running_code().others == [str(shadowed), str(deployed), str(editable)]
+    assert asyncio.run(running_code()).others == [str(shadowed), str(deployed), str(editable)]
