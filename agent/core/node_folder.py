@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import errno
 import fcntl
 import os
 from typing import IO, Any
@@ -16,12 +17,14 @@ from agent.core.chain.journal.postmortem import STATE_CHANGED_KIND, STOPPING_KIN
 from agent.core.settings.config import Settings
 from agent.process.event_log import KEYS
 from agent.process.home import Home, RunEntry, make_identity, read_identity, write_private
-from agent.process.system.disk_reserve import DiskReserve
+from agent.process.system.disk_reserve import PIECE_BYTES, DiskReserve
+from agent.process.system.full_disk import is_full, open_lock, write_error
 from discovery.errors import LocalError
 from discovery.identity import default_name, id_text, openssh_pub
 
 CHANGES_MAX = 200
 """Maximum of state changes that a new process takes over from the journal."""
+FULL = "is full"
 MAX_CONSOLES = 100
 """Maximum of consoles without a name that one home may run in a mesh at once."""
 
@@ -49,10 +52,17 @@ class NodeFolder:
                 raise _already_running(home, settings.mesh, self.name, entry)
         journal = self.path / "journal.db"
         former = read_facts(journal) if fresh else {}
-        room = DiskReserve(self.path)
-        room.prepare()
-        self.journal = Journal(journal, self.identity, wrote_before=self.ran_before and not fresh)
-        self.journal.disk_reserve = room
+        self._reserve = DiskReserve(self.path)
+        self._reserve.prepare()
+        known = self.ran_before and not fresh and journal.exists() and (self.path / "chains.db").exists()
+        fault = self._disk_fault(PIECE_BYTES // 2) if known else ""
+        self.read_only = bool(fault)
+        """True if the disk was full or read-only at the start. The node then writes nothing and refuses all ops, but it
+        joins its mesh and can say so there."""
+        self.journal = Journal(
+            journal, self.identity, wrote_before=self.ran_before and not fresh, read_only=fault
+        )
+        self.journal.disk_reserve = self._reserve
         if former:  # only the key is lost; the settings of operators are restored
             for fact in FACTS_KEPT_ON_REKEY:
                 self.journal.set(fact, former.get(fact))
@@ -73,7 +83,7 @@ class NodeFolder:
             try:
                 path.mkdir(parents=True, exist_ok=True, mode=0o700)
                 ran_before = (path / "lock").exists()
-                lock = (path / "lock").open("a")
+                lock = os.fdopen(open_lock(path / "lock"))
             except OSError as why:
                 raise LocalError(
                     f"state {path}: {why.strerror}; make it a directory that you can write to"
@@ -86,6 +96,37 @@ class NodeFolder:
             self.path, self._lock = path, lock
             return ran_before
         raise _already_running(home, settings.mesh, seats[0])
+
+    def _disk_fault(self, needed_bytes: int) -> str:
+        """Returns why the folder can't be written, if that is the fault of its disk; else an empty text."""
+        error = write_error(self.path)
+        if error in (errno.EROFS, errno.EIO):
+            state = "is read-only" if error == errno.EROFS else "has I/O errors"
+        elif error in (errno.ENOSPC, errno.EDQUOT) or not self._reserve.has_room(needed_bytes):
+            state = FULL
+        else:
+            return ""
+        return f"the state disk {state}"
+
+    def problem(self) -> str:
+        """Returns why the node is degraded by its folder, or an empty text. A disk that fills up under a running node is
+        left to `disk_budget`: the reserve still takes ops there."""
+        fault = self.journal.read_only
+        if not fault and self.journal.failing and (found := self._disk_fault(0)) and not found.endswith(FULL):
+            fault = found
+        return fault and f"{fault}, so commands are refused; repair that of {self.path}"
+
+    def is_writable_again(self) -> bool:
+        """Returns True if the folder was opened read-only, and a new start could write."""
+        return self.read_only and not self._disk_fault(4 * PIECE_BYTES)
+
+    def is_short_of_room(self) -> bool:
+        """Returns True if the next write may fail because the disk is full."""
+        return not self._reserve.has_room(4 * PIECE_BYTES) or is_full(self.path)
+
+    def refill_reserve(self) -> None:
+        """Writes the pieces of the reserve that were used, if there is plenty of room."""
+        self._reserve.reserve()
 
     def save_events(self, events: list[dict[str, Any]]) -> None:
         """Saves the event log over an update, as far as the disk has room."""

@@ -24,6 +24,7 @@ from agent.core.spec.spec_file import RESTARTING_KEYS, DaemonSpec
 from agent.daemons import safe_files
 from agent.daemons.log_timestamps import FileId
 from agent.process.process_id import ProcessId, boot_id
+from agent.process.system.full_disk import open_lock
 from agent.process.system.small_files import write_file
 from discovery.errors import LocalError
 
@@ -127,7 +128,7 @@ class SupervisorLock:
         """Waits for the lock, 5 s by default: as long as another agent takes to end. LocalError after that."""
         if self._fd is not None:
             return
-        fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+        fd = open_lock(self._path)
         deadline = time.monotonic() + (LOCK_TIMEOUT_S if timeout_s is None else timeout_s)
         while True:
             try:

@@ -7,6 +7,7 @@ order in which they happen. One timer polls the logs of all daemons; everything 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,6 +20,7 @@ from agent.core.reconciler.daemon_controls import DaemonControl
 from agent.core.reconciler.daemon_state import same_process
 from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec, Resources
+from agent.daemons import former_daemons
 from agent.daemons.adopted import AdoptedUnit, AdoptedUnits
 from agent.daemons.class_requirements import read_requirements
 from agent.daemons.daemon_log import DaemonLog
@@ -152,7 +154,10 @@ class Supervisor:
         self._specs = dict(specs)
         for name in self._processes:
             self._update_process(name)
-        for name in [name for name in self._logs if name not in specs and name not in self._processes]:
+        self._close_former_logs()
+
+    def _close_former_logs(self) -> None:
+        for name in self._logs.keys() - {*self._specs, *self._processes}:
             if not self._logs[name].followed:
                 del self._logs[name]
 
@@ -319,11 +324,20 @@ class Supervisor:
 
     def log(self, name: str) -> DaemonLog | None:
         """Returns the log of a daemon, with the output of earlier runs. None when there never was any."""
-        if name in self._logs:
-            return self._logs[name]
-        if name not in self._specs or not (self._context.daemon_folder(name) / "log").exists():
+        if name not in self._specs and name not in self._processes:
+            return None
+        if name not in self._logs and not (self._context.daemon_folder(name) / "log").exists():
             return None
         return self._open_log(name)
+
+    def former_log(self, name: str) -> DaemonLog | None:
+        """Returns the log of a daemon that has left the spec, while `former_daemons` keeps it."""
+        return self._open_log(name) if former_daemons.has_log(self._context.folder, name) else None
+
+    def delete_former(self) -> None:
+        """Deletes the files of daemons that left the spec long ago."""
+        self._close_former_logs()
+        former_daemons.delete_former(self._context.folder, {*self._specs, *self._processes, *self._starting})
 
     def run_id(self, name: str) -> str | None:
         """Returns the id of the process of a daemon; None while none runs."""
@@ -392,7 +406,8 @@ class Supervisor:
         found = await asyncio.to_thread(processes_of_run, {run.id for run in runs})
         for run in runs:
             kill_run(found.get(run.id, ()), run.id)
-            self._context.run_file(run.daemon).unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # a read-only disk
+                self._context.run_file(run.daemon).unlink()
             if run.leader is None or run.stop_requested:
                 continue
             if run.boot == boot_id():

@@ -272,9 +272,8 @@ class Engine:
         """Takes a sample of this host's load, and looks if a full disk has room again."""
         if (folders := full_folders(self.loop.state)) and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
-        self.publish_nowait(
-            SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=replaced_python())
-        )
+        problem = self._context.place.problem() or replaced_python()
+        self.publish_nowait(SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem))
         self._history.record_vitals(vitals)
 
     async def _publish_freed_disks(self, folders: list[str]) -> None:

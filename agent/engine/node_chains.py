@@ -91,7 +91,11 @@ class NodeChains:
         self._name_of = name_of
         self._topics = context.topics
         self.store = FeedStore(
-            me.place.path / "chains.db", me.identity, me.mesh, wrote_before=me.place.ran_before
+            me.place.path / "chains.db",
+            me.identity,
+            me.mesh,
+            wrote_before=me.place.ran_before,
+            read_only=me.place.read_only,
         )
         self.journal = JournalFeed(me.journal, me.identity.pub, node_chain(me.id))
         self.replicas = Replicator(

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import os
 import secrets
 import shutil
 import time
+from pathlib import Path
 from typing import Any
 
 from agent.core.node_context import NodeContext
@@ -43,6 +45,7 @@ class RunningCommands:
         self._processor = processor
         self._life = life
         self._folder = context.place.path / "commands"
+        self._spare_folder = spare_folder(context.id)
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
         self._ends: dict[str, asyncio.Task[dict[str, Any]]] = {}
@@ -53,7 +56,8 @@ class RunningCommands:
 
     def adopt(self) -> None:
         """Finds the commands that an earlier agent started, and deletes what is left of others."""
-        for folder in sorted(self._folder.glob("*")):
+        spare = self._spare_folder.glob("*") if self._spare_folder else ()
+        for folder in sorted([*self._folder.glob("*"), *spare]):
             with contained("commands"):
                 if (command := RemoteCommand.find(folder)) is not None:
                     self._watch(command)
@@ -81,8 +85,9 @@ class RunningCommands:
             time.time_ns() // 1_000_000,
         )
         limit_s = None if op.args.timeout_ms is None else op.args.timeout_ms / 1000
+        folder = self._spare_folder if self._spare_folder and me.place.is_short_of_room() else self._folder
         starting = self._tasks.spawn(
-            RemoteCommand.start(self._folder / op.op_id, record, op.args.argv, node_variables(me), limit_s)
+            RemoteCommand.start(folder / op.op_id, record, op.args.argv, node_variables(me), limit_s)
         )
         try:
             command: RemoteCommand = await asyncio.shield(starting)
@@ -175,6 +180,13 @@ class RunningCommands:
         self._ends.pop(op_id, None)
         self._abandoned.discard(op_id)
         self._unconfirmed.discard(op_id)
+
+
+def spare_folder(node_id: int) -> Path | None:
+    """Returns the folder in memory for the commands of a node whose disk is full, or None if this user has none. The
+    reserve is not enough for them: whatever filled the disk may take its room before the command has started."""
+    runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR", "")
+    return Path(runtime, f"quarterdeck-commands-{id_text(node_id)}") if os.access(runtime, os.W_OK) else None
 
 
 def node_variables(context: NodeContext) -> dict[str, str]:

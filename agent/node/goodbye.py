@@ -36,7 +36,8 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
         await parts.api.methods.alerts.close()
     if reason == "update":
         assignments.hand_over()
-        await engine.hand_over_daemons()
+        if not context.place.read_only:  # else this is a new start for the disk's sake, which nobody ordered
+            await engine.hand_over_daemons()
     else:
         with contextlib.suppress(QueueFull, LoopClosed):
             if reason != "error":  # a failure of the agent is no reason to stop daemons that run well

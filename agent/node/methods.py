@@ -171,7 +171,7 @@ class NodeMethods:
         self._spec_methods = SpecMethods(context, chains)
         self._audit_methods = AuditMethods(context, fanout, chains=chains, data=data, name_of=name_of)
         self._service_methods = ServiceMethods(
-            context, fanout, forwarder, remote_logs, workload.host_services
+            context, fanout, forwarder, remote_logs, workload.host_services, workload.engine.daemons
         )
         self._job_methods = JobMethods(workload.jobs, forwarder, name_of)
         self._sshd_methods = SshdMethods(context, forwarder, ops, name_of, context.settings.ssh_port)

@@ -30,7 +30,7 @@ class RunFiles:
         """Of the node, once the files are written."""
 
     def write(self, context: NodeContext) -> None:
-        """Writes the files. LocalError when the disk refuses."""
+        """Writes the files. LocalError when the disk refuses, unless the node has started read-only."""
         start = psutil.Process().create_time()
         entry = RunEntry(
             pid=os.getpid(),
@@ -52,6 +52,8 @@ class RunFiles:
             try:
                 write_private(path, msgspec.json.encode(entry) + b"\n")
             except OSError as why:
+                if context.place.read_only:
+                    continue  # the node is of use to other hosts all the same
                 raise LocalError(
                     f"run file {path}: {why.strerror}; it needs a writable disk with free space"
                 ) from why

@@ -6,9 +6,9 @@ import asyncio
 import os
 import time
 
-from agent.daemons.failed_commands import delete_old
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
+from agent.node.retention import CLEAN_S, delete_expired
 from agent.process import heap
 from agent.process.shutdown import Shutdown
 from agent.process.ticker import tick
@@ -17,12 +17,11 @@ GREET_ALONE_S = 0.5
 GREET_S = 30.0
 UPKEEP_S = 5.0
 SAVE_MEMBERS_S = 60.0
-CLEAN_S = 3600.0
 
 
 async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
     """Checks the code on disk, closes idle links, greets new nodes of this home, saves the members, gives freed
-    memory back, and deletes the old output of failed commands, for ever."""
+    memory back, and deletes what has expired, for ever."""
     seeds, swim = parts.network.seeds, parts.gossip.swim
     saved_at = greeted_at = time.monotonic()
     kept_at = cleaned_at = 0.0
@@ -39,14 +38,24 @@ async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
             parts.network.connections.close_idle()
             parts.network.router.close_idle()
             parts.workload.snapshots.check(parts.workload.engine.daemons.names())
+            _look_after_disk(parts)
         if now - saved_at >= SAVE_MEMBERS_S:
             saved_at = now
             seeds.save_members()
             heap.trim()
         if cleaned_at == 0.0 or now - cleaned_at >= CLEAN_S:
             cleaned_at = now
-            delete_old(parts.base.context.place.path)
+            delete_expired(parts)
         await tick(GREET_ALONE_S if alone else UPKEEP_S)
+
+
+def _look_after_disk(parts: Parts) -> None:
+    """Fills the reserve up. A node that started read-only starts anew once it can write; its daemons run on."""
+    place = parts.base.context.place
+    if place.is_writable_again():
+        parts.base.life.request_stop("update")
+    elif not place.read_only:
+        place.refill_reserve()
 
 
 def status_line(parts: Parts) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import Any
 
@@ -14,6 +13,7 @@ from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
+from agent.daemons.former_daemons import DAEMON_NAME
 from agent.daemons.log_query import LogQuery, messages, select_lines
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.copies.log_copies import decode_lines, log_part
@@ -28,7 +28,6 @@ from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
 
-DAEMON_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 SEARCHED_MAX = 32
 """Logs of dead nodes that are searched."""
 BACK_CHECK_S = 1.0

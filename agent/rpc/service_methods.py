@@ -11,7 +11,9 @@ from typing import Any
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import Service
 from agent.daemons import failed_commands
+from agent.daemons.log_files import read_log
 from agent.daemons.log_query import LogQuery, messages, select_lines
+from agent.daemons.supervisor import Supervisor
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
 from agent.host.services.host_services import HostRows, HostServices
@@ -54,7 +56,9 @@ class ServiceMethods:
         forwarder: Forwarder,
         remote_logs: RemoteLogs,
         host_services: HostServices,
+        daemons: Supervisor,
     ) -> None:
+        self._daemons = daemons
         self._context = context
         self._fanout = fanout
         self._forwarder = forwarder
@@ -137,7 +141,8 @@ class ServiceMethods:
 
     async def log(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the lines of a unit or container that a `LogQuery` selects, and with `follow` each new one. Raises Refused
-        `unknown` if that node has no such service. `run:ID` is the end of what a failed command printed, for admins."""
+        `unknown` if that node has no such service. `run:ID` is the end of what a failed command printed, for admins. Also
+        finds the log of a daemon that has left the spec."""
         name, query = text_of(params, "name"), LogQuery.of(params)
         if name.startswith(failed_commands.LOG_PREFIX):
             permit({*READERS, *CARRIERS}, link, "admin")
@@ -153,7 +158,19 @@ class ServiceMethods:
                     asyncio.Event().wait()
                 )  # no line follows, and the caller decides how long to look at these
             return
-        found = await self._host_services.find_log(name)
+        try:
+            found = await self._host_services.find_log(name)
+        except Refused as why:
+            # Last, because a unit of the same name may have taken the place of the daemon.
+            if (
+                why.code != "unknown"
+                or (log := self._daemons.former_log(name.removeprefix("daemon:"))) is None
+            ):
+                raise
+            async with contextlib.aclosing(read_log(log, query)) as kept:
+                async for message in messages((line.data() async for line in kept), query):
+                    yield message
+            return
         async with contextlib.aclosing(self._host_services.read_log(found, query)) as lines:
             async for message in messages(lines, query):
                 yield message

@@ -41,13 +41,21 @@ def is_damaged(error: BaseException) -> bool:
     return code is not None and code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
+def read_only_uri(path: Path) -> str:
+    """Returns the URI that opens a file which nobody writes, without a write to its disk. `mode=ro` alone would make or
+    change the index of the WAL, and `immutable` would leave out the records in the WAL."""
+    has_wal = Path(f"{path}-wal").exists() and Path(f"{path}-wal").stat().st_size > 0
+    return f"{path.absolute().as_uri()}?mode=ro&{'readonly_shm' if has_wal else 'immutable'}=1"
+
+
 class ChainFile:
     """A SQLite file at `path`; `what` is its name in messages for people. `db` is the connection after
-    `connect`."""
+    `connect`. With `read_only` nothing is written to its disk, and all transactions fail."""
 
     db: sqlite3.Connection
 
-    def __init__(self, path: Path, what: str = "journal") -> None:
+    def __init__(self, path: Path, what: str = "journal", *, read_only: bool = False) -> None:
+        self.read_only = read_only
         self.path = path
         self.what = what
         self.synchronous = ""
@@ -56,6 +64,8 @@ class ChainFile:
     def create(self) -> None:
         """Creates the file for its owner alone if it does not exist. Raises LocalError if the directory can't
         be used."""
+        if self.read_only:
+            return
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.close(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
@@ -67,7 +77,11 @@ class ChainFile:
     def connect(self, *, any_thread: bool = False) -> sqlite3.Connection:
         """Opens the file, or opens it again."""
         self.db = sqlite3.connect(
-            self.path, isolation_level=None, timeout=1.0, check_same_thread=not any_thread
+            read_only_uri(self.path) if self.read_only else self.path,
+            uri=self.read_only,
+            isolation_level=None,
+            timeout=1.0,
+            check_same_thread=not any_thread,
         )
         with contextlib.suppress(sqlite3.Error):  # the first reader reports the problem
             self.db.execute(CACHE_PRAGMA)
@@ -77,6 +91,8 @@ class ChainFile:
     def run_transaction(self, work: Callable[[], T], *, durable: bool) -> T:
         """Runs `work` in one transaction. If `durable`, the data is on disk when this returns. An exception of
         `work` undoes the transaction and is raised again."""
+        if self.read_only:
+            raise sqlite3.OperationalError("its disk could not be written when the agent started")
         mode = "FULL" if durable else "NORMAL"
         try:
             if mode != self.synchronous:

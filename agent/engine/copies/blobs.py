@@ -39,6 +39,8 @@ from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 RESERVE_BYTES = 256 * 2**20
 """Disk space that artifacts leave free for everything else on this host."""
 
+ABANDONED_S = 7 * 24 * 3600
+
 
 class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):
     """Named artifact, as its put describes it. `put_by` is the fingerprint of the key that signed `message`."""
@@ -303,6 +305,12 @@ class BlobStore:
         for path in (self.folder / name for name in files):
             with contextlib.suppress(OSError):
                 path.unlink(missing_ok=True)
+
+    def delete_abandoned(self, now_s: float) -> None:
+        """Deletes partial and damaged files that no download has gone on with for ABANDONED_S. OSError."""
+        for path in (*self.folder.glob("parts/*"), *self.folder.glob("quarantine/*")):
+            if now_s - path.stat().st_ctime > ABANDONED_S:
+                path.unlink()
 
     def _delete_unnamed(self) -> None:
         """Deletes files that no name refers to. A crash between two steps leaves them behind."""

@@ -73,14 +73,18 @@ class CopyFiles:
         return self._folder / id_text(node) / part.replace("/", ",")
 
     def _make_room(self) -> None:
-        """Deletes copies that are too old, and the oldest ones beyond the limits of size."""
+        """Deletes old copies. Refused if the disk has too little room for new ones."""
         self._checked_at = time.monotonic()
         if not self._folder.exists():
             self._folder.mkdir(parents=True, mode=0o700)
+        self.delete_old()
         if free_bytes(self._folder) < FREE_MIN_BYTES:
             raise Refused("disk_full", "too little free space to keep copies for other nodes")
+
+    def delete_old(self) -> None:
+        """Deletes copies that are too old, and the oldest ones beyond the limits of size. OSError."""
         by_age = []
-        for folder in self._folder.iterdir():
+        for folder in list(self._folder.glob("*")):
             files = sorted(
                 ((info.st_mtime, info.st_size, path) for path in folder.iterdir() if (info := path.stat())),
                 reverse=True,

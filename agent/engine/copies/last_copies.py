@@ -91,6 +91,10 @@ class LastCopies:
             return False
         return True
 
+    def delete_old(self) -> None:
+        """Deletes the copies that are too old, also when no node sends any more. OSError."""
+        self._files.delete_old()
+
     async def find(self, node: int, part: str) -> Copy | None:
         """Returns the newest copy of a part, or None if nobody has one. The nodes that most likely have one are asked first,
         and in a large mesh only those."""

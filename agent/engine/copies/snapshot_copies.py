@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import AsyncIterator, Collection, Iterable
 from typing import Any
 
 from agent.core.chain.replication import rendezvous
 from agent.core.spec.spec_file import FleetSpec
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
+from agent.daemons.former_daemons import DAEMON_NAME
 from agent.engine.copies.disk_errors import disk_refusal
 from agent.engine.copies.local_snapshots import LocalSnapshots
 from agent.engine.copies.member_fitness import copy_keepers
@@ -34,7 +34,6 @@ FETCH_TIMEOUT_S = 60.0
 REPORTED_TRIES = 3
 FLUSH_TIMEOUT_S = 3.0
 CHUNK_BYTES = 256 * 1024
-DAEMON_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 class SnapshotCopies:
@@ -61,8 +60,14 @@ class SnapshotCopies:
 
     def apply_spec(self, spec: FleetSpec) -> None:
         """Takes the daemons that take their snapshots along from a spec that came into force."""
-        self._own.moving = moving = frozenset(daemon.name for daemon in spec.daemon if daemon.moves_snapshot)
-        self._files.clean(moving, {daemon.name for daemon in spec.daemon} - moving)
+        self._own.moving = frozenset(daemon.name for daemon in spec.daemon if daemon.moves_snapshot)
+        self.delete_old(spec)
+
+    def delete_old(self, spec: FleetSpec) -> None:
+        """Deletes the copies that this spec has no use for, as `SnapshotFiles.clean` does."""
+        moving = {daemon.name for daemon in spec.daemon if daemon.moves_snapshot}
+        with contextlib.suppress(OSError):  # a read-only disk
+            self._files.clean(moving, {daemon.name for daemon in spec.daemon} - moving)
 
     # --- asking other nodes
 

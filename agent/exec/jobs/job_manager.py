@@ -145,7 +145,13 @@ class JobManager:
         """Returns the listed jobs, by id."""
         return self._chains.admin.state().jobs
 
+    def forget_unlisted(self) -> None:
+        """Drops the steps of the jobs that are no longer listed from memory."""
+        self._known_jobs.forget(self.jobs())
+
     def _read_chain(self) -> None:
+        if self._known_jobs.may_lack(self.jobs()):
+            self._known_jobs, self._read_ids = KnownJobs(), {}
         store = self._chains.store
         for feed in store.feeds(JOBS):
             after = self._read_ids.get(feed.writer, 0)

@@ -68,6 +68,8 @@ class KnownJobs:
     def __init__(self) -> None:
         self.jobs: dict[str, Progress] = {}
         self._positions: dict[tuple[str, str], Position] = {}
+        self._kept: frozenset[str] = frozenset()
+        self._newest_dropped = ""
 
     def progress(self, job: str) -> Progress:
         return self.jobs.get(job) or Progress()
@@ -96,8 +98,15 @@ class KnownJobs:
 
     def forget(self, known: Collection[str]) -> None:
         """Drops all jobs but the known ones."""
+        self._kept = frozenset(job for job in known if not self.may_lack([job]))
+        self._newest_dropped = max(self._newest_dropped, *(self.jobs.keys() - set(known)), "")
         self.jobs = {job: progress for job, progress in self.jobs.items() if job in known}
         self._positions = {key: at for key, at in self._positions.items() if key[0] in known}
+
+    def may_lack(self, jobs: Iterable[str]) -> bool:
+        """Returns True if steps of one of these jobs may have been dropped: they came before the job itself, or the job
+        is listed again because a later one became void. Ids sort by time, so this is False for a new job."""
+        return any(job <= self._newest_dropped and job not in self._kept for job in jobs)
 
 
 class Sight(NamedTuple):

@@ -23,8 +23,9 @@ import hashlib
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -49,6 +50,8 @@ from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.sshkey import blob_of
 
+T = TypeVar("T")
+
 FUTURE_ALLOWANCE_MS = 5_000
 SIGNATURE_MAX_BYTES = 16 * 1024
 UNVERIFIED_SIGNER_CODES = frozenset(
@@ -61,7 +64,10 @@ ENDING_VERBS = frozenset({"kill", "update"})
 VERBS_WITH_OWN_EVENT = frozenset({"invite"})
 """Verbs whose success has an event of its own, with operator and op id. No second event is emitted."""
 
-DISK_RELIEVING_VERBS = frozenset({"kill", "drain", "cordon", "maintenance_enter", "drop_replicas"})
+DISK_RELIEVING_VERBS = frozenset(
+    {"kill", "drain", "cordon", "maintenance_enter", "drop_replicas"}
+    | {"run", "start", "stop", "restart", "restart_daemons"}
+)
 """Verbs that relieve a node with a full disk, and are therefore accepted there."""
 
 DONE = "done"
@@ -456,8 +462,8 @@ class OpProcessor:
                 self._applier.check(op)
                 await self._applier.look(op)
                 if self._ledger is not None:
-                    by = operator.comment
-                    recorded = (await self._ledger.commit(op, message, signature, by, content)).recorded
+                    commit = partial(self._ledger.commit, op, message, signature, operator.comment, content)
+                    recorded = (await self._with_reserve(op, commit)).recorded
                 applied = ApplyResult(*await self._applier.apply(op, operator.comment))
         except Refused as why:
             applied, code = ApplyResult(REFUSED, self._applier.state.word, why.sentence), why.code
@@ -485,6 +491,16 @@ class OpProcessor:
         explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
         self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
         return result, applied.after_answer
+
+    async def _with_reserve(self, op: Op, write: Callable[[], Awaitable[T]]) -> T:
+        """Writes. If the disk is full and the op relieves it, writes again with a piece of the reserve."""
+        try:
+            return await write()
+        except Refused as why:
+            relieving = why.code == "journal_full" and op.verb in DISK_RELIEVING_VERBS
+            if not relieving or not self._journal.release_reserve():
+                raise
+        return await write()
 
     def record_refused_op(
         self, why: Refused, message: bytes, signature: str, verb: str | None = None, target: str | None = None

@@ -48,6 +48,16 @@ def write_error(folder: Path, *, flush: bool = False) -> int | None:
     return None
 
 
+def open_lock(path: Path) -> int:
+    """Opens or creates a file for `flock`, also on a read-only disk. Elsewhere it is opened for writing, as NFS needs."""
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as why:
+        if why.errno != errno.EROFS or not path.exists():
+            raise
+        return os.open(path, os.O_RDONLY)
+
+
 def nearest_folder(path: Path) -> Path:
     """Returns the path if it is a folder, or else the nearest folder above it."""
     places = (path, *path.parents)

@@ -40,7 +40,7 @@ NODES = {"member", "mesh that operates"}
 def test_method_called_by_each_login_allows_listed_ones(method: str, may: set[str]) -> None:
     nobody: Any = None
     methods: Any = {
-        **ServiceMethods(nobody, nobody, nobody, nobody, nobody).methods(),
+        **ServiceMethods(nobody, nobody, nobody, nobody, nobody, nobody).methods(),
         **AlertMethods(nobody, nobody, nobody, nobody).methods(),
         **SearchMethods(nobody, nobody, nobody, nobody, nobody, nobody).methods(),
     }
@@ -74,7 +74,7 @@ def test_output_of_failed_commands_is_for_admins(
     me: Any = SimpleNamespace(name="web-1", place=SimpleNamespace(path=tmp_path))
     near: Any = SimpleNamespace(is_remote=lambda params: False)
     nobody: Any = None
-    methods: Any = ServiceMethods(me, nobody, nobody, near, nobody).methods()
+    methods: Any = ServiceMethods(me, nobody, nobody, near, nobody, nobody).methods()
     link = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
 
     async def main() -> None:

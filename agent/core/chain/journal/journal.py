@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from agent.core.chain.journal import journal_tables
-from agent.core.chain.journal.journal_log import CHECKPOINT_COMMITS, JournalLog
+from agent.core.chain.journal.journal_log import JournalLog
 from agent.core.chain.record import DISPATCHED
 from agent.process.system.disk_reserve import DiskReserve
 from discovery.errors import Refused
@@ -120,9 +120,10 @@ class Journal(JournalLog):
             raise
 
     def next_incarnation(self) -> int:
-        """Returns the last incarnation + 1 for a process that starts now. It is on disk when this returns."""
+        """Returns the last incarnation + 1 for a process that starts now. It is on disk when this returns, unless the
+        journal is read-only: the next process then learns from the other members that its number is used."""
         incarnation = int(self.get(INCARNATION, 0)) + 1
-        self.set(INCARNATION, incarnation, durable=True)
+        self.set(INCARNATION, incarnation, durable=not self.read_only)
         return incarnation
 
     def next_start_ms(self, wall_ms: int) -> int:
@@ -182,16 +183,15 @@ class Journal(JournalLog):
         try:
             self._write(statements, durable=True, undo_to=before)
         except Refused:
-            if not relieving or self.disk_reserve is None or not self.disk_reserve.release():
+            if not relieving or not self.release_reserve():
                 raise
             self._add_pending("control.op", facts | (body or {}), DISPATCHED, at_ms)
             self._write(statements, durable=True, undo_to=before)
         return None
 
-    def _after_commit(self, durable: bool) -> None:
-        super()._after_commit(durable)
-        if self.disk_reserve is not None and self._commits % CHECKPOINT_COMMITS == 0:
-            self.disk_reserve.reserve()
+    def release_reserve(self) -> bool:
+        """Frees a piece of the reserve. Returns False if that can't help."""
+        return self.disk_reserve is not None and not self.read_only and self.disk_reserve.release()
 
     def finish_op(self, op_id: str, result: dict[str, Any], *, at_ms: int, durable: bool = False) -> None:
         """Stores the result of an op. Without `durable` this never fails, and the result survives the end of

@@ -71,9 +71,12 @@ class JournalLog:
         now_ms: Callable[[], int] = _wall_ms,
         keep_records: int = KEEP_RECORDS,
         wrote_before: bool = False,
+        read_only: str = "",
     ) -> None:
-        """`wrote_before`: this identity has written here before, so an empty file means that records were lost."""
+        """`wrote_before`: this identity has written here before, so an empty file means that records were lost.
+        `read_only`: why the file is opened only to be read; all writes fail with this reason."""
         self.path = path
+        self.read_only = read_only
         self.counters: Counter[str] = Counter()
         self.problems: list[str] = []
         """A line for people about each damage found since the journal was opened."""
@@ -90,7 +93,7 @@ class JournalLog:
         self._timer: asyncio.TimerHandle | None = None
         self._failing = False
         self._commits = 0
-        self._file = ChainFile(path)
+        self._file = ChainFile(path, read_only=bool(read_only))
         self._closed = False
         self._checkpointing: asyncio.Future[None] | None = None
         self._head = self._committed = self._base = Link(0, genesis_hash(identity.pub))
@@ -176,6 +179,11 @@ class JournalLog:
     def committed(self) -> Link:
         """Returns number and hash of the newest committed record."""
         return self._committed
+
+    @property
+    def failing(self) -> bool:
+        """Returns True if the last write failed."""
+        return self._failing
 
     @property
     def base(self) -> Link:
@@ -326,7 +334,7 @@ class JournalLog:
             self._failing = True
             if undo_to is not None:
                 self._drop_pending(undo_to)
-            raise Refused("journal_full", f"the journal can't be written: {why}") from why
+            raise Refused("journal_full", f"the journal can't be written: {self.read_only or why}") from why
         self._pending.clear()
         self._pending_facts.clear()
         self._salvaged.clear()

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from agent.core.chain.record import Record, decode, is_readable, record_hash
 from agent.core.chain.replication import feed_tables
 from agent.core.chain.replication.feed_tables import SELECT_RECORDS, record_number, row_key
-from agent.core.chain.sqlite_file import CACHE_PRAGMA, is_damaged
+from agent.core.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
 from agent.core.chain.verify import Feed, Head, Link, RecordRun, Row, Span, feed_genesis_hash
 from discovery.errors import RemoteError
 from discovery.identity import id_text
@@ -63,7 +63,8 @@ class FetchResult(NamedTuple):
 class FeedReader:
     """The reading half of `FeedStore`. Only the thread of the event loop uses it."""
 
-    def __init__(self, path: Path, mesh: str) -> None:
+    def __init__(self, path: Path, mesh: str, *, read_only: bool = False) -> None:
+        self._read_only = read_only
         self.path = path
         self.counters: Counter[str] = Counter()
         self._mesh = mesh
@@ -257,7 +258,7 @@ class FeedReader:
             first = record_number(found[-1][0]) + 1
 
     def _read_connection(self) -> sqlite3.Connection:
-        uri = f"{self.path.absolute().as_uri()}?mode=ro"
+        uri = read_only_uri(self.path) if self._read_only else f"{self.path.absolute().as_uri()}?mode=ro"
         db = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=1.0, check_same_thread=False)
         with contextlib.suppress(sqlite3.Error):
             db.execute(CACHE_PRAGMA)

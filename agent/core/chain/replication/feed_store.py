@@ -106,7 +106,7 @@ def _wall_ms() -> int:
 
 class FeedStore(FeedReader):
     """The feeds of a node of `mesh` in the file `path`. Raises LocalError if the path can't be used.
-    `wrote_before`: the node had such a file before, so a missing or empty one was lost.
+    `wrote_before`: the node had such a file before, so a missing or empty one was lost. `read_only`: as of `ChainFile`.
 
     `problems` has a line for people about each damage; `counters` counts refusals and failures.
     """
@@ -119,8 +119,9 @@ class FeedStore(FeedReader):
         *,
         now_ms: Callable[[], int] = _wall_ms,
         wrote_before: bool = False,
+        read_only: bool = False,
     ) -> None:
-        super().__init__(path, mesh)
+        super().__init__(path, mesh, read_only=read_only)
         self.pub = identity.pub
         self.problems: list[str] = []
         self.unsupported: dict[tuple[str, bytes], str] = {}
@@ -129,7 +130,7 @@ class FeedStore(FeedReader):
         """Called on the event loop when a chain has new records."""
         self._identity = identity
         self._now_ms = now_ms
-        self._file = ChainFile(path, "chains")
+        self._file = ChainFile(path, "chains", read_only=read_only)
         self._own_head_lost: set[str] = set()
         self._all_own_heads_lost = False
         self._own_head_confirmed: set[str] = set()

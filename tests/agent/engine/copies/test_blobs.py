@@ -324,3 +324,14 @@ def test_killed_writer_leaves_partial_file_that_resumes(tmp_path: Path) -> None:
         part.add_chunk(chunk)
     store.add_blob(part)
     assert store.has(part.hash)
+
+
+def test_abandoned_download_is_deleted_after_a_week(tmp_path: Path) -> None:
+    store = BlobStore(tmp_path, reserve_bytes=0)
+    files = [tmp_path / "parts" / "a.part", tmp_path / "quarantine" / "b"]
+    for path in files:
+        path.write_bytes(b"half")
+    store.delete_abandoned(files[0].stat().st_ctime + 6 * 86_400)
+    assert all(path.exists() for path in files)
+    store.delete_abandoned(files[0].stat().st_ctime + 8 * 86_400)
+    assert not any(path.exists() for path in files)

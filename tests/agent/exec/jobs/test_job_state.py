@@ -173,3 +173,15 @@ def test_hosts_of_two_batches_never_work_at_the_same_time(seed: int) -> None:
 def test_step_is_short_in_the_chain() -> None:
     plain = HostStep(job=ID, host=A, stage="drain", began_ms=1, at_ms=2)
     assert set(msgspec.to_builtins(plain)) == {"job", "host", "stage", "began_ms", "at_ms"}
+
+
+def test_forget_drops_unlisted_jobs_and_knows_which_it_may_lack() -> None:
+    older, newer = ID[:-4] + "0000", ID[:-1] + "2"
+    dropped = ID[:-1] + "1"
+    known = book(step(A, "done", job=older), step(A, "done", job=dropped))
+    known.forget([older])
+    assert list(known.jobs) == [older]
+    assert not known.may_lack([older, newer])
+    assert known.may_lack([dropped])
+    known.forget([older, dropped])
+    assert known.may_lack([dropped]), "its steps are still missing"

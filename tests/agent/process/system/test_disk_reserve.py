@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.chain import Journal
-from agent.process.system.disk_reserve import RESERVE_BYTES, DiskReserve
+from agent.process.system.disk_reserve import PIECE_BYTES, PIECES, DiskReserve
 from agent.rpc.disk_check import disk_check
 from discovery.errors import Refused
 from discovery.identity import Identity
@@ -20,14 +20,14 @@ AT_MS = 1_750_000_000_000
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A disk of 10 MB."""
-    with small_disk(tmp_path / "disk", "10m") as disk:
+    """A disk of 12 MB."""
+    with small_disk(tmp_path / "disk", "12m") as disk:
         yield disk
 
 
 def fill(disk: Path) -> Path:
     filler = disk / "filler"
-    with filler.open("wb", buffering=0) as file:
+    with filler.open("ab", buffering=0) as file:
         for size in (1 << 20, 4096, 1):
             try:
                 while file.write(b"x" * size) == size:
@@ -39,7 +39,7 @@ def fill(disk: Path) -> Path:
 
 def test_doctor_names_the_full_disk_and_the_space_left(disk: Path) -> None:
     node = disk / "state"
-    assert disk_check(node) == {"what": "disk", "ok": True, "text": f"{node}: 10M left on {disk}"}
+    assert disk_check(node) == {"what": "disk", "ok": True, "text": f"{node}: 12M left on {disk}"}
     node.mkdir()
     filler = fill(disk)
     told = disk_check(node)
@@ -50,6 +50,10 @@ def test_doctor_names_the_full_disk_and_the_space_left(disk: Path) -> None:
     assert disk_check(node)["ok"]
 
 
+def reserved_bytes(disk: Path) -> int:
+    return sum(path.stat().st_size for path in disk.glob("reserve*"))
+
+
 def take(journal: Journal, op_id: str, *, relieving: bool) -> None:
     facts = {"verb": "drain", "target": "t", "operator": "ops1", "at_ms": AT_MS}
     assert journal.accept_op(op_id, b"c", relieving=relieving, **facts) is None  # type: ignore[arg-type]
@@ -58,7 +62,7 @@ def take(journal: Journal, op_id: str, *, relieving: bool) -> None:
 def test_full_disk_accepts_ops_that_free_it_and_is_reserved_again_afterwards(disk: Path) -> None:
     room = DiskReserve(disk)
     room.prepare()
-    assert (disk / "reserve").stat().st_size == RESERVE_BYTES
+    assert reserved_bytes(disk) == PIECES * PIECE_BYTES
     with Journal(disk / "journal.db", ME) as journal:
         journal.disk_reserve = room
         take(journal, "first", relieving=False)
@@ -66,11 +70,13 @@ def test_full_disk_accepts_ops_that_free_it_and_is_reserved_again_afterwards(dis
         with pytest.raises(Refused, match="full"):
             for n in range(1000):
                 take(journal, f"more {n}", relieving=False)
+        for n in range(PIECES - 1):
+            take(journal, f"run {n}", relieving=True)
+            fill(disk)
         take(journal, "drain", relieving=True)
-        assert not (disk / "reserve").exists()
         filler.unlink()
         room.reserve()
-        assert (disk / "reserve").exists()
+        assert reserved_bytes(disk) == PIECES * PIECE_BYTES
     with Journal(disk / "journal.db", ME) as journal:
         found = journal.find_op("drain")
         assert found is not None and found.content == b"c" and journal.problems == []
@@ -80,6 +86,6 @@ def test_node_starts_on_a_full_disk(disk: Path) -> None:
     DiskReserve(disk).prepare()
     fill(disk)
     DiskReserve(disk).prepare()
-    assert not (disk / "reserve").exists()
+    assert reserved_bytes(disk) == (PIECES - 1) * PIECE_BYTES
     with Journal(disk / "journal.db", ME) as journal:
         assert journal.next_incarnation() == 1

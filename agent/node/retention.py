@@ -1,0 +1,28 @@
+"""Retention: deletes what a node has kept for long enough, where no write of the same kind comes to do it.
+
+docs/hosts.md has the table of all limits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+from agent.daemons import failed_commands
+from agent.node.parts import Parts
+
+CLEAN_S = 3600.0
+
+
+def delete_expired(parts: Parts) -> None:
+    """Deletes the old output of commands, the files of former daemons, old copies and downloads, and old jobs."""
+    workload, chains = parts.workload, parts.workload.chains
+    failed_commands.delete_old(parts.base.context.place.path)
+    workload.jobs.forget_unlisted()
+    with contextlib.suppress(OSError):
+        workload.last_copies.delete_old()
+    with contextlib.suppress(OSError):
+        workload.data.store.delete_abandoned(time.time())
+    if not chains.spec_missing:  # else every daemon would seem to have left
+        workload.engine.daemons.delete_former()
+        workload.snapshots.delete_old(chains.spec)
