@@ -16,6 +16,7 @@ from agent.core.node_context import NodeContext
 from agent.core.spec.alert_rules import needs_of
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import AlertSpec, FleetSpec
+from agent.core.unanswered import Unanswered
 from agent.mesh.network.call_params import (
     CARRIERS,
     MEMBER,
@@ -30,7 +31,7 @@ from agent.mesh.network.call_params import (
     text_of,
 )
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import Fanout, rows_of
+from agent.rpc.fanout import Answers, Fanout
 from discovery.errors import LocalError, Refused
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -123,51 +124,46 @@ class AlertMethods:
             rows.append({**row, **alerts.muted_by(alert)})
         return alerts.with_failures(rows) + alerts.pending()
 
-    async def _mesh_rows(self) -> tuple[list[Row], list[str]]:
-        """Rows of this mesh, completed by the notifiers, and the names of notifiers that didn't answer.
+    async def _mesh_rows(self) -> tuple[list[Row], Unanswered]:
+        """Rows of this mesh, completed by the notifiers, and the notifiers that didn't answer.
 
         Only a notifier knows its pending matches and failed notifications.
         """
         members = self._fanout.live_members()
         tellers = self._alerts.active_notifiers() - {self._context.id}
         asked = [member for member in members if member.id in tellers]
-        told = await self._fanout.collect_rows(asked, "own_alerts", {})
+        answers = await self._fanout.ask(asked, "own_alerts", {})
         found = {row["id"]: row for row in self._own_rows()}
-        for _, rows in told:
-            found |= {row["id"]: row for row in rows or [] if isinstance(row.get("id"), str)}
+        found |= {row["id"]: row for _, row in answers.rows() if isinstance(row.get("id"), str)}
         state, now_ms = self._alerts.admin_state, wall_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
         complete = [with_operator(row, state, silences, now_ms) for row in found.values()]
-        return complete, [member.record.name for member, rows in told if rows is None]
+        return complete, answers.missing
 
     async def alerts(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Streams the alerts of all visible meshes that allow it, or only those of `mesh`."""
         mesh = mapping(params or {}).get("mesh")
         others = [m for m in await self._fanout.live_nodes(mesh) if m.record.mesh != self._context.mesh]
-        rows, silent = await self._mesh_rows() if mesh in (None, self._context.mesh) else ([], [])
+        rows, missing = await self._mesh_rows() if mesh in (None, self._context.mesh) else ([], Unanswered())
         meshes: dict[str, list[Member]] = {}
         for member in sorted(others, key=lambda m: (m.record.kind != "gateway", m.id)):
             meshes.setdefault(member.record.mesh, []).append(member)
-        told = await asyncio.gather(
-            *(self._other_mesh_rows(members[:MEMBERS_ASKED]) for members in meshes.values())
-        )
-        for (name, members), its_rows in zip(meshes.items(), told, strict=True):
-            rows += [{**row, "mesh": name} for row in its_rows or []]
-            silent += (
-                [] if its_rows is not None else [member.record.name for member in members[:MEMBERS_ASKED]]
-            )
+        found = await asyncio.gather(*(self._other_mesh(nodes[:MEMBERS_ASKED]) for nodes in meshes.values()))
+        rows += [{**row, "mesh": member.record.mesh} for answers in found for member, row in answers.rows()]
+        fields = Unanswered.read(missing.fields(), *(answers.missing.fields() for answers in found)).fields()
         for part in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": part, "silent": silent, "answered_by": self._context.name}
+            yield {"rows": part, **fields, "answered_by": self._context.name}
 
-    async def _other_mesh_rows(self, members: Iterable[Member]) -> list[Row] | None:
-        """Rows of another mesh, from the first member that answers; None if none does. Empty if that mesh refuses."""
+    async def _other_mesh(self, members: Iterable[Member]) -> Answers:
+        """Returns the first answer of a member of another mesh. A mesh that has no alerts for this one isn't missed."""
+        missing = []
         for member in members:
-            answer = await self._fanout.call(
-                member, "own_alerts", {"mesh": True}, OTHER_MESH_S, refused={"rows": []}
-            )
-            if answer is not None:
-                return rows_of(answer)
-        return None
+            found = await self._fanout.ask([member], "own_alerts", {"mesh": True}, OTHER_MESH_S)
+            denied = any(why.code in ("login", "role") for why in found.missing.refused.values())
+            if found.given or found.missing.old or denied:
+                return Answers(found.given)
+            missing.append(found.missing.fields())
+        return Answers(missing=Unanswered.read(*missing))
 
     async def watch(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Adds the number of firing alerts, and who takes care of some or has silenced them, to each frame that consoles
@@ -202,10 +198,11 @@ class AlertMethods:
         if teller == self._context.id or link.login.kind == MEMBER:
             return {"node": self._context.name, "failed": await alerts.send_test(name)}
         members = [member for member in self._fanout.live_members() if member.id == teller]
-        for _, answer in await self._fanout.call_all(members, "test_alert", {"name": name}, TEST_RELAY_S):
-            if answer is not None:
-                return answer
-        raise Refused("nobody", f"{name}: the node that sends it doesn't answer")
+        found = await self._fanout.ask(members, "test_alert", {"name": name}, TEST_RELAY_S, needs=None)
+        if found.given:
+            return found.given[0][1]
+        cause = "".join(found.missing.lines()) or "it is gone"
+        raise Refused("nobody", f"{name}: the node that sends it doesn't answer: {cause}")
 
     async def unsendable(self, link: Link, params: Any) -> Any:
         """Returns `{"alerts": {name: why}}`: the alerts of the spec in `content` whose receivers no live node of this mesh
@@ -217,10 +214,12 @@ class AlertMethods:
         found = await self._lacking(spec.alert)
         if found:
             asked = {"content": msgspec.json.encode({"alert": [a for a in spec.alert if a.name in found]})}
-            for _, answer in await self._fanout.call_all(
-                self._fanout.live_members(), "own_unsendable", asked, UNSENDABLE_S
-            ):
-                theirs = mapping(answer or {}).get("alerts")
+            members = self._fanout.live_members()
+            answers = await self._fanout.ask(members, "own_unsendable", asked, UNSENDABLE_S, needs=None)
+            if answers.missing.names:
+                return {"alerts": {}}
+            for _, answer in answers.given:
+                theirs = answer.get("alerts")
                 found = {
                     name: why for name, why in found.items() if isinstance(theirs, dict) and name in theirs
                 }

@@ -8,14 +8,12 @@ from typing import Any
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.mesh.network.call_params import HOME, MEMBER, OPERATE, READERS, calls
-from agent.rpc.fanout import Fanout, node_fields, rows_of
+from agent.rpc.fanout import Fanout, node_fields
 from discovery.identity import id_text
 from discovery.links import Handler, Link
 
 Rows = list[dict[str, Any]]
 ROW_KEYS = ("id", "op", "what", "by", "fingerprint", "age_ms", "left_ms")
-OLD_BUILD: dict[str, Any] = {"rows": []}
-"""Answer for a node of a version that can't undo anything by itself."""
 
 
 class ConfirmMethods:
@@ -44,12 +42,8 @@ class ConfirmMethods:
             {"node": me.name, "node_id": id_text(me.id), "mesh": me.mesh, **row}
             for row in (await self.own_unconfirmed(link, params))["rows"]
         ]
-        members, silent = self._fanout.live_members(), []
-        for member, answer in await self._fanout.call_all(members, "own_unconfirmed", {}, refused=OLD_BUILD):
-            if (found := rows_of(answer)) is None:
-                silent.append(member.record.name)
-                continue
-            rows += [{**node_fields(member), **{key: row.get(key) for key in ROW_KEYS}} for row in found]
+        answers = await self._fanout.ask(self._fanout.live_members(), "own_unconfirmed", {})
+        rows += [{**node_fields(m), **{key: row.get(key) for key in ROW_KEYS}} for m, row in answers.rows()]
         if login.kind != HOME and not role_suffices(login.role, OPERATE):
             rows = [{**row, "what": None} for row in rows]
-        return {"rows": rows, "silent": sorted(silent)}
+        return {"rows": rows, **answers.missing.fields(old_is_silent=False)}  # nothing waits on old ones

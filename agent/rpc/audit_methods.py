@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,10 +14,9 @@ from agent.engine.copies.data_service import DataService
 from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import limit_of, mapping
 from agent.rpc import chain_rows
-from agent.rpc.fanout import Fanout, unanswered
+from agent.rpc.fanout import Fanout
 from agent.rpc.member_rows import Row
 from discovery.links import Link
-from discovery.member import Member
 
 AUDIT_MAX = 10_000_000
 REFUSALS_MAX = 2000
@@ -64,13 +62,10 @@ class AuditMethods:
     async def _remote_refusals(self, known: list[AuditEntry], with_bytes: bool) -> list[Row]:
         """Returns ops that other live nodes of the mesh refused or accepted, and of which this node has no copy."""
         known_ops = {(self._name_of(entry.node), entry.at_ms, entry.op_id) for entry in known}
-        answers = await self._fanout.collect_rows(
-            self._fanout.live_members(), "own_refusals", {"bytes": with_bytes}
-        )
+        answers = await self._fanout.ask(self._fanout.live_members(), "own_refusals", {"bytes": with_bytes})
         return [
             {**row, "node": member.record.name}
-            for member, rows in answers
-            for row in rows or ()
+            for member, row in answers.rows()
             if _is_audit_row(row)
             and (member.record.name, row["at_ms"], str(row["op_id"] or "")) not in known_ops
         ]
@@ -84,9 +79,13 @@ class AuditMethods:
     async def chains(self, link: Link, params: Any) -> Any:
         """Returns every artifact and chain of this mesh with its holders, as each live node reports them."""
         mesh, members = self._context.mesh, self._fanout.live_members()
-        answers = await asyncio.gather(*map(self._chains_at, members))
+        answers = await self._fanout.ask(members, "own_chains", {})
         kept = {self._context.id: chain_rows.kept_chains(self._chains.replicas.rows())}
-        kept |= {m.id: chains for m, chains in zip(members, answers, strict=True) if chains is not None}
+        for member, answer in answers.given:
+            try:
+                kept[member.id] = msgspec.convert(answer["rows"], list[chain_rows.Kept])
+            except msgspec.ValidationError:
+                answers.missing.silent.add(member.record.name)
         artifacts = mapping(await self._data.requests.chains(link, params))["rows"]
         rows = [chain_rows.with_size(row, kept) for row in artifacts]
         known_chains = {row["name"] for row in rows if row["kind"] == "chain"}
@@ -94,19 +93,10 @@ class AuditMethods:
         rows += [row for row in unheld if row["name"] not in known_chains]
         rows += chain_rows.mesh_rows(kept, mesh, self._name_of)
         rows = [{"held_back": None, **row} for row in rows]
-        silent = unanswered(zip(members, answers, strict=True))
-        return {"rows": rows, "silent": silent, "answered_by": self._context.name}
+        return {"rows": rows, **answers.missing.fields(), "answered_by": self._context.name}
 
     async def own_chains(self, link: Link, params: Any) -> Any:
         return {"rows": chain_rows.kept_chains(self._chains.replicas.rows())}
-
-    async def _chains_at(self, member: Member) -> list[chain_rows.Kept] | None:
-        """Returns the chains that a member keeps; None without a valid answer in time."""
-        answer = await self._fanout.call(member, "own_chains", {})
-        try:
-            return msgspec.convert((answer or {}).get("rows"), list[chain_rows.Kept])
-        except msgspec.ValidationError:
-            return None
 
 
 def _by_time(row: AuditEntry | Row) -> tuple[int, str]:

@@ -17,11 +17,12 @@ from agent.host.changes.tracker import ChangeTracker
 from agent.host.services.host_services import HostServices
 from agent.mesh.network.call_params import MEMBER, READERS, ROWS_A_FRAME, calls, chunked, mapping, streams
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout, rows_of, unanswered
+from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.member_rows import Row
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
+from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -36,7 +37,6 @@ COPY_TIMEOUT_S = 3.0
 NEWER_TIMEOUT_S = 1.0
 """Time for copies that may be newer than the one here."""
 FAR_MS = 2**53
-OLD_BUILD: dict[str, Any] = {"old_build": True}
 BY_OPERATOR = frozenset(("command", "copy"))
 """Kinds of changes that concern a node, and not its whole host."""
 
@@ -97,23 +97,17 @@ class ChangeMethods:
             self.known_rows(since_ms, selected, looks=True), self.call(members, request)
         )
         rows = merge([*own, *self.spec_rows(since_ms, selected)], answers)
-        older = [member.record.name for member, answer in answers if answer is OLD_BUILD]
-        notes = [
-            {"node": name, "text": "its version doesn't note changes; upgrade it"} for name in sorted(older)
-        ]
+        notes = [{"node": name, "text": too_old(to="note changes")} for name in sorted(answers.missing.old)]
+        missing = answers.missing.fields(old_is_silent=False)
         for part in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": part, "silent": unanswered(answers), "notes": notes, "answered_by": me.name}
+            yield {"rows": part, **missing, "notes": notes, "answered_by": me.name}
             notes = []
 
     async def call(
         self, members: Iterable[Member], request: dict[str, Any], timeout_s: float = CALL_TIMEOUT_S
     ) -> Answers:
-        """Returns the answer of each of these nodes to `own_changes`; OLD_BUILD from one without this method."""
-        nodes = list(members)
-        answers = await asyncio.gather(
-            *(self._fanout.call(m, OWN_METHOD, request, timeout_s, refused=OLD_BUILD) for m in nodes)
-        )
-        return list(zip(nodes, answers, strict=True))
+        """Returns the answer of each of these nodes to `own_changes`."""
+        return await self._fanout.ask(members, OWN_METHOD, request, timeout_s)
 
     async def known_rows(
         self, since_ms: int, selected: frozenset[str] | None, *, looks: bool = False
@@ -146,11 +140,11 @@ class ChangeMethods:
         rows = self._rows(self._context.id, await _read(journal, journal.feed(), since_ms))
         if of_host and (reporter := self._reporter()) is not None:
             request = {"since_ms": since_ms, "nodes": [id_text(reporter.id)]}
-            ((_, answer),) = await self.call([reporter], request)
+            answers = await self.call([reporter], request)
             mine = {"node": self._context.name, "node_id": id_text(self._context.id)}
             rows += [
                 {**row, **mine}
-                for row in rows_of(answer) or ()
+                for _, row in answers.rows()
                 if is_change(row) and row["kind"] not in BY_OPERATOR
             ]
         return rows
@@ -222,7 +216,7 @@ def _parse(params: Any) -> tuple[int, frozenset[str] | None]:
 
 def merge(rows: Iterable[Row], answers: Answers) -> list[Row]:
     """Returns these changes and those in the answers, each once, oldest first."""
-    found = [*rows, *(row for _, answer in answers for row in rows_of(answer) or () if is_change(row))]
+    found = [*rows, *(row for _, row in answers.rows() if is_change(row))]
     unique = {(row["node_id"], row["at_ms"], *identity(row)): row for row in found}
     return sorted(unique.values(), key=lambda row: row["at_ms"])
 

@@ -76,10 +76,8 @@ class DoctorMethods:
         names = {row["name"] for row in self._local_node.daemons()}
         if not (unmatched := unmatched_adoptions(self._chains.spec.daemon, names)):
             return []
-        answers = await self._fanout.collect_rows(self._fanout.live_members(), "own_daemons", {})
-        unmatched = unmatched_adoptions(
-            unmatched, {row.get("name") for _, rows in answers for row in rows or ()}
-        )
+        answers = await self._fanout.ask(self._fanout.live_members(), "own_daemons", {})
+        unmatched = unmatched_adoptions(unmatched, {row.get("name") for _, row in answers.rows()})
         checks = [
             {
                 "what": "spec",
@@ -99,8 +97,8 @@ class DoctorMethods:
         others = self._fanout.live_members()
         own = await Containers(dict, lambda name: None).rows()
         found = [(self._swim.local.record.name, own.notes)]
-        for member, answer in await self._fanout.call_all(others, "own_services", {}, NODE_TIMEOUT_S):
-            remote = answer.get("notes") if answer is not None else None
+        for member, answer in (await self._fanout.ask(others, "own_services", {}, NODE_TIMEOUT_S)).given:
+            remote = answer.get("notes")
             found.append((member.record.name, remote if isinstance(remote, list) else []))
         return [
             {"what": "containers", "ok": None, "text": f"{node}: {note}"}

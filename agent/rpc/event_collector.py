@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.core.node_context import NodeContext
+from agent.core.unanswered import Unanswered
 from agent.mesh.network.call_params import mapping
 from agent.process.event_log import KEYS, Event, wall_ms
 from agent.rpc.fanout import Fanout
@@ -46,7 +47,7 @@ class EventCollector:
         self._total = 0
         self._positions: dict[int, Position] = {}
         """Place up to which the events of each node have been read."""
-        self._collect_task: asyncio.Task[list[str]] | None = None
+        self._collect_task: asyncio.Task[Unanswered] | None = None
 
     async def own_events(self, link: Any, params: Any) -> dict[str, Any]:
         """Returns the events that only this node knows, since the `place` that its last answer gave: `{events,
@@ -67,28 +68,25 @@ class EventCollector:
         silent, answered_by}`. The other nodes are asked first."""
         if self._collect_task is None or self._collect_task.done():
             self._collect_task = asyncio.create_task(self._collect())
-        silent = await asyncio.shield(self._collect_task)
+        missing = (await asyncio.shield(self._collect_task)).fields()
         after = mapping(params).get("after")
         new = self._total - after if isinstance(after, int) and 0 <= after <= self._total else EVENTS_MAX
         count = min(new, EVENTS_PER_FRAME, len(self._events))
         events = [self._events[at] for at in range(len(self._events) - count, len(self._events))]
-        return {"events": events, "next": self._total, "silent": silent, "answered_by": self._context.name}
+        return {"events": events, "next": self._total, **missing, "answered_by": self._context.name}
 
-    async def _collect(self) -> list[str]:
-        """Asks every live node in view in parallel. Returns the names of those without an answer."""
+    async def _collect(self) -> Unanswered:
+        """Asks every live node in view in parallel. Returns those without an answer."""
         members = await self._fanout.live_nodes()
         self._positions = {m.id: self._positions[m.id] for m in members if m.id in self._positions}
-        answers = await asyncio.gather(
-            *(self._fanout.call(m, "own_events", {"place": self._positions.get(m.id)}) for m in members)
+        answers = await self._fanout.ask(
+            members, "own_events", lambda member: {"place": self._positions.get(member.id)}, needs="events"
         )
-        fresh: list[Event] = []
-        for member, answer in zip(members, answers, strict=True):
-            if answer is not None:
-                fresh += self._new_events(member, answer)
+        fresh = [event for member, answer in answers.given for event in self._new_events(member, answer)]
         fresh.sort(key=lambda event: event["at_ms"])
         self._events.extend(fresh)
         self._total += len(fresh)
-        return sorted(m.record.name for m, answer in zip(members, answers, strict=True) if answer is None)
+        return answers.missing
 
     def _new_events(self, member: Member, answer: dict[str, Any]) -> list[Event]:
         """Returns the events in one answer that are not kept here yet: a restarted node sends some again. Each event is

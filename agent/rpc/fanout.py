@@ -1,11 +1,13 @@
-"""Calls a method of many nodes in parallel, each with a short timeout. Nodes without an answer are reported."""
+"""Calls a method of many nodes in parallel, each with a short timeout. Nodes without an answer are named."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.unanswered import Unanswered
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import mapping
 from agent.mesh.network.router import Router
@@ -19,10 +21,24 @@ CALL_TIMEOUT_S = 1.0
 CONCURRENT_MAX = 64
 ROWS_PER_NODE = 2000
 
-Answers = list[tuple[Member, dict[str, Any] | None]]
-"""Each called node with its answer, None where there was none."""
-RowsByMember = list[tuple[Member, list[Row] | None]]
-"""Each called node with the rows of its answer, None where there were none."""
+Body = dict[str, Any]
+"""A request or an answer, as on the wire."""
+
+
+@dataclass
+class Answers:
+    """The nodes that answered, each with its answer, and the names of the others."""
+
+    given: list[tuple[Member, Body]] = field(default_factory=list)
+    missing: Unanswered = field(default_factory=Unanswered)
+
+    def rows(self, key: str = "rows") -> list[tuple[Member, Row]]:
+        """Returns the rows of all answers, each with the node that sent it."""
+        return [(member, row) for member, answer in self.given for row in rows_of(answer, key)]
+
+    def named_rows(self) -> list[Row]:
+        """Returns the rows of all answers, each with the fields that name its node."""
+        return [{**row, **node_fields(member)} for member, row in self.rows()]
 
 
 class Fanout:
@@ -48,59 +64,47 @@ class Fanout:
         """Returns every other live node of this mesh."""
         return [m for m in self._swim.members.values() if m.present]
 
-    async def call(
-        self,
-        member: Member,
-        method: str,
-        request: dict[str, Any],
-        timeout_s: float | None = None,
-        *,
-        refused: dict[str, Any] | None = None,
-    ) -> dict[str, Any] | None:
-        """Returns the answer of one node, or None if it gives none in time. The timeout, CALL_TIMEOUT_S by default,
-        starts when one of CONCURRENT_MAX slots is free. A refusal returns `refused`."""
-        call_timeout_s = CALL_TIMEOUT_S if timeout_s is None else timeout_s
-        async with self._slots:
-            try:
-                async with asyncio.timeout(call_timeout_s):
-                    answer, _ = await self._router.call(member, method, request, call_timeout_s)
-                return mapping(answer)
-            except Refused:
-                return refused
-            except (QuarterdeckError, TimeoutError):
-                return None
-
-    async def call_all(
+    async def ask(
         self,
         members: Iterable[Member],
         method: str,
-        request: dict[str, Any],
+        request: Body | Callable[[Member], Body],
         timeout_s: float | None = None,
         *,
-        refused: dict[str, Any] | None = None,
+        needs: str | None = "rows",
     ) -> Answers:
-        """Returns the answer of each of these nodes, as `call` does."""
-        nodes = list(members)
-        calls = (self.call(member, method, request, timeout_s, refused=refused) for member in nodes)
-        answers = await asyncio.gather(*calls)
-        return list(zip(nodes, answers, strict=True))
+        """Returns the answers of these nodes. One without a list under the key `needs` counts as none. A node's timeout,
+        CALL_TIMEOUT_S by default, starts when one of CONCURRENT_MAX slots is free."""
+        limit_s = CALL_TIMEOUT_S if timeout_s is None else timeout_s
 
-    async def collect_rows(
-        self, members: Iterable[Member], method: str, request: dict[str, Any]
-    ) -> RowsByMember:
-        """Returns the rows in the answer of each of these nodes."""
-        return [(member, rows_of(answer)) for member, answer in await self.call_all(members, method, request)]
+        async def call(member: Member) -> Body | Refused | None:
+            params = request(member) if callable(request) else request
+            try:
+                async with self._slots, asyncio.timeout(limit_s):
+                    answer, _ = await self._router.call(member, method, params, limit_s)
+                return mapping(answer)
+            except Refused as why:
+                return why
+            except (QuarterdeckError, TimeoutError):
+                return None
+
+        nodes, found = list(members), Answers()
+        for member, answer in zip(nodes, await asyncio.gather(*map(call, nodes)), strict=True):
+            if isinstance(answer, Refused) and answer.code == "unknown_method":
+                found.missing.old.add(member.record.name)
+            elif isinstance(answer, Refused):
+                found.missing.refused[member.record.name] = answer
+            elif answer is None or (needs is not None and not isinstance(answer.get(needs), list)):
+                found.missing.silent.add(member.record.name)
+            else:
+                found.given.append((member, answer))
+        return found
 
 
-def unanswered(answers: Iterable[tuple[Member, Any]]) -> list[str]:
-    """Returns the names of the nodes that gave no answer."""
-    return sorted(member.record.name for member, answer in answers if answer is None)
-
-
-def rows_of(answer: dict[str, Any] | None, key: str = "rows") -> list[Row] | None:
-    """Returns the rows of an answer, or None if it has none."""
-    rows = answer.get(key) if answer is not None else None
-    return [row for row in rows[:ROWS_PER_NODE] if isinstance(row, dict)] if isinstance(rows, list) else None
+def rows_of(answer: Body, key: str = "rows") -> list[Row]:
+    """Returns the rows of an answer."""
+    rows = answer.get(key)
+    return [row for row in rows[:ROWS_PER_NODE] if isinstance(row, dict)] if isinstance(rows, list) else []
 
 
 def node_fields(member: Member) -> dict[str, str]:

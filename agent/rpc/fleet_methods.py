@@ -11,7 +11,7 @@ from agent.engine.node_chains import NodeChains
 from agent.host.changes.hint import nearest
 from agent.host.services.failed_services import FailedServices
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
-from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout, node_fields, rows_of, unanswered
+from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
@@ -76,10 +76,8 @@ class FleetMethods:
 
     async def failed_services(self) -> list[Row]:
         """Returns the units and containers that are failed now on the hosts of this mesh."""
-        answers = await self._fanout.call_all(self._fanout.live_members(), "own_failures", {})
-        rows = await self._failures()
-        for member, answer in answers:
-            rows += [{**row, **node_fields(member)} for row in rows_of(answer) or []]
+        answers = await self._fanout.ask(self._fanout.live_members(), "own_failures", {})
+        rows = await self._failures() + answers.named_rows()
         return [row for row in rows if row.get("source") in SERVICE_KINDS]
 
     async def dead_failures(self, link: Link, params: Any) -> Any:
@@ -104,20 +102,13 @@ class FleetMethods:
         """Returns wanted daemons that run nowhere, as one node of each mesh sees them (this node for its own mesh), and
         the daemons of dead nodes, as the holders of their chains know them."""
         rows = self._missing_daemons.rows() if self._includes_own(params) else []
-        own_mesh_rows = [
-            rows_of(answer) for member, answer in answers if member.record.mesh == self._context.mesh
-        ]
-        if self._includes_own(params) and None not in own_mesh_rows:
+        members = {member.record.name for member in self._fanout.live_members()}
+        if self._includes_own(params) and members.isdisjoint(answers.missing.names):
+            theirs = [row for member, row in answers.rows() if member.record.mesh == self._context.mesh]
             rows += self._missing_daemons.unmet(
-                {
-                    row.get("name")
-                    for rows_part in (*own_mesh_rows, self._local_node.daemons())
-                    for row in rows_part or ()
-                }
+                {r.get("name") for r in (*theirs, *self._local_node.daemons())}
             )
-        for member, answer in answers:
-            mesh = member.record.mesh
-            rows += [{**row, "state": None, "mesh": mesh} for row in rows_of(answer, "absent") or []]
+        rows += [{**row, "state": None, "mesh": member.record.mesh} for member, row in answers.rows("absent")]
         unique: dict[tuple[Any, ...], Row] = {}
         for row in rows:
             unique.setdefault((row["mesh"], row.get("node_id"), row.get("name")), row)
@@ -129,13 +120,10 @@ class FleetMethods:
         own = await self._failures() if self._includes_own(params) else []
         for frame in self._frames(params, answers, lambda: own):
             yield frame
-        dead = [(member, rows_of(answer, "dead")) for member, answer in answers]
-        older_builds = [member for member, answer in answers if answer is not None and "dead" not in answer]
-        dead += await self._fanout.collect_rows(older_builds, "dead_failures", {}) if older_builds else []
+        older = [member for member, answer in answers.given if "dead" not in answer]
+        dead = answers.rows("dead") + (await self._fanout.ask(older, "dead_failures", {})).rows()
         rows = self._dead_failures() if self._includes_own(params) else []
-        for member, rows_part in dead:
-            by = {"mesh": member.record.mesh, "from_replica": member.record.name}
-            rows += [{**row, **by} for row in rows_part or []]
+        rows += [{**row, "mesh": m.record.mesh, "from_replica": m.record.name} for m, row in dead]
         unique: dict[tuple[Any, ...], Row] = {}
         for row in rows:
             unique.setdefault(tuple(row.get(key) for key in FAILURE_KEY), row)
@@ -145,14 +133,10 @@ class FleetMethods:
     def _frames(
         self, params: Any, answers: Answers, own: Callable[[], list[Row]]
     ) -> Iterator[dict[str, Any]]:
-        """Yields rows of this node and of those that answered, ROWS_A_FRAME at a time. `silent` names the other
-        nodes."""
+        """Yields rows of this node and of those that answered, ROWS_A_FRAME at a time."""
         rows = own() if self._includes_own(params) else []
-        rows_by_member = [(member, rows_of(answer)) for member, answer in answers]
-        for member, rows_part in rows_by_member:
-            rows += [{**row, **node_fields(member)} for row in rows_part or []]
-        for frame in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": frame, "silent": unanswered(rows_by_member), "answered_by": self._context.name}
+        for frame in chunked(rows + answers.named_rows(), ROWS_A_FRAME):
+            yield {"rows": frame, **answers.missing.fields(), "answered_by": self._context.name}
 
     def _includes_own(self, params: Any) -> bool:
         """Returns True if the caller asks about this node's own mesh."""
@@ -162,7 +146,7 @@ class FleetMethods:
         """Returns every other live node in view (with `mesh` in `params`, of that mesh) with its answer. Raises Refused
         `unknown_mesh`."""
         others = await self._fanout.live_nodes(mapping(params).get("mesh"))
-        return await self._fanout.call_all(others, method, request)
+        return await self._fanout.ask(others, method, request)
 
     async def past(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the loads that nodes recorded from `from_ms` to `to_ms`; `now_ms` is the caller's time. There is one
@@ -170,15 +154,12 @@ class FleetMethods:
         span = {key: mapping(params).get(key) for key in ("from_ms", "to_ms", "now_ms")}
         rows = await self._past_loads.own(span) if self._includes_own(params) else []
         answers = await self._call_nodes(params, "own_past", span)
-        rows_by_member = [(member, rows_of(answer)) for member, answer in answers]
-        for member, rows_part in rows_by_member:
-            name, mesh = member.record.name, member.record.mesh
-            for row in rows_part or []:
-                own = row.get("node_id") == id_text(member.id)
-                told_by = {"node": name, "from_replica": None} if own else {"from_replica": name}
-                rows.append({**row, "mesh": mesh, **told_by})
+        for member, row in answers.rows():
+            name, own = member.record.name, row.get("node_id") == id_text(member.id)
+            source = {"node": name, "from_replica": None} if own else {"from_replica": name}
+            rows.append({**row, "mesh": member.record.mesh, **source})
         for frame in chunked(self._past_loads.merged(rows), LOADS_PER_FRAME):
-            yield {"rows": frame, "silent": unanswered(rows_by_member), "answered_by": self._context.name}
+            yield {"rows": frame, **answers.missing.fields(), "answered_by": self._context.name}
 
     async def own_past(self, link: Link, params: Any) -> Any:
         return {"rows": await self._past_loads.own(params)}

@@ -211,8 +211,9 @@ class LoadHistory:
         return [[m for m in live if m.id in likely], [m for m in live if m.id not in likely]]
 
     async def _call(self, member: Member, query: HistoryQuery) -> History | None:
-        answer = await self._fanout.call(member, OWN_METHOD, msgspec.structs.asdict(query), CALL_TIMEOUT_S)
-        return answer if answer is not None and isinstance(answer.get("course"), dict) else None
+        request = msgspec.structs.asdict(query)
+        found = await self._fanout.ask([member], OWN_METHOD, request, CALL_TIMEOUT_S, needs=None)
+        return next((answer for _, answer in found.given if isinstance(answer.get("course"), dict)), None)
 
     async def _read_local(self, query: HistoryQuery) -> History:
         node, store = int(query.node, 16), self._chains.store

@@ -15,13 +15,13 @@ from agent.mesh.network.call_params import MEMBER, OPERATE, READERS, calls, mapp
 from agent.rpc.fanout import Fanout, node_fields
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import id_text
+from discovery.levels import too_old
 from discovery.links import Handler, Link, Login
 from discovery.member import Member
 
 CHECKS_MAX = 16
 """Checks that one node makes at the same time."""
 NODE_TIMEOUT_S = 8.0
-OLD_BUILD: dict[str, Any] = {"old_build": True}
 ROW_KEYS = ("result", "address", "addresses", "took_ms", "detail", "code")
 CONSOLE = "console"
 
@@ -86,12 +86,15 @@ class ReachMethods:
         }
 
     async def _ask(self, member: Member, request: dict[str, Any]) -> dict[str, Any]:
-        """Returns the row of another node. One that refuses runs a build without this method."""
-        answer = await self._fanout.call(member, "own_reach", request, NODE_TIMEOUT_S, refused=OLD_BUILD)
-        if answer is None:
-            answer = {"code": "silent", "detail": "this node doesn't answer"}
-        elif answer is OLD_BUILD:
-            answer = {"code": "old_build", "detail": "this node runs an older version that can't do this"}
+        """Returns the row of another node."""
+        found = await self._fanout.ask([member], "own_reach", request, NODE_TIMEOUT_S, needs=None)
+        answer = {"code": "silent", "detail": "this node doesn't answer"}
+        if found.given:
+            answer = found.given[0][1]
+        elif found.missing.old:
+            answer = {"code": "old_build", "detail": too_old("this node")}
+        elif why := found.missing.refused.get(member.record.name):
+            answer = {"code": why.code, "detail": f"this node refused: {why.sentence}"}
         return {**node_fields(member), **{key: answer.get(key) for key in ROW_KEYS}}
 
     async def _check(self, endpoint: Endpoint, by: str) -> dict[str, Any]:

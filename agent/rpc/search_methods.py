@@ -38,7 +38,6 @@ PART_TIMEOUTS_S = {"records": 4.0, "logs": LOGS_TIMEOUT_S + 2, "host": LOGS_TIME
 """Parts of a search, the fastest first, each with the time that a node has for its answer."""
 HEAD_START_S = 0.1
 """Time for this node's own hits, before it opens links to all others. So the first hits come at once."""
-OLD_BUILD: dict[str, Any] = {"old_build": True}
 Answer = dict[str, Any]
 
 
@@ -84,7 +83,7 @@ class SearchMethods:
 
     async def search(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the hits of all live nodes, or of the nodes with the ids in `nodes`, as they come: `{"rows", "silent",
-        "old_builds", "notes", "more", "waiting", "answered_by"}`. `waiting` counts the answers that are still to come."""
+        "old_builds", "refused", "notes", "more", "waiting", "answered_by"}`. `waiting` counts the answers to come."""
         query, mesh, nodes = _query_of(params), mapping(params).get("mesh"), mapping(params).get("nodes")
         selected = frozenset(map(str, nodes)) if isinstance(nodes, list) else None
         service_logs = link.login.kind == HOME or role_suffices(link.login.role, OPERATE)
@@ -111,7 +110,7 @@ class SearchMethods:
                 for rows in chunked(merged.add(answer), ROWS_A_FRAME):
                     yield {
                         "rows": rows,
-                        **{key: answer.get(key, []) for key in ("silent", "old_builds", "notes")},
+                        **{key: answer.get(key, []) for key in ("silent", "old_builds", "refused", "notes")},
                         "more": merged.more,
                         "waiting": waiting,
                         "answered_by": me.name,
@@ -163,12 +162,11 @@ class SearchMethods:
         return _named(answer, self._context.name, self._context.mesh)
 
     async def _ask(self, member: Member, request: dict[str, Any]) -> Answer:
-        """Returns the answer of another node. One that refuses runs a build without this method."""
-        name, timeout_s = member.record.name, PART_TIMEOUTS_S[request["part"]]
-        answer = await self._fanout.call(member, "own_search", request, timeout_s, refused=OLD_BUILD)
-        if answer is None:
-            return {"silent": [name]}
-        return {"old_builds": [name]} if answer is OLD_BUILD else _named(answer, name, member.record.mesh)
+        """Returns the answer of another node."""
+        found = await self._fanout.ask([member], "own_search", request, PART_TIMEOUTS_S[request["part"]])
+        if not found.given:
+            return found.missing.fields(old_is_silent=False)
+        return _named(found.given[0][1], member.record.name, member.record.mesh)
 
     def methods(self) -> dict[str, Handler]:
         """Returns the handlers of both methods."""
@@ -212,7 +210,7 @@ def _named(answer: Answer, node: str, mesh: str) -> Answer:
     return {
         "rows": [
             {key: row.get(key) for key in HIT_KEYS} | {"node": node, "mesh": mesh}
-            for row in rows_of(answer) or ()
+            for row in rows_of(answer)
             if _is_hit(row)
         ],
         "notes": [{"node": node, "text": str(text)} for text in notes] if isinstance(notes, list) else [],

@@ -30,7 +30,7 @@ from agent.mesh.network.call_params import (
     streams,
     text_of,
 )
-from agent.rpc.fanout import ROWS_PER_NODE, Fanout, node_fields, rows_of, unanswered
+from agent.rpc.fanout import ROWS_PER_NODE, Fanout
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
@@ -109,24 +109,19 @@ class ServiceMethods:
             self._context.id, self._context.settings.kind
         )
         own_answer, answers = await asyncio.gather(
-            own() if mine else no_rows(), self._fanout.call_all(others, method, request, NODE_TIMEOUT_S)
+            own() if mine else no_rows(), self._fanout.ask(others, method, request, NODE_TIMEOUT_S)
         )
-        rows: list[Row] = list(own_answer.rows)
+        rows: list[Row] = [*own_answer.rows, *answers.named_rows()]
         notes = [{"node": self._context.name, "text": text} for text in own_answer.notes]
-        for member, answer in answers:
-            rows += [{**row, **node_fields(member)} for row in rows_of(answer) or []]
-            remote_notes = answer.get("notes") if answer is not None else None
+        for member, answer in answers.given:
+            remote_notes = answer.get("notes")
             if isinstance(remote_notes, list):
                 notes += [
                     {"node": member.record.name, "text": str(text)} for text in remote_notes[:ROWS_PER_NODE]
                 ]
+        missing = answers.missing.fields()
         for part in chunked(rows, ROWS_A_FRAME):
-            yield {
-                "rows": part,
-                "silent": unanswered(answers),
-                "notes": notes,
-                "answered_by": self._context.name,
-            }
+            yield {"rows": part, **missing, "notes": notes, "answered_by": self._context.name}
             notes = []
 
     async def named(self, link: Link, params: Any) -> Any:

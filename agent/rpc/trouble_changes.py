@@ -112,11 +112,10 @@ class TroubleChanges:
         request = {"since_ms": began_ms - ELSEWHERE_MS, "same": same}
         well: dict[tuple[Any, ...], set[str]] = {}
         ill: dict[tuple[Any, ...], set[str]] = {}
-        for member, answer in (
-            await self._changes.call(others, request, COMPARE_TIMEOUT_S) if same and others else ()
-        ):
-            hosts = well if answer is not None and answer.get("well") is True else ill
-            for row in rows_of(answer) or ():
+        answers = await self._changes.call(others if same else (), request, COMPARE_TIMEOUT_S)
+        for member, answer in answers.given:
+            hosts = well if answer.get("well") is True else ill
+            for row in rows_of(answer):
                 if is_change(row) and row["node_id"] == id_text(member.id):
                     hosts.setdefault(identity(row), set()).add(member.record.name)
         return [

@@ -141,8 +141,8 @@ def test_hosts_of_other_meshes_of_a_home_are_asked_too(fleet: Fleet) -> None:
         agent.wait("node.ready")
     wait_for(lambda: "b" in fleet.rows(here), "a sees b")
     told = fleet.qd("services", "--via", "a", "--all")
-    assert "no answer from 1 node: b" in told.stderr  # `--via a` allows no other route
+    assert "b refused: " in told.stderr  # `--via a` allows no other route
     told = fleet.qd("services", "--all")
-    assert told.returncode == 0 and "no answer" not in told.stderr
+    assert told.returncode == 0 and "no answer" not in told.stderr and "b refused" not in told.stderr
     rows = {row["node"] for row in fleet.qd_json("services", "--all")}
     assert rows >= {"a", "b"} or "a, b: systemd doesn't answer" in told.stderr

@@ -163,6 +163,7 @@ class CannedAgent:
                 "daemons": self._daemons,
                 "failures": self._failures,
                 "daemon_log": self._daemon_log,
+                "unconfirmed": self._unconfirmed,
             },
         )
 
@@ -247,6 +248,10 @@ class CannedAgent:
     async def _daemons(self, link: Link, params: Any) -> Any:
         rows = [*self.daemons, *(self.absent if params.get("all") is True else [])]
         return {"rows": rows, "silent": self.silent, "answered_by": self.name}
+
+    async def _unconfirmed(self, link: Link, params: Any) -> Any:
+        refused = [{"node": "web-2", "code": "busy", "reason": "too many calls"}]
+        return {"rows": [], "silent": ["web-1", "web-2"], "old_builds": ["web-3"], "refused": refused}
 
     async def _failures(self, link: Link, params: Any) -> Any:
         for failure in self.failures:

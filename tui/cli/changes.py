@@ -54,9 +54,9 @@ async def _changes(scope: Scope, nodes: Sequence[str], since_ms: int | None) -> 
         document(rows)
     else:
         out(changes_table(rows))
-    tell_silent({"silent": sorted({name for answer in answers for name in answer["silent"]})})
-    for note in [note for answer in answers for note in answer.get("notes") or ()]:
-        say(f"{note.get('node')}: {note.get('text')}")
+    tell_silent(*answers)
+    for note in [note for each in answers if not each.get("old_builds") for note in each.get("notes") or ()]:
+        say(f"{note.get('node')}: {note.get('text')}")  # agents of 0.3.0 name old nodes only here
 
 
 async def _select(

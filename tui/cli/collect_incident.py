@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core.spec.parser import read_spec
+from agent.core.unanswered import Unanswered
 from agent.daemons.log_query import LogQuery
 from agent.process.system.log_levels import level_of
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -115,7 +116,10 @@ class IncidentCollector:
         answer = await self._or_missing(
             method, getattr(self._client, method)(self._mesh, **more), {"rows": []}
         )
-        for name in answer.get("silent") or ():
+        missing = Unanswered.read(answer)
+        for line in missing.without(missing.silent).lines():
+            self._missing[f"missing: {line}"] = None
+        for name in sorted(missing.silent):
             self._missing[f"missing: {name} did not answer"] = None
         return list(answer["rows"])
 

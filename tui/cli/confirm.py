@@ -9,6 +9,7 @@ import click
 
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from discovery.errors import Refused
+from discovery.levels import too_old
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
 
@@ -65,9 +66,17 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
     from tui.ops.confirm import confirm_changes, read_unconfirmed, signed_by
 
     async with await attach_in_mesh(scope) as client:
-        waiting, silent = await read_unconfirmed(client)
+        waiting, missing = await read_unconfirmed(client)
+        if not scope.more["dry_run"]:
+            missing.silent |= {
+                row["name"] for row in await client.nodes(client.mesh) if row["state"] == "dead"
+            }
+        for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
+            say(f"{line}; changes that wait there are undone")
+        if missing.old:
+            say(too_old(*missing.old, to="undo a change by itself"))
         if scope.more["dry_run"]:
-            return _list(scope, waiting, silent)
+            return _list(scope, waiting)
         signer = await find_signer(scope.home, scope.operator_key)
         chosen = _chosen(waiting, ids, signed_by(waiting, signer))
         if chosen and must_confirm(scope.more["yes"], scope.json):
@@ -78,13 +87,10 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
                     FAILED, "confirm: nothing was confirmed; the changes are undone when their time is over"
                 )
         rows = await confirm_changes(client, chosen, signer)
-        gone = [str(row["name"]) for row in await client.nodes(client.mesh) if row.get("state") == "dead"]
     if scope.json:
         document([{key: row.get(key) for key in KEYS} for row in rows])
     else:
         _tell(rows)
-    if lost := sorted({*silent, *gone}):
-        say(f"no answer from {', '.join(lost)}: changes that wait there are undone")
     return max(map(_status, rows), default=OK)
 
 
@@ -106,13 +112,11 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
     return chosen
 
 
-def _list(scope: Scope, waiting: Sequence[Row], silent: Sequence[str]) -> int:
+def _list(scope: Scope, waiting: Sequence[Row]) -> int:
     if scope.json:
         document([{key: row.get(key) for key in KEYS} for row in waiting])
     else:
         out("\n".join(_lines(waiting)) or "nothing waits to be confirmed")
-    if silent:
-        say(f"no answer from {', '.join(silent)}")
     return OK
 
 

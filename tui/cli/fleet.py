@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.unanswered import Unanswered
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.mesh_client import known_meshes, tell_hidden
@@ -114,9 +115,7 @@ def with_promised_keys(row: Mapping[str, Any], keys: Sequence[str]) -> dict[str,
     return {**{key: row.get(key) for key in keys}, **row}
 
 
-def tell_silent(answer: Mapping[str, Any]) -> None:
-    """Names nodes that didn't answer, on stderr."""
-    silent = [str(name) for name in answer.get("silent") or []]
-    if silent:
-        nodes = "1 node" if len(silent) == 1 else f"{len(silent)} nodes"
-        say(f"no answer from {nodes}: {', '.join(silent)}")
+def tell_silent(*answers: Mapping[str, Any]) -> None:
+    """Names nodes that didn't answer, and why, on stderr."""
+    for line in Unanswered.read(*answers).lines():
+        say(line)

@@ -428,7 +428,7 @@ ANSWERS: dict[str, Answer] = {
             "addresses": "all addresses that the name has on that host",
             "took_ms": "time from the query for the name to the result",
             "detail": "the error, the HTTP status, or how long the certificate is valid",
-            "code": "why it was not checked: `silent`, `gone`, `old_build`, `busy`, `other_mesh`; null: it was",
+            "code": "why it was not checked: `silent`, `gone`, `old_build`, `busy`, `other_mesh` …; null: it was",
         },
     ),
     "changes": Answer(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.unanswered import Unanswered
 from discovery.errors import Refused
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.fleet import tell_silent, with_promised_keys
@@ -170,17 +171,15 @@ class Found:
 
     def tell_missing(self) -> list[str]:
         """Prints which nodes did not answer and what the others can't report. Returns the names of the former."""
-        silent = sorted(
-            {*self.away, *(name for answer in self.answers for name in answer.get("silent") or ())}
-        )
-        tell_silent({"silent": silent})
+        answers = [{"silent": list(self.away)}, *self.answers]
+        tell_silent(*answers)
         notes: dict[str, list[str]] = {}
         for note in (note for answer in self.answers for note in answer.get("notes") or ()):
             notes.setdefault(str(note.get("text")), []).append(str(note.get("node")))
         for note_text, by in notes.items():
             rest = len(by) - NAMED
             say(f"{', '.join(by[:NAMED])}{f' and {rest} more' if rest > 0 else ''}: {note_text}")
-        return silent
+        return sorted({name for answer in answers for name in answer.get("silent") or ()})
 
 
 async def collect(
@@ -199,7 +198,7 @@ async def collect(
             await tell_hidden(client, scope.mesh)
         mesh_of = {row["name"]: row["mesh"] for row in await client.nodes()} if answers[0]["silent"] else {}
     if elsewhere := [name for name in answers[0]["silent"] if mesh_of.get(name) != client.mesh]:
-        answers[0]["silent"] = [name for name in answers[0]["silent"] if name not in elsewhere]
+        answers[0] |= Unanswered.read(answers[0]).without(elsewhere).fields()
         more, away = await _ask_each(scope, elsewhere, ask)
         answers += more
     return Found(answers, away, False)

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.core.unanswered import Unanswered
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import if_old
@@ -166,9 +167,7 @@ class Client:
     async def chains(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows","silent","answered_by"}`: chains and artifacts of this agent's mesh with their holders.
         Refused `unknown_mesh` for another mesh."""
-        answer = await self._known("chains", mesh, {})
-        silent = [str(name) for name in answer.get("silent") or []]
-        return {"rows": _rows(answer.get("rows")), "silent": silent, "answered_by": self.name}
+        return _joined([await self._known("chains", mesh, {})]) | {"answered_by": self.name}
 
     async def jobs(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows","silent","answered_by"}`: the jobs of this agent's mesh, newest first. Refused `unknown_mesh` for
@@ -388,14 +387,9 @@ def _only(nodes: Sequence[str] | None) -> dict[str, Any]:
 def _joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
     """Joins the parts of a long answer."""
     rows = [row for part in parts for row in _rows(part.get("rows"))]
-    silent = [str(name) for part in parts for name in part.get("silent") or []]
     notes = [note for part in parts for note in part.get("notes") or ()]
-    return {
-        **parts[-1],
-        "rows": rows,
-        "silent": list(dict.fromkeys(silent)),
-        **({"notes": notes} if notes else {}),
-    }
+    missing = Unanswered.read(*parts).fields()
+    return {**parts[-1], "rows": rows, **missing, **({"notes": notes} if notes else {})}
 
 
 def as_map(value: Any) -> dict[str, Any]:

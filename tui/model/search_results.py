@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.unanswered import Unanswered
 from agent.rpc.search_hits import Hit, newest_hits
-from discovery.levels import too_old
 
 
 class SearchResults:
@@ -15,7 +15,7 @@ class SearchResults:
     def __init__(self) -> None:
         self.rows: list[Hit] = []
         """The hits until now, newest first."""
-        self.silent: dict[str, None] = {}
+        self.missing = Unanswered()
         self.notes: list[dict[str, str]] = []
         self.more = False
         self.waiting: int | None = None
@@ -25,13 +25,12 @@ class SearchResults:
         """Adds a part."""
         rows = [*self.rows, *part["rows"]]
         self.rows = newest_hits(rows)
-        self.silent |= dict.fromkeys(part["silent"])
+        self.missing = Unanswered.read(self.missing.fields(), part)
         self.notes += [note for note in part["notes"] if note not in self.notes]
-        old = [{"node": name, "text": f"not searched: {too_old('it')}"} for name in part["old_builds"]]
-        self.notes += [note for note in old if note not in self.notes]
         self.more = self.more or part["more"] or len(self.rows) < len(rows)
         self.waiting = part["waiting"]
 
     def answer(self) -> dict[str, Any]:
         """Returns `{"rows", "silent", "notes", "more"}`."""
-        return {"rows": self.rows, "silent": sorted(self.silent), "notes": self.notes, "more": self.more}
+        missing = self.missing.fields(old_is_silent=False)
+        return {"rows": self.rows, **missing, "notes": self.notes, "more": self.more}

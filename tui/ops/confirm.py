@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from agent.core.unanswered import Unanswered
 from discovery.errors import Refused, RemoteError
 from discovery.levels import if_old
 from tui.keys.signers import choose_signer
@@ -17,16 +18,15 @@ if TYPE_CHECKING:
     from tui.keys.signers import Signer
 
 
-async def read_unconfirmed(client: Client) -> tuple[list[Row], list[str]]:
-    """Returns the changes in the client's mesh that wait, a row for each node, and the names of nodes without an answer."""
+async def read_unconfirmed(client: Client) -> tuple[list[Row], Unanswered]:
+    """Returns the changes in the client's mesh that wait, a row for each node, and the nodes without an answer."""
     try:
         answer = await client.ask("unconfirmed")
     except Refused as why:
         raise if_old(why, client.name) from why
-    rows, silent = answer.get("rows"), answer.get("silent")
-    if not isinstance(rows, list) or not isinstance(silent, list):
+    if not isinstance(rows := answer.get("rows"), list):
         raise RemoteError("the agent sent an invalid answer; does it run another version?")
-    return [row for row in rows if isinstance(row, dict)], [str(name) for name in silent]
+    return [row for row in rows if isinstance(row, dict)], Unanswered.read(answer)
 
 
 def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:

@@ -158,5 +158,5 @@ class Exporter:
         hosts = [m for m in self._fanout.live_members() if m.vitals is not None and m.vitals.daemons_total]
         if len(hosts) > NODES_ASKED_MAX:
             return []
-        answers = await self._fanout.collect_rows(hosts, "own_daemons", {})
-        return [{**row, "node_id": id_text(member.id)} for member, rows in answers for row in rows or ()]
+        answers = await self._fanout.ask(hosts, "own_daemons", {})
+        return [{**row, "node_id": id_text(member.id)} for member, row in answers.rows()]

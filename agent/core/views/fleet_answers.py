@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
+from agent.core.unanswered import Unanswered
 from agent.core.views import formatting
 from agent.core.views.safe_text import clean, elide
 from agent.core.views.spans import Line, line_width
@@ -83,6 +84,7 @@ class FleetAnswers(Generic[T]):
         """Number of answers that changed anything."""
         self.silent: tuple[str, ...] = ()
         """Names of the nodes that were missing in the last answer."""
+        self._missing = Unanswered()
         self.answered_by = ""
         """Name of the node that gathered the answer."""
         self.answered_at: float | None = None
@@ -103,7 +105,8 @@ class FleetAnswers(Generic[T]):
                 again += 1
                 made.id = f"{name}~{again}"
             found[made.id] = made
-        self.silent = tuple(sorted({clean(name) for name in _list(given, "silent")[:SILENT_MAX]} - {""}))
+        self._missing = Unanswered.read(given)
+        self.silent = tuple(sorted({clean(name) for name in self._missing.names[:SILENT_MAX]} - {""}))
         quiet = set(self.silent) - {row.node for row in found.values()}
         for old in self.rows.values():
             if old.node in quiet and old.id not in found and now - old.received <= SILENT_KEPT_S:
@@ -146,20 +149,20 @@ class FleetAnswers(Generic[T]):
             by = f"from {self.answered_by}, " if self.answered_by else ""
             return _first([[(f"{by}{age}", "soft")], [(age, "soft")]], cells)
         count = len(self.silent)
+        word = "missing" if self._missing.old or self._missing.refused else "silent"
         wordings = []
         for named in range(min(4, count), 0, -1):
             more = f" +{count - named}" if count > named else ""
             names = ", ".join(elide(name, 32) for name in self.silent[:named])
-            wordings.append(f"{count} silent: {names}{more}")
-        wordings.append(f"{count} silent")
+            wordings.append(f"{count} {word}: {names}{more}")
+        wordings.append(f"{count} {word}")
         return _first([[(text, "hot"), (f", {age}", "soft")] for text in wordings], cells)
 
     def silent_text(self) -> str:
-        """Returns a sentence that names the silent nodes; empty if all answered."""
-        if not self.silent:
-            return ""
-        said = "does not answer" if len(self.silent) == 1 else "do not answer"
-        return f"{', '.join(self.silent)} {said}: their data is old or missing"
+        """Returns a sentence that names the missing nodes, and why; empty if all answered."""
+        return (
+            clean(f"{'; '.join(self._missing.lines())}: their data is old or missing") if self.silent else ""
+        )
 
 
 def _first(lines: list[Line], cells: int) -> Line:

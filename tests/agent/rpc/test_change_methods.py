@@ -11,6 +11,7 @@ from agent.core.chain.replication.rendezvous import node_chain
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import ChangeMethods
+from agent.rpc.fanout import Answers
 from discovery.identity import id_text
 from tests.agent.core.chain.feed_stores import ME, OTHER, copied, opened
 
@@ -45,7 +46,7 @@ class Methods(ChangeMethods):
     answer: dict[str, Any]
 
     async def call(self, members: Any, request: dict[str, Any], timeout_s: float = 1.0) -> Any:
-        return [(member, self.answer) for member in members]
+        return Answers([(member, self.answer) for member in members])
 
 
 def make_methods(store: Any) -> Methods:

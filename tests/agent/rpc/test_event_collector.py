@@ -9,6 +9,7 @@ from typing import Any
 from agent.process.event_log import EventLog, wall_ms
 from agent.rpc.event_collector import EventCollector
 from discovery.identity import id_text
+from tests.agent.rpc.fanouts import FanoutOver
 
 
 class Other:
@@ -22,18 +23,15 @@ class Other:
     def start(self, start_ms: int) -> None:
         events = EventLog(self.record.name, self.id, "lab", clock_ms=lambda: 5, writer=None)
         self.me: Any = SimpleNamespace(id=self.id, events=events, start_ms=start_ms, name=self.record.name)
-        self.collector = EventCollector(self.me, FakeFanout([]))  # type: ignore[arg-type]
+        self.collector = EventCollector(self.me, FakeFanout([]))
 
 
-class FakeFanout:
+class FakeFanout(FanoutOver):
     def __init__(self, members: list[Other]) -> None:
-        self.members = members
+        super().__init__(members, self.answer)
         self.away: set[int] = set()
 
-    async def live_nodes(self) -> list[Other]:
-        return self.members
-
-    async def call(self, member: Other, method: str, request: dict[str, Any]) -> dict[str, Any] | None:
+    async def answer(self, member: Other, method: str, request: dict[str, Any]) -> Any:
         assert method == "own_events"
         return None if member.id in self.away else await member.collector.own_events(None, request)
 
@@ -43,7 +41,7 @@ def test_remote_events_arrive_once() -> None:
         web, db = Other(1, "web"), Other(2, "db")
         every = FakeFanout([web, db])
         me = Other(3, "me")
-        here = EventCollector(me.me, every)  # type: ignore[arg-type]
+        here = EventCollector(me.me, every)
         web.me.events.emit("daemon.crashed", daemon="nginx", reason="status 1")
         web.me.events.emit("node.changed", node="db", id=id_text(2), to="dead")
         first = await here.others_events(None, {})
@@ -63,7 +61,7 @@ def test_remote_events_arrive_once() -> None:
 def test_event_time_in_future_is_corrected() -> None:
     async def main() -> None:
         web, now = Other(1, "web"), wall_ms()
-        here = EventCollector(Other(3, "me").me, FakeFanout([web]))  # type: ignore[arg-type]
+        here = EventCollector(Other(3, "me").me, FakeFanout([web]))
         for name, at_ms in (("a", now - 9_000), ("b", now + 3_600_000), ("c", now - 5_000), ("d", now)):
             web.me.events.emit("daemon.started", daemon=name, at_ms=at_ms)
         events = (await here.others_events(None, {}))["events"]
@@ -79,7 +77,7 @@ def test_event_time_in_future_is_corrected() -> None:
 def test_restarted_node_adds_no_duplicate_events() -> None:
     async def main() -> None:
         web = Other(1, "web")
-        here = EventCollector(Other(3, "me").me, FakeFanout([web]))  # type: ignore[arg-type]
+        here = EventCollector(Other(3, "me").me, FakeFanout([web]))
         kept = web.me.events.emit("daemon.started", daemon="nginx")
         await here.others_events(None, {})
         web.start(2)

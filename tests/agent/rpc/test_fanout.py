@@ -10,9 +10,13 @@ from typing import Any, cast
 import pytest
 
 import agent.rpc.fanout
-from agent.rpc.fanout import Fanout, unanswered
+from agent.core.unanswered import Unanswered
+from agent.exec.confirm_methods import ConfirmMethods
+from agent.rpc.fanout import Fanout
 from agent.rpc.fleet_methods import FleetMethods
+from agent.rpc.reach_methods import ReachMethods
 from discovery.errors import Refused, Unreachable
+from tests.agent.rpc.fanouts import FanoutOver
 
 ANSWERS: dict[str, Any] = {
     "well": {"rows": [{"name": "web"}, "no row"]},
@@ -29,6 +33,8 @@ async def call(member: Any, method: str, request: Any, timeout_s: float) -> Any:
             raise Unreachable("no way to it")
         case "old":
             raise Refused("unknown_method", "no such method")
+        case "busy":
+            raise Refused("busy", "too many calls")
     return ANSWERS[member.record.name], "direct"
 
 
@@ -38,7 +44,7 @@ async def ready() -> None:
 
 def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.rpc.fanout, "CALL_TIMEOUT_S", 0.05)
-    names = [*ANSWERS, "stopped", "away", "old", "dead"]
+    names = [*ANSWERS, "stopped", "away", "old", "busy", "dead"]
     members = {
         at: SimpleNamespace(present=name != "dead", record=SimpleNamespace(name=name, mesh="lab"))
         for at, name in enumerate(names)
@@ -49,14 +55,37 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     async def run() -> Any:
         swim, reach = SimpleNamespace(members=members), SimpleNamespace(call=call)
         asking = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
-        return await asking.collect_rows(await asking.live_nodes(), "own_daemons", {})
+        return await asking.ask(await asking.live_nodes(), "own_daemons", {})
 
-    told = asyncio.run(run())
-    assert {m.record.name: rows for m, rows in told if rows is not None} == {
-        "well": [{"name": "web"}],
-        "none": [],
-    }
-    assert unanswered(told) == ["away", "odd", "old", "stopped"]
+    answers = asyncio.run(run())
+    assert [member.record.name for member, _ in answers.given] == ["well", "none"]
+    assert [row for _, row in answers.rows()] == [{"name": "web"}]
+    fields = answers.missing.fields()
+    assert fields["silent"] == ["away", "busy", "odd", "old", "stopped"], "all that 0.3.0 reads"
+    assert Unanswered.read(fields).lines() == [
+        "no answer from 3 nodes: away, odd, stopped",
+        "busy refused: too many calls (busy)",
+        "old runs an older version that can't do this; upgrade its host with `qd deploy`",
+    ]
+
+
+def test_reach_and_unconfirmed_tell_busy_from_old_and_silent() -> None:
+    members = [
+        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute"))
+        for at, name in enumerate(("away", "busy", "old"), 1)
+    ]
+    fanout = FanoutOver(members, lambda member, method, request: call(member, method, request, 1))
+    me: Any = SimpleNamespace(name="me", mesh="lab", id=9, settings=SimpleNamespace(kind="console"))
+    link: Any = SimpleNamespace(login=SimpleNamespace(kind="home"))
+
+    async def run() -> None:
+        frames = ReachMethods(me, fanout, lambda login: "ops").reach(link, {"endpoint": "127.0.0.1:1"})
+        codes = {row["node"]: row["code"] async for frame in frames for row in frame["rows"]}
+        assert codes == {"away": "silent", "busy": "busy", "old": "old_build"}
+        waiting = await ConfirmMethods(me, fanout, []).unconfirmed(link, {})
+        assert (waiting["silent"], waiting["old_builds"]) == (["away", "busy"], ["old"])
+
+    asyncio.run(run())
 
 
 def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:

@@ -8,10 +8,12 @@ from typing import Any, cast
 
 import pytest
 
+from agent.core.unanswered import Unanswered
 from agent.daemons.log_query import LogQuery
 from agent.rpc.search_hits import HITS_MAX, KEPT_OF_EACH_KIND, TEXT_CHARS, Hits, newest_hits
 from agent.rpc.search_methods import SearchMethods
-from discovery.errors import RemoteError
+from discovery.errors import Refused, RemoteError
+from tests.agent.rpc.fanouts import FanoutOver
 
 
 def hit(at_ms: int | None, where: str = "log", subject: str = "web", text: str = "boom") -> dict[str, Any]:
@@ -83,19 +85,18 @@ ALERT = {"since_ms": 0, "node": "gone", "name": "down", "text": "boom", "state":
 def search(
     params: dict[str, Any], role: str = "admin", alert: dict[str, Any] | None = None
 ) -> list[dict[str, Any]]:
-    """Returns the frames of a search by a person with that role, on a node that sees four others."""
+    """Returns the frames of a search by a person with that role, on a node that sees five others."""
     members = [
         SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab"))
-        for at, name in enumerate(("well", "same-host", "old", "silent"), 1)
+        for at, name in enumerate(("well", "same-host", "old", "silent", "busy"), 1)
     ]
 
-    async def live_nodes(mesh: str | None) -> list[Any]:
-        return members
-
-    async def call(member: Any, method: str, request: Any, timeout_s: float, *, refused: Any) -> Any:
+    async def call(member: Any, method: str, request: Any) -> Any:
         match member.record.name:
             case "old":
-                return refused
+                raise Refused("unknown_method", "no such method")
+            case "busy":
+                raise Refused("busy", "too many calls")
             case "silent":
                 return None
         rows = [hit(2, "service" if request["part"] == "host" else "log"), {"no": "hit"}]
@@ -124,7 +125,7 @@ def search(
 
     async def main() -> list[dict[str, Any]]:
         context: Any = SimpleNamespace(name="me", mesh="lab", id=9)
-        fanout: Any = SimpleNamespace(live_nodes=live_nodes, call=call)
+        fanout: Any = FanoutOver(members, call)
         methods = SearchMethods(
             context,
             fanout,
@@ -147,7 +148,11 @@ def test_search_merges_all_nodes_and_names_those_not_searched() -> None:
         ("same-host", "log"), ("well", "log"), ("well", "service"),
     ]  # fmt: skip
     assert {name for frame in frames for name in frame["old_builds"]} == {"old"}
-    assert {name for frame in frames for name in frame["silent"]} == {"silent"}
+    assert {name for frame in frames for name in frame["silent"]} == {"silent", "busy"}
+    assert Unanswered.read(*frames).lines()[:2] == [
+        "no answer from 1 node: silent",
+        "busy refused: too many calls (busy)",
+    ]
     assert [frame["waiting"] for frame in frames] == list(reversed(range(len(frames))))
 
 

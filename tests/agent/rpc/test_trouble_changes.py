@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from agent.process.event_log import wall_ms
+from agent.rpc.fanout import Answers
 from agent.rpc.trouble_changes import TroubleChanges
 from discovery.identity import id_text
 
@@ -45,9 +46,9 @@ def page_of(
     async def own_rows(since_ms: int, *, of_host: bool) -> list[dict[str, Any]]:
         return [change(ME, 10 * MINUTE_MS), change(ME, 5 * MINUTE_MS, "3"), change(ME, 1)]
 
-    async def call(members: Any, request: dict[str, Any], timeout_s: float) -> list[Any]:
+    async def call(members: Any, request: dict[str, Any], timeout_s: float) -> Answers:
         calls.append(request)
-        return [(m, {"rows": [change(m.id, 99 * MINUTE_MS)], "well": m.id == WELL}) for m in members]
+        return Answers([(m, {"rows": [change(m.id, 99 * MINUTE_MS)], "well": m.id == WELL}) for m in members])
 
     async def page(link: Any, params: Any) -> dict[str, Any]:
         return {"node": row, **({} if told is None else {"changes": told})}

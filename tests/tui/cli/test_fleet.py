@@ -34,6 +34,13 @@ def test_daemons_json_has_every_promised_key_and_silent_nodes_are_on_stderr(
     assert "no answer from 1 node: alpha.compute.c1" in qd.err
 
 
+def test_confirm_names_each_host_on_which_an_unknown_change_may_wait(agent: CannedAgent, qd: Qd) -> None:
+    assert qd("confirm", "k3f9a2xy") != 0
+    assert "no answer from 1 node: web-1; changes that wait there are undone" in qd.err
+    assert "web-2 refused: too many calls (busy); changes that wait there are undone" in qd.err
+    assert "web-3 runs an older version" in qd.err and "no such change waits" in qd.err
+
+
 def test_daemons_table_is_trouble_first_and_safe_to_print(agent: CannedAgent, qd: Qd) -> None:
     bad = daemon("bad", "alpha.b.1", 1, state="backing_off", until_ms=20_000, reason="exit \x1b[31m1")
     agent.daemons = [daemon("web", "alpha.b.1", 1), bad]

@@ -71,7 +71,9 @@ def test_silent_nodes_are_named_and_a_failed_answer_keeps_the_rows(monkeypatch: 
         async with console(size=WIDE) as here:
             here.client.silent = ["alpha.compute.5d20bb"]
             await here.press("4")
-            await here.shows("1 silent: alpha.compute.5d20bb", "does not answer: their data")
+            await here.shows(
+                "1 silent: alpha.compute.5d20bb", "no answer from 1 node: alpha.compute.5d20bb: their data"
+            )
             here.client.daemon_rows = Unreachable("the line is cut")
             here.app._tick()
             await here.shows("no answer")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from agent.core.views import changes
-from agent.core.views.chains import mesh_source
 from agent.core.views.spans import Line
 from tui.client.mesh_clients import ask_meshes
+from tui.console.chain_poll import joined
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.fleet_answers import FleetAnswersView
 
@@ -29,14 +29,7 @@ class ChangesView(FleetAnswersView):
 
     async def ask(self, client: Any) -> dict[str, Any]:
         """Asks every mesh: only its own nodes know its changes."""
-        told, quiet = await ask_meshes(self.app, client, self._mesh(), lambda of, mesh: of.changes(mesh))
-        silent = [name for answer in told.values() for name in answer["silent"]]
-        by = next(iter(told.values()))["answered_by"] if len(told) == 1 else ""
-        return {
-            "rows": [row for answer in told.values() for row in answer["rows"]],
-            "silent": [*silent, *map(mesh_source, quiet)],
-            "answered_by": by,
-        }
+        return joined(*await ask_meshes(self.app, client, self._mesh(), lambda of, mesh: of.changes(mesh)))
 
     def nothing(self) -> list[Line]:
         return [

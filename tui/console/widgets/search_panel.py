@@ -98,7 +98,7 @@ class SearchPanel(Dialog):
             parts = wrap(whole, cells)[:WHOLE_LINES]
             lines += [[(part, "text")] for part in parts] + [[]] * (WHOLE_LINES - len(parts))
         notes = [f"{note['node']}: {note['text']}" for note in results.notes]
-        notes += [f"no answer from {', '.join(results.silent)}"] if results.silent else []
+        notes += results.missing.lines()
         if notes:
             more = f" (and {len(notes) - 1} more notes)" if len(notes) > 1 else ""
             lines.append([("! ", "hot"), (shorten(clean(notes[0]) + more, cells - 2), "text")])
