@@ -437,7 +437,7 @@ async def wait_for(
 
     Refused `drain_failed` as soon as a maintenance has failed. With `restarted` (an update) the state counts only from
     the next incarnation on. If the attached agent is the target itself, another agent of its mesh is asked; if there
-    is none, its run file tells whether it is gone.
+    is none, the target itself, and its run file tells whether it is gone.
     """
     until = time.monotonic() + timeout_s
     before = target.row.get("incarnation") if target.row and restarted else None
@@ -450,6 +450,8 @@ async def wait_for(
             try:
                 if client is None or client.closed:
                     client = own = await _witness(home, target, operator_key)
+                if client is None and wanted != "gone" and not target.client.closed:
+                    client = target.client
                 if client is None:
                     if wanted == "gone" and not _runs(home, target.id):
                         return True

@@ -17,7 +17,7 @@ from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
 from tui.model.overview import NOTED, overview, recovered
-from tui.model.trouble_text import trouble_lines
+from tui.model.trouble_text import trouble_lines, trouble_words
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
 
@@ -241,3 +241,8 @@ def test_overview_leaves_room_for_nodes_at_80_columns() -> None:
             assert all(line_width(line) <= 80 for line in here.app.view_shown().summary.lines)  # type: ignore[attr-defined]
 
     asyncio.run(main())
+
+
+def test_short_words_of_a_note_keep_its_countdown() -> None:
+    sentence = "copy /etc/motd on web-1 is undone in 0:42 unless confirmed"
+    assert [trouble_words(each) for each in overview([], 0.0, notes=[(0, "", sentence)])] == [sentence]

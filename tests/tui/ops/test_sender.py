@@ -16,9 +16,10 @@ from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from tests.needs import need
-from tests.tui.fake_agent import home_with_meshes
+from tests.tui.fake_agent import CannedAgent, home_with_meshes
+from tui.client.connect import attach_entry
 from tui.keys.signers import find_signer
-from tui.ops.sender import RESULT_KEYS, OpSender, _reached
+from tui.ops.sender import RESULT_KEYS, OpSender, _reached, target_of, wait_for
 
 TARGET = "c1" * 8
 
@@ -210,6 +211,19 @@ def test_no_key_at_all_is_told(home: Home) -> None:
     with pytest.raises(Refused) as told:
         asyncio.run(find_signer(home, None))
     assert told.value.code == "no_key"
+
+
+def test_wait_for_the_agent_that_answers_ends_without_an_agent_in_this_home(tmp_path: Path) -> None:
+    hosts, laptop = home_with_meshes(tmp_path / "hosts"), Home.open(tmp_path / "laptop")
+
+    async def main() -> bool:
+        async with await attach_entry(hosts, hosts.running()[0], None) as client:
+            (row,) = await client.nodes()
+            return await wait_for(laptop, target_of(row, client), "drained", 0.0, None)
+
+    with CannedAgent(hosts, "alpha.gateway.aaaaaa") as agent:
+        agent.rows[0] |= {"state": "draining", "reason": "drained"}
+        assert asyncio.run(main())
 
 
 def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> None:
