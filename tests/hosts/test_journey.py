@@ -197,9 +197,11 @@ def test_ssh_key_with_a_role_opens_the_console_on_a_host(user: User) -> None:
         console.shows(*HOSTS)
 
 
-def test_doctor_finds_no_error_and_no_failed_service(user: User) -> None:
+def test_doctor_shows_passed_self_tests_and_no_failed_service(user: User) -> None:
     findings = user.types("qd doctor").splitlines()
-    assert findings and [line for line in findings if "services:" in line and not line.startswith("ok")] == []
+    passed = [line for line in findings if "self-test: started a program" in line]
+    assert [name for name in HOSTS if any(name in line for line in passed)] == list(HOSTS), findings
+    assert [line for line in findings if "services:" in line and not line.startswith("ok")] == []
 
 
 def test_undeploy_leaves_nothing_on_the_hosts(

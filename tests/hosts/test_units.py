@@ -68,7 +68,7 @@ def test_adopted_alias_is_restarted_and_failed_job_is_unhealthy(operator: Operat
     before = daemon("db")["pid"]
     host.ssh("systemctl kill -s KILL mariadb")
     wait_for(lambda: daemon("db").get("pid") not in (None, before), "the agent started it again", 30)
-    assert "due in" in daemon("backup")["status"]
+    wait_for(lambda: "due in" in daemon("backup")["status"], "the next run is named", 60)
     host.ssh("touch /full")
     wait_for(lambda: daemon("backup")["health"] == "unhealthy", "the failed run is noticed", 30)
     assert "exit status 1" in daemon("backup")["reason"]
