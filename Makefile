@@ -51,7 +51,7 @@ demo: setup
 
 # Without the tests that start agents, simulate a fleet or draw the console.
 quick: setup
-	$(BIN)/python -m pytest -m 'not soak and not fleet' $(addprefix --ignore=tests/,fleet hosts sim stored tui/console) \
+	$(BIN)/python -m pytest -m 'not soak and not fleet' $(addprefix --ignore=tests/,fleet hosts sim stored tui/console tui/deploy) \
 	  -n 4 --dist loadfile --no-loadscope-reorder
 
 test: setup
