@@ -16,6 +16,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.reachability import check_members, check_reachability
 from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
+from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
 from agent.rpc.disk_check import disk_check
 from agent.rpc.fanout import Fanout
@@ -61,7 +62,7 @@ class DoctorMethods:
         way = await check_members(others, self._swim.udp_unreachable, self._is_reachable)
         return {
             "checks": [
-                *await self._self_checks.run(),
+                *with_host_text(await self._self_checks.run()),
                 way,
                 *self._name_conflicts.checks(),
                 *await self._adoption_checks(),
