@@ -155,9 +155,9 @@ def _fold(items: int) -> Iterator[Figure]:
     samples = []
     for at in range(200):
         owns[0].add(Item("artifact", f"new{at}", "aa", 1_000, 3, 1, ""))
-        told = owns[0].announcement(holdings.version(0))
+        announcement = owns[0].announcement(holdings.version(0))
         began = time.perf_counter()
-        holdings.apply_announcement(0, told)
+        holdings.apply_announcement(0, announcement)
         for event in holdings.take_events():
             fold(engine, event)
         samples.append(1000 * (time.perf_counter() - began))

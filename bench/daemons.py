@@ -43,8 +43,8 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     window_s, crashes = (3.0, 3) if hangar.quick else (WINDOW_S, CRASHES)
     with tempfile.TemporaryDirectory(prefix="qd-bench-") as place:
         argv = [sys.executable, "-m", "bench.daemons", place, str(DAEMONS), str(window_s), str(crashes)]
-        said = subprocess.run(argv, stdout=subprocess.PIPE, check=True, timeout=180).stdout
-    found = json.loads(said)
+        output = subprocess.run(argv, stdout=subprocess.PIPE, check=True, timeout=180).stdout
+    found = json.loads(output)
     size = f"{DAEMONS} daemons, engine and supervisor"
     note = f"{size}, over {window_s:g} s, all threads"
     yield Figure("daemons: idle", "% of a core", [found["cpu"]], BAR_CPU, note=note)

@@ -60,7 +60,7 @@ class Agent:
     name: str
     process: subprocess.Popen[bytes]
     began: float
-    said: dict[str, Sighting] = field(default_factory=dict)
+    sightings: dict[str, Sighting] = field(default_factory=dict)
     verdicts: list[tuple[str, Sighting]] = field(default_factory=list)
     """Every time it found another one Dead."""
     firsts: dict[str, float] = field(default_factory=dict)
@@ -174,7 +174,7 @@ class Fleet:
                 f"{a.name}→{b.name}"
                 for a in up
                 for b in up
-                if (seen := a.said.get(b.name)) is None or seen.what not in PRESENT
+                if (seen := a.sightings.get(b.name)) is None or seen.what not in PRESENT
             ]
 
         self.wait(lambda: not missing(), lambda: f"not settled: {missing()[:5]}", timeout_s)
@@ -185,16 +185,16 @@ class Fleet:
 
         def there() -> bool:
             return all(
-                (seen := agent.said.get(name)) is not None and seen.what == what and seen.at >= since
+                (seen := agent.sightings.get(name)) is not None and seen.what == what and seen.at >= since
                 for agent in others
             )
 
         def missing() -> str:
-            who = [a.name for a in others if (s := a.said.get(name)) is None or s.what != what]
+            who = [a.name for a in others if (s := a.sightings.get(name)) is None or s.what != what]
             return f"{name} {what} in every view; not in {who[:8]}"
 
         self.wait(there, missing, timeout_s)
-        return [agent.said[name] for agent in others]
+        return [agent.sightings[name] for agent in others]
 
     def wait(
         self, condition: Callable[[], Any], what: str | Callable[[], str], timeout_s: float = 20.0
@@ -245,17 +245,17 @@ class Fleet:
         match event.kind:
             case "node.state_changed" if event.node == agent.name and event.to:
                 agent.firsts.setdefault(event.to, at)
-                agent.said[agent.name] = Sighting(event.to, "self", at)
+                agent.sightings[agent.name] = Sighting(event.to, "self", at)
             case "node.ready":
                 agent.firsts.setdefault("ready", at)
                 agent.steps = event.steps or []
             case "node.joined" | "node.changed" if event.to:
                 seen = Sighting(event.to, event.source, at)
-                agent.said[event.node] = seen
+                agent.sightings[event.node] = seen
                 if event.to == "dead":
                     agent.verdicts.append((event.node, seen))
             case "node.evicted":
-                agent.said[event.node] = Sighting("gone", event.source, at)
+                agent.sightings[event.node] = Sighting("gone", event.source, at)
 
 
 class Hangar:

@@ -49,7 +49,7 @@ def of_pool(nodes: int) -> Iterator[Figure]:
     net.crash_host(frozen)
     took = _took(net, lambda: net.all_hold(frozen, State.DEAD, Evidence.SILENT))
     yield Figure(f"{label}: a host freezes → dead in the last view", "s", [took])
-    false = [told for _, told in net.deaths() if told.node not in (killed.id, frozen.id)]
+    false = [death for _, death in net.deaths() if death.node not in (killed.id, frozen.id)]
     if false:
         raise RuntimeError(f"{len(false)} false verdicts among {nodes}")
 

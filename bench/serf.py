@@ -33,7 +33,7 @@ class Serfs:
     def __init__(self) -> None:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.ports: dict[str, int] = {}
-        self.told: dict[tuple[str, str], tuple[str, float]] = {}
+        self.sightings: dict[tuple[str, str], tuple[str, float]] = {}
         self._selector = selectors.DefaultSelector()
         self._rest: dict[str, bytes] = {}
 
@@ -57,12 +57,12 @@ class Serfs:
         )
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
-        self.told = {pair: said for pair, said in self.told.items() if pair[0] != name}
+        self.sightings = {pair: sighting for pair, sighting in self.sightings.items() if pair[0] != name}
         self._rest[name] = b""
         self._selector.register(process.stdout, selectors.EVENT_READ, (name, process))
         self.processes[name] = process
         until = time.monotonic() + LIMIT_S
-        while not seeds and (name, name) not in self.told and time.monotonic() < until:
+        while not seeds and (name, name) not in self.sightings and time.monotonic() < until:
             self.read(0.01)  # the others join through the first agent, and exit if it doesn't listen yet
 
     def read(self, wait_s: float) -> None:
@@ -78,15 +78,15 @@ class Serfs:
                 *lines, self._rest[name] = (self._rest[name] + data).split(b"\n")
                 for line in lines:
                     if found := SEEN.search(line):
-                        self.told[name, found[2].decode()] = (found[1].decode(), at)
+                        self.sightings[name, found[2].decode()] = (found[1].decode(), at)
 
     def seen_by_all(self, name: str, what: str, since: float) -> list[float]:
         """Returns when each of the others reported it; RuntimeError if some never do."""
         others = [other for other in self.processes if other != name]
         while True:
-            said = [self.told.get((other, name)) for other in others]
-            if all(one is not None and one[0] == what and one[1] >= since for one in said):
-                return [one[1] for one in said if one is not None]
+            latest = [self.sightings.get((other, name)) for other in others]
+            if all(one is not None and one[0] == what and one[1] >= since for one in latest):
+                return [one[1] for one in latest if one is not None]
             if time.monotonic() - since > LIMIT_S:
                 raise RuntimeError(f"serf: not every node saw the {what} of {name} within {LIMIT_S:g} s")
             self.read(0.05)
@@ -112,7 +112,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
             ("SIGKILL → failed", "Failed", _kill),
             ("goodbye by SIGINT → left", "Leave", _leave),
         ):
-            last = [_told(serfs, rng.choice(names), seen, act) for _ in range(runs)]
+            last = [_time_until_seen(serfs, rng.choice(names), seen, act) for _ in range(runs)]
             yield Figure(f"Serf: {what} in every view, n = {nodes} (last view)", "ms", last)
     yield _frozen(hangar.runs(5, 1))
 
@@ -155,7 +155,9 @@ def _frozen(runs: int) -> Figure:
     return Figure(f"Serf: SIGSTOP → failed in every view, n = {len(names)} (last view)", "s", last)
 
 
-def _told(serfs: Serfs, name: str, seen: str, act: Callable[[subprocess.Popen[Any]], None]) -> float:
+def _time_until_seen(
+    serfs: Serfs, name: str, seen: str, act: Callable[[subprocess.Popen[Any]], None]
+) -> float:
     """Returns the milliseconds until the last of the others knows, and restarts the node."""
     process, began = serfs.processes.pop(name), time.monotonic()
     act(process)

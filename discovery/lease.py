@@ -210,14 +210,14 @@ class Lease:
             self._former_candidates.pop(node, None)
         while len(self._former_candidates) > _MAX_HOLDERS:
             del self._former_candidates[next(iter(self._former_candidates))]
-        was, told = self._is_eligible(), self.candidate
+        was, was_candidate = self._is_eligible(), self.candidate
         if self.id not in ids:
             self._candidates |= ids  # the next holder gets the release too
             self._release(now, "resigned")
             self._resigned = False
         self._candidates = ids
         held = self._current
-        if self.candidate and not told and held is not None and held.claim.holder_id in ids:
+        if self.candidate and not was_candidate and held is not None and held.claim.holder_id in ids:
             # the holder renews its claim, but this node didn't get the renewals
             held.expires = max(held.expires, now + self.config.ttl_s)
         if self._is_eligible() and not was:

@@ -164,13 +164,13 @@ def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
     found = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips]
     ours = {str(ip) if isinstance(ip, str) else ip[0] for ip in found}
     outside = [addr for addr in addrs if not ipaddress.ip_address(addr[0]).is_loopback]
-    told = outside or list(addrs)
-    told = [addr for addr in told if addr[1] == told[0][1]][:MAX_ADDRS]
-    here = [host for host, _ in told if host in ours]
+    announced = outside or list(addrs)
+    announced = [addr for addr in announced if addr[1] == announced[0][1]][:MAX_ADDRS]
+    here = [host for host, _ in announced if host in ours]
     if not here and (outside or not addrs):
         away = [ipaddress.ip_address(host) for host in ours]
         here = sorted(str(ip) for ip in away if not (ip.is_loopback or ip.is_link_local))
-    return told, here or ["127.0.0.1"]
+    return announced, here or ["127.0.0.1"]
 
 
 def usable_addrs(hosts: Iterable[str], port: int) -> list[Addr]:

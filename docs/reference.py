@@ -91,8 +91,8 @@ def rows_of(name: str) -> Iterator[tuple[str, str, str]]:
         ]
         if words in EXPLAINED:
             options = [EXPLAINED[words]]
-        said = (one.help or program.COMMANDS[name][1]).split("\n\n")[0]
-        yield f"`{' '.join(['qd', words, *arguments])}`", " ".join(said.split()), "<br>".join(options)
+        summary = (one.help or program.COMMANDS[name][1]).split("\n\n")[0]
+        yield f"`{' '.join(['qd', words, *arguments])}`", " ".join(summary.split()), "<br>".join(options)
 
 
 def explained(option: click.Option, context: click.Context) -> str:
@@ -187,7 +187,7 @@ def spec() -> Iterator[str]:
         yield ""
         yield f"### `[[{name}]]`"
         yield ""
-        yield said(form)
+        yield docstring_of(form)
         if name == "daemon":
             yield f"With `unit` or `container` only these keys are allowed: {listed(form, ADOPTED_KEYS)}."
             yield (
@@ -236,7 +236,7 @@ def listed(form: type[msgspec.Struct], keys: Collection[str], last: str = "and")
     return f"{', '.join(names[:-1])} {last} {names[-1]}"
 
 
-def said(form: type[msgspec.Struct]) -> str:
+def docstring_of(form: type[msgspec.Struct]) -> str:
     return " ".join((form.__doc__ or "").split())
 
 

@@ -178,8 +178,8 @@ def tidy(svg: str) -> str:
         cell = float(length) / max(1, cells(html.unescape(body)))
         wide = cell * cells(text)
         begin = float(x) + cell * lead
-        said = html.escape(text).replace(" ", "&#160;")
-        return f'<text class="{kind}" x="{begin:g}" y="{y}" textLength="{wide:g}" clip-path="{clip}">{said}</text>'
+        escaped = html.escape(text).replace(" ", "&#160;")
+        return f'<text class="{kind}" x="{begin:g}" y="{y}" textLength="{wide:g}" clip-path="{clip}">{escaped}</text>'
 
     return _TEXT.sub(shift, svg).replace("Fira Code", "DejaVu Sans Mono")
 

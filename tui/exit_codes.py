@@ -87,19 +87,19 @@ def error_line(text: str, status: int, command: str | None) -> str:
     a refusal's code in brackets at the end of the text, else from the status."""
     from agent.core.views.safe_text import clean
 
-    said = " ".join(clean(text).split()).rstrip(".") or "failed"
-    if ": " not in said:
-        said = f"{command or 'command line'}: {said}"
-    code = _CODE.search(said)
-    if "; " in said and code is not None:
-        why, _, cure = said[: code.start()].rstrip().partition("; ")
-        said = f"{why} {code[0]}; {cure}"
-    elif "; " not in said:
+    sentence = " ".join(clean(text).split()).rstrip(".") or "failed"
+    if ": " not in sentence:
+        sentence = f"{command or 'command line'}: {sentence}"
+    code = _CODE.search(sentence)
+    if "; " in sentence and code is not None:
+        why, _, cure = sentence[: code.start()].rstrip().partition("; ")
+        sentence = f"{why} {code[0]}; {cure}"
+    elif "; " not in sentence:
         cure = KEY_HINTS.get(code[1] if code else "", CURES[status])
         if status == USAGE and command:
             cure = f"see `qd {command} --help`"
-        said = f"{said}; {cure}"
-    return f"qd: {said}"
+        sentence = f"{sentence}; {cure}"
+    return f"qd: {sentence}"
 
 
 def op_failure(what: str, result: Mapping[str, Any], command: str) -> tuple[int, str] | None:

@@ -296,13 +296,13 @@ class AlertManager:
     async def commit(self, alerts: Iterable[Alert]) -> None:
         """Writes alerts to the chain as they are now. If the disk refuses, an event says so and notifications
         go out all the same."""
-        told = list(alerts)
+        changed = list(alerts)
         async with self._committing:
-            for start in range(0, len(told), ALERTS_PER_RECORD):
+            for start in range(0, len(changed), ALERTS_PER_RECORD):
                 known = self.known_alerts.alerts
                 some = [
                     with_news(alert, known.get(alert.id, alert))
-                    for alert in told[start : start + ALERTS_PER_RECORD]
+                    for alert in changed[start : start + ALERTS_PER_RECORD]
                 ]
                 body = {"alerts": [msgspec.to_builtins(alert) for alert in some]}
                 try:
@@ -419,16 +419,16 @@ class AlertManager:
             return []
         from agent.alerts.matchers import can_never_fire  # late: loads agent.core.views
 
-        told = [alert for alert in self.spec.values() if alert.to or alert.run]
-        able = {alert.name: self.count_able(alert.name) for alert in told}
-        said = [
+        with_receivers = [alert for alert in self.spec.values() if alert.to or alert.run]
+        able = {alert.name: self.count_able(alert.name) for alert in with_receivers}
+        warnings = [
             f"{name}: {'one node' if able[name] else 'no node'} can send it"
             for name in able
             if able[name] < 2
         ]
         lacks = {self.contacts.missing(needs) for needs in self.capabilities.needs.values()} - {""}
-        said += [f"on this node {lack}" for lack in sorted(lacks)] if said else []
-        said += [
+        warnings += [f"on this node {lack}" for lack in sorted(lacks)] if warnings else []
+        warnings += [
             f"{path}: other users can read it; run `chmod 600 {shlex.quote(str(path))}`"
             for path in self.contacts.readable_by_others()
         ]
@@ -437,11 +437,11 @@ class AlertManager:
             for alert in self.spec.values()
             if (why := can_never_fire(alert))
         ]
-        ok = False if idle or 0 in able.values() else None if said else True
-        said = idle + said
+        ok = False if idle or 0 in able.values() else None if warnings else True
+        warnings = idle + warnings
         text = (
-            "; ".join(said)
-            or f"{len(told)} alert{'s' * (len(told) != 1)}, each can be sent by two or more nodes"
+            "; ".join(warnings)
+            or f"{len(with_receivers)} alert{'s' * (len(with_receivers) != 1)}, each can be sent by two or more nodes"
         )
         return [{"what": "alerts", "ok": ok, "text": text}]
 

@@ -128,8 +128,8 @@ def with_news(alert: Alert, known: Alert) -> Alert:
 def new_alert_id(mesh: str, key: AlertKey, began_ms: int, node: int) -> str:
     """Returns an id that is short enough to type. It differs for each firing, and in each half of a network
     partition."""
-    said = "\0".join((mesh, *key, str(began_ms), str(node)))
-    number = int.from_bytes(hashlib.sha256(said.encode()).digest()[:8], "big")
+    identity = "\0".join((mesh, *key, str(began_ms), str(node)))
+    number = int.from_bytes(hashlib.sha256(identity.encode()).digest()[:8], "big")
     digits = "23456789abcdefghjkmnpqrstuvwxyz"
     return "".join(digits[number // 31**place % 31] for place in range(ID_CHARS))
 

@@ -34,11 +34,11 @@ def main() -> int:
     except ImportError:
         print("Apprise is not installed (quarterdeck[alerts])", file=sys.stderr)
         return 1
-    said: list[str] = []
+    log_lines: list[str] = []
 
     class Heard(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            said.append(record.getMessage())
+            log_lines.append(record.getMessage())
 
     logger = logging.getLogger("apprise")
     logger.handlers, logger.propagate = [Heard(logging.WARNING)], False
@@ -63,7 +63,7 @@ def main() -> int:
         done = bool(there.notify(title=title, body=body, notify_type=kind, body_format=text))
     if done:
         return 0
-    why = " ".join((said or ["the service rejected it"])[-1].split())
+    why = " ".join((log_lines or ["the service rejected it"])[-1].split())
     print(why.replace(asked["url"], "the URL"), file=sys.stderr)
     return 1
 

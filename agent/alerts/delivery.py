@@ -84,13 +84,13 @@ class Delivery:
                 if alert.told_ms is None:  # else they know of this alert, and have to hear of its end
                     alert = msgspec.structs.replace(alert, covered=skip)
             if word == OVER and alert.cause != DEAD:
-                skip = {*skip, *self._told_of_return(alert)}
+                skip = {*skip, *self._notified_of_return(alert)}
             self._running[alert.id] = self._tasks.spawn(self._send(alert, word, skip))
 
-    def _told_of_return(self, alert: Alert) -> list[str]:
+    def _notified_of_return(self, alert: Alert) -> list[str]:
         """Returns those receivers of an alert that hear of its end by the message that its node is back."""
         spec, contacts, over_ms = self._alerts.spec, self._alerts.contacts, alert.over_ms or 0
-        told = {
+        targets = {
             receiver.target
             for other in self._alerts.known_alerts.alerts.values()
             if (other.cause, other.node_id) == (DEAD, alert.node_id)
@@ -101,16 +101,16 @@ class Delivery:
             if receiver.name not in other.covered
         }
         mine = contacts.receivers_for(spec[alert.name]) if alert.name in spec else ()
-        return [receiver.name for receiver in mine if receiver.target in told]
+        return [receiver.name for receiver in mine if receiver.target in targets]
 
     def _covered(self, alert: Alert, rank: Rank, coming: Collection[str]) -> list[str]:
         """Returns those receivers of an alert that another alert notifies of the same cause."""
         spec, contacts = self._alerts.spec, self._alerts.contacts
-        told: dict[object, set[str]] = {}
+        named_daemons: dict[object, set[str]] = {}
         """Receiver → daemons that a message to it has named, or will name."""
         for name in coming:
             for receiver in contacts.receivers_for(spec[name]):
-                told.setdefault(receiver.target, set()).update(alert.daemons)
+                named_daemons.setdefault(receiver.target, set()).update(alert.daemons)
         for other in self._alerts.known_alerts.alerts.values():
             if other.over_ms is not None and (
                 rank(alert.name)[0] != FAILURES or alert.began_ms - other.over_ms > JUST_OVER_MS
@@ -123,14 +123,14 @@ class Delivery:
             is_first = rank(other.name) < rank(alert.name) or other.id in self._running
             owed = other.left if other.word == FIRING else ()
             for receiver in contacts.receivers_for(spec[other.name]):
-                is_told = other.told_ms is not None and receiver.name not in owed
-                if (is_first or is_told) and receiver.name not in other.covered:
-                    told.setdefault(receiver.target, set()).update(other.daemons)
+                is_notified = other.told_ms is not None and receiver.name not in owed
+                if (is_first or is_notified) and receiver.name not in other.covered:
+                    named_daemons.setdefault(receiver.target, set()).update(other.daemons)
         return [
             receiver.name
             for receiver in contacts.receivers_for(spec[alert.name])
-            if receiver.target in told
-            and (alert.cause != DAEMON or told[receiver.target].issuperset(alert.daemons))
+            if receiver.target in named_daemons
+            and (alert.cause != DAEMON or named_daemons[receiver.target].issuperset(alert.daemons))
         ]
 
     async def _send(self, alert: Alert, word: str, skip: Collection[str]) -> None:
@@ -149,8 +149,8 @@ class Delivery:
             known = self._alerts.known_alerts.alerts.get(alert.id, alert)
             alert = msgspec.structs.replace(known, covered=alert.covered)
             if left is not None:
-                told = mark_notified(alert, word, by=self._name, left=left, now_ms=wall_ms())
-                await self._alerts.commit([told])
+                notified = mark_notified(alert, word, by=self._name, left=left, now_ms=wall_ms())
+                await self._alerts.commit([notified])
                 self._alerts.emit("alert.told", alert, f"{word}: {alert.text}")
             if failed:
                 self._note_failure(alert, word, failed, tries + 1, reached=left is not None)

@@ -50,22 +50,22 @@ def make_notification(alert: Alert, word: str, mesh: str) -> Notification:
     """Returns the notification for an alert that fires or is over."""
     over = word == OVER
     since_ms = alert.over_ms if over and alert.over_ms is not None else alert.began_ms
-    said = (alert.end or f"{alert.text}: over") if over else alert.text
+    text = (alert.end or f"{alert.text}: over") if over else alert.text
     if not over and not alert.is_firing:
-        said = f"{said}; this message comes late, and it is over by now"
+        text = f"{text}; this message comes late, and it is over by now"
     fields = {
         "id": alert.id,
         "name": alert.name,
         "mesh": mesh,
         "node": alert.node,
         "subject": alert.subject,
-        "text": said,
+        "text": text,
         "state": word,
         "since_ms": max(0, wall_ms() - since_ms),
         "daemons": alert.daemons if alert.cause == DEAD else None,
     }
     title = f"{'over: ' if over else ''}{alert.name}: {alert.subject}"
-    return Notification(title, f"{said} (mesh {mesh}, alert {alert.id})", APPRISE_TYPES[word], fields)
+    return Notification(title, f"{text} (mesh {mesh}, alert {alert.id})", APPRISE_TYPES[word], fields)
 
 
 def make_test_notification(name: str, node: str, mesh: str) -> Notification:

@@ -327,9 +327,9 @@ class Evaluator:
         """Returns the alert that a matching row belongs to: its own, that of a dead node, or that of this node's own
         network. None if the row waits for news of a node."""
         fleet, firing = self._view_rows["fleet"].rows, self._alerts.known_alerts.firing_for
-        told = any(alert.told_ms is not None for alert in firing(key))
+        was_notified = any(alert.told_ms is not None for alert in firing(key))
         # a daemon that was in trouble before its node went, which nobody was notified of, as in maintenance
-        gone = [match.node_id] if match.cause == DAEMON and not told and not self._sees(match) else []
+        gone = [match.node_id] if match.cause == DAEMON and not was_notified and not self._sees(match) else []
         known = [fleet[node] for node in match.missing or gone if node in fleet]
         dead = next((row for row in known if row.state == "dead"), None)
         if dead is None and known:

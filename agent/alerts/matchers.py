@@ -108,8 +108,10 @@ class RuleMatcher:
     def make_match(self, row: Any, now: float) -> Match:
         """Returns the match of a row, with the figures that the condition uses."""
         found, is_well = make_match(row, now), isinstance(row, NodeRow) and row.state == "alive"
-        if said := self._figures_text(row, now):
-            found = found._replace(text=f"{found.subject}: {said}" if is_well else f"{found.text}, {said}")
+        if figures := self._figures_text(row, now):
+            found = found._replace(
+                text=f"{found.subject}: {figures}" if is_well else f"{found.text}, {figures}"
+            )
         elif is_well and self._condition:
             found = found._replace(text=f"{found.text}, but {self._condition}")
         return found if self._has_state_age else found._replace(since_s=0.0)
@@ -133,8 +135,8 @@ class RuleMatcher:
         if self._failures and alert.text.startswith(service := f"{alert.subject} on {alert.node}"):
             return f"{service} is well again after {after}"
         if isinstance(row, NodeRow):
-            if said := self._figures_text(row, now):
-                return f"{row.name}: {said} after {after}"
+            if figures := self._figures_text(row, now):
+                return f"{row.name}: {figures} after {after}"
             if row.word not in alert.text:
                 return f"{row.name} is {row.word} again after {after}"
         if isinstance(row, DaemonRow) and row.state == "running" and not row.is_unhealthy:
@@ -153,8 +155,8 @@ def figure_text(column: Field, row: Any, now: float) -> str:
 def make_match(row: Any, now: float) -> Match:
     """Returns the match of a row, described in words."""
     if isinstance(row, NodeRow):
-        said = f"{row.name} is {row.word}"
-        match = _match(row.name, row.name, row.id, said, row.reason, row.since_ms(now))
+        figures = f"{row.name} is {row.word}"
+        match = _match(row.name, row.name, row.id, figures, row.reason, row.since_ms(now))
         if row.state == "dead":
             return match._replace(missing=(row.id,))
         failing = FAILING_DAEMON.findall(row.reason) if row.state == "degraded" else []
@@ -171,8 +173,8 @@ def make_match(row: Any, now: float) -> Match:
             cause=DAEMON, daemons=(_failing(row.name, row.health if row.is_unhealthy else ""),)
         )
     if isinstance(row, FailureRow) and row.source in ("unit", "container"):
-        said = f"{row.target} on {row.node} failed"
-        return _match(row.target, node, node_id, said, row.reason, row.age_ms(now))
+        figures = f"{row.target} on {row.node} failed"
+        return _match(row.target, node, node_id, figures, row.reason, row.age_ms(now))
     paragraph = getattr(row, "paragraph", None)
     if paragraph is not None:
         subject = getattr(row, "name", "") or getattr(row, "target", "") or row.id
@@ -212,9 +214,9 @@ def is_passing(row: NodeRow) -> bool:
 
 
 def _match(
-    subject: str, node: str | None, node_id: str | None, said: str, why: str, since_ms: float | None
+    subject: str, node: str | None, node_id: str | None, trouble: str, why: str, since_ms: float | None
 ) -> Match:
-    text = f"{said}: {why}" if why and why not in said else said
+    text = f"{trouble}: {why}" if why and why not in trouble else trouble
     return Match(subject[:256], node, node_id, text[:900], max(0.0, (since_ms or 0.0) / 1000))
 
 

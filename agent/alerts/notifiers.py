@@ -112,17 +112,17 @@ async def _status(reader: asyncio.StreamReader) -> int:
 
 async def _run(program: tuple[str, ...], word: Notification) -> None:
     line = msgspec.json.encode(word.fields) + b"\n"
-    status, said = await _process(program, line, PROGRAM_S)
+    status, output = await _process(program, line, PROGRAM_S)
     if status != 0:
-        raise ReceiverProblem(f"{program[0]} exited with {status}" + (f": {said}" if said else ""))
+        raise ReceiverProblem(f"{program[0]} exited with {status}" + (f": {output}" if output else ""))
 
 
 async def _by_apprise(url: str, word: Notification) -> None:
     asked = {"url": url, "title": word.title, "body": word.text, "type": word.type, "id": word.fields["id"]}
     argv = (sys.executable, "-P", "-m", "agent.alerts.apprising")
-    status, said = await _process(argv, msgspec.json.encode(asked), ANSWER_S)
+    status, output = await _process(argv, msgspec.json.encode(asked), ANSWER_S)
     if status != 0:
-        raise ReceiverProblem(said or "Apprise could not send it")
+        raise ReceiverProblem(output or "Apprise could not send it")
 
 
 async def _process(argv: tuple[str, ...], given: bytes, within_s: float) -> tuple[int, str]:

@@ -56,19 +56,19 @@ class RemoteRows:
                     await self._federation.directory_client.ready()
                 return list(mesh_rows(self._federation.rows(), now)), set()
             case "chains":
-                told = await self._chains(None, {})
-                return Chains.read(told["rows"], now), set(told["silent"])
+                answer = await self._chains(None, {})
+                return Chains.read(answer["rows"], now), set(answer["silent"])
             case "jobs":
                 return Jobs.read(self._jobs(), now), set()
             case "failures":
-                told = await self._collect("failures", {})
-                return first_failures(Failures.read(told["rows"], now)), set(told["silent"])
+                answer = await self._collect("failures", {})
+                return first_failures(Failures.read(answer["rows"], now)), set(answer["silent"])
             case _:
-                told = await self._collect("daemons", {"all": True})
+                answer = await self._collect("daemons", {"all": True})
                 services = await self._collect("services", {})
-                rows = with_absent_nodes(with_services(told, services["rows"])["rows"])
+                rows = with_absent_nodes(with_services(answer, services["rows"])["rows"])
                 return Daemons.read(rows, now), {
-                    *told["silent"],
+                    *answer["silent"],
                     *services["silent"],
                 }
 

@@ -386,10 +386,10 @@ class NodeChains:
             feed for feed in self.store.forked_feeds() if feed.node in live or feed.node == self._context.id
         )
         forked = [self.store.fork_problem(feed) for feed in frozen]
-        said = dict.fromkeys([*self.store.problems, *forked])
+        problems = dict.fromkeys([*self.store.problems, *forked])
         return [
             *self._losses,
-            *(NODE_ID.sub(lambda id: self._name_of(int(id[0], 16)), each) for each in said),
+            *(NODE_ID.sub(lambda id: self._name_of(int(id[0], 16)), each) for each in problems),
         ]
 
     def counters(self) -> dict[str, int]:

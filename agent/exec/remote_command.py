@@ -193,18 +193,18 @@ class RemoteCommand:
             fcntl.flock(lock, fcntl.LOCK_SH)
             self.readers += 1
             try:
-                pause_s, told_at = POLL_MIN_S, time.monotonic()
+                pause_s, reported_at = POLL_MIN_S, time.monotonic()
                 with contextlib.closing(_OutputReader(self.folder, position)) as reader:
                     while True:
                         ended = self.ending is not None
                         piece = reader.read()
                         if piece is None and ended:
                             return
-                        if piece is None and time.monotonic() - told_at >= KEEPALIVE_S:
+                        if piece is None and time.monotonic() - reported_at >= KEEPALIVE_S:
                             piece = Piece("", b"", reader.position)
                         if piece is not None:
                             yield piece
-                            pause_s, told_at = POLL_MIN_S, time.monotonic()
+                            pause_s, reported_at = POLL_MIN_S, time.monotonic()
                             continue
                         await asyncio.sleep(pause_s)
                         pause_s = min(POLL_MAX_S, pause_s * 1.5)

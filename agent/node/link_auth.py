@@ -28,7 +28,7 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.exec.ssh_console.ssh_console import SshConsole
 
-LOGINS_TOLD_A_MINUTE = 30
+LOGINS_LOGGED_A_MINUTE = 30
 REPEATS_COUNTED_FOR_S = 3_600.0
 """Time in which further refusals like a reported one are only counted. Their number is one event at its end."""
 INTRODUCED_WITHIN_S = 10.0
@@ -188,7 +188,7 @@ class LinkAuth:
             self._report(code, addr, print_)
 
     def _report(self, code: str, addr: Addr, print_: str | None) -> None:
-        """Reports a refused connection, at most LOGINS_TOLD_A_MINUTE times; counts it if it repeats a reported one."""
+        """Reports a refused connection, at most LOGINS_LOGGED_A_MINUTE times; counts it if it repeats a reported one."""
         same = (code, addr[0], print_)
         if same in self._repeats:
             self._repeats[same] += 1
@@ -196,7 +196,7 @@ class LinkAuth:
         now = time.monotonic()
         while self._refused and self._refused[0] < now - 60:
             self._refused.popleft()
-        if len(self._refused) < LOGINS_TOLD_A_MINUTE:
+        if len(self._refused) < LOGINS_LOGGED_A_MINUTE:
             self._refused.append(now)
             self._context.events.emit("login.refused", reason=code, addr=addr_text(addr), key=print_)
             self._repeats[same] = 0

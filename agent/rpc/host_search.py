@@ -115,8 +115,8 @@ class HostSearch:
             await asyncio.sleep(0)
             text = (admin.spec_bytes(spec) or b"").decode("utf-8", "replace")
             lines = [line.strip() for line in text.splitlines() if found.query.matches(None, line)]
-            said = f"applied by {spec.by}{f': {lines[0]}' if lines else ''}"
-            found.add("spec", spec.at_ms, spec.op_id, said, node=None)
+            summary = f"applied by {spec.by}{f': {lines[0]}' if lines else ''}"
+            found.add("spec", spec.at_ms, spec.op_id, summary, node=None)
 
     async def logs(self, query: LogQuery) -> Hits:
         """Searches the logs of this node's daemons, those of earlier runs, too."""

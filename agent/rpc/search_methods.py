@@ -221,13 +221,13 @@ def _named(answer: Answer, node: str, mesh: str) -> Answer:
 
 def _add_alert(found: Hits, row: dict[str, Any]) -> None:
     """Adds an alert, which may be that of another mesh: whatever is no text or number there is left out."""
-    name, subject, node, state, said = (
+    name, subject, node, state, description = (
         value if isinstance(value := row.get(key), str) else ""
         for key in ("name", "subject", "node", "state", "text")
     )
     since_ms = row.get("since_ms")
     at_ms = wall_ms() - since_ms if isinstance(since_ms, int) else None
-    text = ": ".join(filter(None, (state, said)))
+    text = ": ".join(filter(None, (state, description)))
     found.add("alert", at_ms, subject or name, text, name, node, node=node or None, mesh=str(row.get("mesh")))
 
 

@@ -65,8 +65,8 @@ class TroubleChanges:
         if row.get("state") == State.DEAD.word and row.get("mesh") == self._context.mesh:
             began_ms = wall_ms() - (row.get("since_ms") or 0)
         if began_ms is None or not isinstance(node, str):
-            told = page.get("changes")
-            return told if isinstance(told, list) else None
+            page_changes = page.get("changes")
+            return page_changes if isinstance(page_changes, list) else None
         return await self._cached(node, began_ms)
 
     async def own_soon(self) -> list[Row]:

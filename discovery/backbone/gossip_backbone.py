@@ -335,5 +335,5 @@ def _decode_unverified(signed: SignedSummary) -> Summary:
 
 def _addrs(member: Member) -> list[Addr]:
     """Returns the addresses of a member, with the one that answered last in first place."""
-    told = [(host, port) for host, port in member.record.addrs]
-    return told if member.addr is None else [member.addr, *told]
+    advertised = [(host, port) for host, port in member.record.addrs]
+    return advertised if member.addr is None else [member.addr, *advertised]

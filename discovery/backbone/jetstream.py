@@ -166,9 +166,9 @@ class Connection:
                 reading.add_done_callback(lambda _: connection._end())
         except Exception as why:
             cut = isinstance(why, ConnectionError) and connection._asks_for_login()
-            told = _error_text(last[0] if last and isinstance(why, NoServersError) else why)
+            cause = _error_text(last[0] if last and isinstance(why, NoServersError) else why)
             await connection.close()
-            raise NatsUnavailable(f"{server}: {_LOGIN if cut else told}") from why
+            raise NatsUnavailable(f"{server}: {_LOGIN if cut else cause}") from why
         except BaseException:
             await connection.close()
             raise

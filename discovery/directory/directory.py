@@ -144,8 +144,8 @@ class Directory:
                 self._report_publisher_behind(pin, new, summary, signed, now)
             return self._count("old_summary")
         if late:
-            told_dead = even_expired and (mesh_entry is None or mesh_entry.expired)
-            if not (told_dead and age_s < ttl_s + self.config.drop_after_s):
+            reported_dead = even_expired and (mesh_entry is None or mesh_entry.expired)
+            if not (reported_dead and age_s < ttl_s + self.config.drop_after_s):
                 return self._count("late_summary")
         if not self._is_signed(summary, signed):
             return self._count("bad_summary")

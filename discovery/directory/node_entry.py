@@ -66,15 +66,15 @@ class RemoteNode(Member):
     """Names of the members that declared the node dead. `evidence_by` is empty, because ids of another mesh mean
     nothing here."""
     machine: HostFacts | None = None
-    """Facts about the host, valid at `machine_told_at`."""
-    machine_told_at: float = 0.0
+    """Facts about the host, valid at `machine_reported_at`."""
+    machine_reported_at: float = 0.0
 
     def machine_at(self, now: float) -> HostFacts | None:
         """Returns the facts about the host with the uptime at `now`."""
         return (
             None
             if self.machine is None
-            else with_later_uptime(self.machine, (now - self.machine_told_at) * 1000)
+            else with_later_uptime(self.machine, (now - self.machine_reported_at) * 1000)
         )
 
 
@@ -188,7 +188,7 @@ def remote_of(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
         vitals_at=_vitals_at(entry, now),
         by_names=tuple(entry.by),
         machine=entry.machine,
-        machine_told_at=now,
+        machine_reported_at=now,
     )
 
 
@@ -202,7 +202,14 @@ def update_row(row: RemoteNode, entry: NodeEntry, record: Record, now: float) ->
     same_state = same_record and row.state is entry.state
     since, received = _time_of_age(now, entry.since_ms), _time_of_age(now, entry.received_ms)
     last_seen, vitals_at = _time_of_age(now, entry.seen_ms), _vitals_at(entry, now)
-    told = (entry.suspect, entry.evidence, tuple(entry.by), entry.vitals, entry.addr, _host(entry.machine))
+    reported = (
+        entry.suspect,
+        entry.evidence,
+        tuple(entry.by),
+        entry.vitals,
+        entry.addr,
+        _host(entry.machine),
+    )
     known = (
         row.suspect_since is not None,
         row.evidence,
@@ -211,7 +218,7 @@ def update_row(row: RemoteNode, entry: NodeEntry, record: Record, now: float) ->
         row.addr,
         _host(row.machine),
     )
-    new = not same_state or told != known or _times_differ(row.last_seen, last_seen)
+    new = not same_state or reported != known or _times_differ(row.last_seen, last_seen)
     if not (new or _times_differ(row.vitals_at, vitals_at)):
         return False
     row.since = min(row.since, since) if same_state else since
@@ -225,7 +232,7 @@ def update_row(row: RemoteNode, entry: NodeEntry, record: Record, now: float) ->
         row.suspect_since = now
     row.last_seen, row.addr = last_seen, _same_addr(entry, row.record)
     row.vitals, row.vitals_at = entry.vitals, vitals_at
-    row.machine, row.machine_told_at = entry.machine, now
+    row.machine, row.machine_reported_at = entry.machine, now
     return True
 
 

@@ -60,9 +60,9 @@ class _HostKeyClient(asyncssh.SSHClient):
         """Called when a step towards the link is done."""
 
     def auth_banner_received(self, msg: str, lang: str) -> None:
-        told = _BANNER.match(msg)
-        if told is not None and told[1] in _REASONS:
-            self.refusal = Refused(told[1], one_line(told[2], 300))
+        banner = _BANNER.match(msg)
+        if banner is not None and banner[1] in _REASONS:
+            self.refusal = Refused(banner[1], one_line(banner[2], 300))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = exc

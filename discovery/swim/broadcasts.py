@@ -28,11 +28,11 @@ class Broadcasts:
     def put(self, subject: Hashable, message: bytes | AgingNote) -> bool:
         """Queues a message; returns False if the same message is already queued. A full queue drops one of the messages
         sent most often."""
-        told = self._sent_count.get(subject)
-        if told is not None:
-            if self._by_count[told][subject] == message:
+        times_sent = self._sent_count.get(subject)
+        if times_sent is not None:
+            if self._by_count[times_sent][subject] == message:
                 return False
-            del self._by_count[told][subject]
+            del self._by_count[times_sent][subject]
         elif len(self._sent_count) >= _LENGTH_MAX:
             row = next(row for row in reversed(self._by_count) if row)
             victim = next(iter(row))
@@ -43,9 +43,9 @@ class Broadcasts:
 
     def drop(self, subject: Hashable) -> None:
         """Removes the message about a subject, because something newer made it useless."""
-        told = self._sent_count.pop(subject, None)
-        if told is not None:
-            del self._by_count[told][subject]
+        times_sent = self._sent_count.pop(subject, None)
+        if times_sent is not None:
+            del self._by_count[times_sent][subject]
 
     def take(self, room: int, limit: int, now: float = 0.0) -> list[bytes]:
         """Returns messages that fit into `room` bytes, the least sent first and the newest first among those. Each
@@ -54,27 +54,27 @@ class Broadcasts:
             return []
         chosen: list[tuple[int, Hashable, bytes | AgingNote]] = []
         misses = 0
-        for told, row in enumerate(self._by_count):
+        for times_sent, row in enumerate(self._by_count):
             for subject in reversed(row):
                 message = row[subject]
                 if len(message) <= room:
                     room -= len(message)
-                    chosen.append((told, subject, message))
+                    chosen.append((times_sent, subject, message))
                 else:
                     misses += 1
                 if misses > 4 or room < 40 or len(chosen) >= 32:
                     break
             if misses > 4 or room < 40 or len(chosen) >= 32:
                 break
-        for told, subject, message in chosen:
-            del self._by_count[told][subject]
-            if told + 1 >= limit:
+        for times_sent, subject, message in chosen:
+            del self._by_count[times_sent][subject]
+            if times_sent + 1 >= limit:
                 del self._sent_count[subject]
                 continue
-            if told + 1 == len(self._by_count):
+            if times_sent + 1 == len(self._by_count):
                 self._by_count.append({})
-            self._by_count[told + 1][subject] = message
-            self._sent_count[subject] = told + 1
+            self._by_count[times_sent + 1][subject] = message
+            self._sent_count[subject] = times_sent + 1
         return [m.encode(now) if isinstance(m, AgingNote) else m for _, _, m in chosen]
 
     def clear(self) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 DIAL_LIMIT_S = 4.0
 ANSWER_LIMIT_S = 10.0
-CLOCK_TOLD_MS = 30_000
+CLOCK_WARNING_MS = 30_000
 POLL_EVERY_S = 0.2
 DEAD_SHOWN_MS = 60_000
 """Members keep a dead node in view for this long."""
@@ -256,7 +256,7 @@ def _read(answer: Any, kind: str) -> Any:
 
 def _tell_clock(glance: MeshPreview) -> None:
     off_ms = glance.wall_ms - time.time() * 1000
-    if abs(off_ms) > CLOCK_TOLD_MS:
+    if abs(off_ms) > CLOCK_WARNING_MS:
         way = "ahead of" if off_ms > 0 else "behind"
         say(
             f"{glance.node}: its clock is {_span(abs(off_ms))} {way} this host's; check the time service of both"
@@ -369,8 +369,8 @@ async def _rotate(scope: Scope) -> int:
         _of_mesh(client, scope.mesh, "rotate-key")
         before = await client.ask("keys")
         signer = await find_signer(scope.home, scope.operator_key)
-        told = (await all_nodes(client, client.mesh, away=False)).get("away")
-        if away := _away(told, before["away"]):
+        away_rows = (await all_nodes(client, client.mesh, away=False)).get("away")
+        if away := _away(away_rows, before["away"]):
             say(
                 f"away: {away}; they can come back within {_span(retire_ms)}, later they need a new `qd invite`"
             )
@@ -418,13 +418,13 @@ async def _without_the_dead(client: Client, keys: dict[str, Any]) -> dict[str, A
     return keys
 
 
-def _away(told: Any, dead: Sequence[str]) -> str:
+def _away(away_rows: Any, dead: Sequence[str]) -> str:
     """Names the nodes that can miss the new key. An agent of an older build only names those that were present a
     minute ago."""
-    if not isinstance(told, dict):
+    if not isinstance(away_rows, dict):
         return ", ".join(dead)
-    names = [str(name) for name, _ in told["named"]]
-    more = told["count"] - len(names)
+    names = [str(name) for name, _ in away_rows["named"]]
+    more = away_rows["count"] - len(names)
     return ", ".join(names) + (f" and {more} more" if more > 0 else "")
 
 

@@ -89,16 +89,16 @@ async def _test(scope: Scope, name: str) -> int:
             )
         answer = await client.call("test_alert", {"name": name}, TEST_S)
     failed = answer.get("failed") if isinstance(answer, dict) else None
-    told = dict(failed) if isinstance(failed, dict) else {}
+    errors = dict(failed) if isinstance(failed, dict) else {}
     by = answer.get("node") if isinstance(answer, dict) else None
     if scope.json:
         about = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
-        document([with_promised_keys({**about, "by": by, "failed": told}, KEYS)])
-    elif not told:
+        document([with_promised_keys({**about, "by": by, "failed": errors}, KEYS)])
+    elif not errors:
         out(f"{name}: test sent to all contacts by {by}")
-    for receiver, why in told.items():
+    for receiver, why in errors.items():
         say(f"{receiver}: {by} could not send the test: {why}")
-    return FAILED if told else OK
+    return FAILED if errors else OK
 
 
 reason_option = click.option(

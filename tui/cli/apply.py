@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 LINES_SHOWN = 200
 """Lines of the preview on a terminal; `--json` has all."""
-SKEW_TOLD_MS = 30_000
+SKEW_WARNING_MS = 30_000
 
 
 @click.command()
@@ -206,7 +206,7 @@ def _show_difference(
 
 def _tell(scope: Scope, result: Mapping[str, Any]) -> int:
     """Prints the result for people and returns the exit status."""
-    if abs(result["skew_ms"]) > SKEW_TOLD_MS:
+    if abs(result["skew_ms"]) > SKEW_WARNING_MS:
         way = "ahead" if result["skew_ms"] > 0 else "behind"
         say(
             f"mesh {result['mesh']}: its clock is {abs(result['skew_ms']) / 1000:.0f} s {way}; check "

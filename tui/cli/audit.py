@@ -163,12 +163,12 @@ def _limits(line: Any) -> dict[str, Any]:
 
 def _limits_text(row: dict[str, Any]) -> str:
     until, sources = row.get("expires_at_ms"), row.get("from")
-    said = []
+    phrases = []
     if isinstance(until, int):
-        said.append(f"{'expired' if until <= time.time() * 1000 else 'until'} {_when(until)}")
+        phrases.append(f"{'expired' if until <= time.time() * 1000 else 'until'} {_when(until)}")
     if sources:
-        said.append(f"from {','.join(map(str, sources))}")
-    return ", ".join(said)
+        phrases.append(f"from {','.join(map(str, sources))}")
+    return ", ".join(phrases)
 
 
 def operators_table(rows: list[dict[str, Any]]) -> str:

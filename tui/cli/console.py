@@ -74,13 +74,13 @@ def _on_own_node(scope: Scope, locator: str) -> int:
 async def _attached(scope: Scope, locator: str) -> int:
     from tui.cli.splash import Splash
 
-    told: list[str] = []
+    notices: list[str] = []
     try:
         # Who is asked for a passphrase first sees where.
         with contextlib.nullcontext() if key_is_locked(scope.home, scope.operator_key) else Splash():
-            return await _on_another(scope, locator, told.append)
+            return await _on_another(scope, locator, notices.append)
     finally:
-        for line in told:
+        for line in notices:
             say(line)
 
 

@@ -221,14 +221,14 @@ async def _one_file(
                 done[at] = item["done"]
                 bar.at(sum(done))
 
-        told = await exec_on("copy", targets[at], signer, with_condition(fields, condition), heard, turns)
-        if told["code"] == "is_directory" and not is_text(offer.path.name):
-            told["reason"] = f"{host_text(offer.path.name)}: {NOT_TEXT}; give it another name in {to.path}"
+        outcome = await exec_on("copy", targets[at], signer, with_condition(fields, condition), heard, turns)
+        if outcome["code"] == "is_directory" and not is_text(offer.path.name):
+            outcome["reason"] = f"{host_text(offer.path.name)}: {NOT_TEXT}; give it another name in {to.path}"
         is_old = "keep" not in sent
-        if is_old and told["code"] == "no_directory" and not to.is_folder:
+        if is_old and outcome["code"] == "no_directory" and not to.is_folder:
             sent["path"] = to.path
-            told = await exec_on("copy", targets[at], signer, as_file, heard, turns)
-        return {"path": sent.get("path", to.path), "old_build": is_old and bool(sent)} | told
+            outcome = await exec_on("copy", targets[at], signer, as_file, heard, turns)
+        return {"path": sent.get("path", to.path), "old_build": is_old and bool(sent)} | outcome
 
     try:
         ended = await exec_on_all(len(targets), one, AT_ONCE)
@@ -237,10 +237,10 @@ async def _one_file(
     return [
         dict.fromkeys(KEYS)
         | {"node": target.name, "file": str(offer.path)}
-        | {"confirm_id": condition["id"] if condition and told["result"] == "done" else None}
+        | {"confirm_id": condition["id"] if condition and outcome["result"] == "done" else None}
         | {"id": target.id, "mesh": target.mesh, "hash": offer.hash, "size": offer.size}
-        | told
-        for target, told in zip(targets, ended, strict=True)
+        | outcome
+        for target, outcome in zip(targets, ended, strict=True)
     ]
 
 

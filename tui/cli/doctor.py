@@ -41,7 +41,7 @@ OTHER_VARIABLES = frozenset(
     }
 )
 """Variables that only the demo or a single command reads."""
-TOLD_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
+RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts; this command may be one."""
 
 
@@ -74,7 +74,7 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
     elif scope.via is not None:
         asked = time.time()
         async with await scope.attach() as client:
-            checks = await _told_by(client, asked)
+            checks = await _checks_of_agent(client, asked)
     else:
         checks = await _of_home(scope)
     wrong = any(check["ok"] is False for check in checks)
@@ -272,7 +272,7 @@ def _environment() -> list[Check]:
             f"{name} has no effect; {f'did you mean {nearest}?' if nearest else 'remove it'}",
         )
         for name, nearest in unknown_variables()
-        if name not in OTHER_VARIABLES | TOLD_VARIABLES
+        if name not in OTHER_VARIABLES | RUN_VARIABLES
     ]
 
 
@@ -332,10 +332,10 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
             text = hanging_text(entry).removeprefix(f"{entry.name}: ")
         return [_check("answers", False, text, entry.name)]
     async with client:
-        return await _told_by(client, asked)
+        return await _checks_of_agent(client, asked)
 
 
-async def _told_by(client: Client, asked: float) -> list[Check]:
+async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
     """Returns the checks that a node reports, its response time and its clock. `asked` is the Unix time of the
     question."""
     took_s, name = time.time() - asked, client.name

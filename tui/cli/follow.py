@@ -49,14 +49,14 @@ async def watch_nodes(scope: Scope) -> None:
     from tui.cli.text_table import first_lines, nodes_table
 
     rows: dict[str, dict[str, Any]] = {}
-    untold = set[str]()
+    unprinted = set[str]()
     """Rows from the last agent that the current one hasn't sent yet."""
     redraw, drawn, rest_s, news, me = is_terminal(sys.stdout), 0.0, 0.0, False, ""
 
     async def frames(client: Client) -> AsyncIterator[dict[str, Any]]:
         with_away = scope.more["all"] or not scope.json
-        told = watch(client, scope.mesh, 0) if with_away else client.watch(scope.mesh, events=0)
-        async for frame in told:
+        stream = watch(client, scope.mesh, 0) if with_away else client.watch(scope.mesh, events=0)
+        async for frame in stream:
             yield {**frame, "of": client.id}
 
     async for frame in reconnecting(lambda: attached(scope), frames):
@@ -64,11 +64,11 @@ async def watch_nodes(scope: Scope) -> None:
         changed = [r for r in frame.get("rows") or [] if scope.mesh in (None, r.get("mesh"))]
         left = {str(node) for node in frame.get("gone") or []}
         if frame.get("full"):  # of an agent that may see others than the one before
-            untold = set(rows)
-        untold -= {str(row.get("id")) for row in changed}
+            unprinted = set(rows)
+        unprinted -= {str(row.get("id")) for row in changed}
         if not frame.get("more"):
-            left |= untold
-            untold = set()
+            left |= unprinted
+            unprinted = set()
         for row in changed:
             rows[str(row.get("id"))] = row
         gone = [rows.pop(node) for node in sorted(left) if node in rows]
@@ -105,21 +105,21 @@ async def follow_events(scope: Scope, limit: int | None) -> None:
     from agent.core.views.event_dedup import SAME_EVENT_MS, SeenEvents
     from tui.cli.text_table import event_line
 
-    told, last_ms = SeenEvents(), None
+    printed, last_ms = SeenEvents(), None
 
     async def events(client: Client) -> AsyncIterator[Event]:
-        told.next_stream()
+        printed.next_stream()
         kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-        new = [event for event in kept if told.add(event) and _meant(scope, event)]
+        new = [event for event in kept if printed.add(event) and _meant(scope, event)]
         if last_ms is None:
             new = new[len(new) - limit :] if limit is not None and limit < len(new) else new
         for event in new:
             if last_ms is None or _at_ms(event) >= last_ms - SAME_EVENT_MS:
                 yield event
-        told.next_stream()
+        printed.next_stream()
         async with contextlib.aclosing(_live(client, fleet=scope.via is None)) as live:
             async for event in live:
-                if told.add(event) and _meant(scope, event):
+                if printed.add(event) and _meant(scope, event):
                     yield event
 
     async for event in reconnecting(lambda: attached(scope), events):

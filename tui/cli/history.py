@@ -64,18 +64,18 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
                 raise
             client, meant = await resolver.missing(text)
         now_ms = round(time.time() * 1000)
-        told = await client.history(str(meant["id"]), now_ms - span_ms, now_ms, now_ms, steps)
+        answer = await client.history(str(meant["id"]), now_ms - span_ms, now_ms, now_ms, steps)
     if scope.json:
-        document(document_of(meant, told))
+        document(document_of(meant, answer))
     else:
-        out("\n".join(page(meant, told, cells)))
+        out("\n".join(page(meant, answer, cells)))
 
 
-def document_of(meant: dict[str, Any], told: dict[str, Any]) -> dict[str, Any]:
+def document_of(meant: dict[str, Any], answer: dict[str, Any]) -> dict[str, Any]:
     """Returns the answer for scripts: a sample for each step, dated by the step's end."""
     from agent.core.views.graph import read_shares
 
-    course = told["course"]
+    course = answer["course"]
     columns = {key: read_shares(course.get(key)) for key in KEYS}
     count = min(map(len, columns.values()))
     step_ms = (course["to_ms"] - course["from_ms"]) / max(1, count)
@@ -88,25 +88,25 @@ def document_of(meant: dict[str, Any], told: dict[str, Any]) -> dict[str, Any]:
     ]
     return {
         **{key: meant.get(key) for key in ("id", "name", "mesh")},
-        "from_replica": told.get("from_replica"),
-        "last_ms": told.get("last_ms"),
+        "from_replica": answer.get("from_replica"),
+        "last_ms": answer.get("last_ms"),
         "step_ms": round(step_ms),
         "samples": samples,
     }
 
 
-def page(meant: dict[str, Any], told: dict[str, Any], cells: int) -> list[str]:
+def page(meant: dict[str, Any], answer: dict[str, Any], cells: int) -> list[str]:
     """Returns the graphs for people."""
     from agent.core.views import formatting
     from agent.core.views.glyphs import GLYPH_SETS
     from agent.core.views.graph import load_graphs
     from agent.core.views.spans import line_text
 
-    holder = told.get("from_replica")
+    holder = answer.get("from_replica")
     whose = f"from the copy of its log on {holder}" if holder else "reported by itself"
-    last = f", last recorded {formatting.date(formatting.number(told.get('last_ms')))}"
+    last = f", last recorded {formatting.date(formatting.number(answer.get('last_ms')))}"
     lines = load_graphs(
-        told["course"], cells, LINES, glyphs=GLYPH_SETS["unicode" if _has_dots() else "ascii"]
+        answer["course"], cells, LINES, glyphs=GLYPH_SETS["unicode" if _has_dots() else "ascii"]
     )
     return [
         f"{meant['name']} of {meant['mesh']}, {whose}{last}",

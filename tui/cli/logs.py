@@ -159,7 +159,7 @@ class _ProgramLog:
     def __init__(self, scope: Scope, name: str, query: LogQuery, *, labelled: bool = False) -> None:
         from agent.core.views.event_dedup import SeenLines
 
-        self._scope, self._name, self._told = scope, name, SeenLines()
+        self._scope, self._name, self._printed = scope, name, SeenLines()
         self._query = query
         self._labelled = labelled
         self._kept_by = ""
@@ -168,7 +168,7 @@ class _ProgramLog:
         self, target: Target, now_only: int | None = None
     ) -> AsyncGenerator[tuple[Target, dict[str, Any]], None]:
         """Yields the wanted lines. With `now_only` at most that many, which are there now."""
-        self._told.restart()
+        self._printed.restart()
         asked = self._query.params()
         if now_only is not None:
             limit = now_only if self._query.limit is None else min(now_only, self._query.limit)
@@ -177,7 +177,7 @@ class _ProgramLog:
             async for item in lines:
                 at_ms, line = item.get("at_ms"), str(item.get("line"))
                 # A node of 0.2.0 sends all lines.
-                if self._query.matches(at_ms, line) and self._told.add(at_ms, line):
+                if self._query.matches(at_ms, line) and self._printed.add(at_ms, line):
                     yield target, item
 
     def show(self, target: Target, item: Mapping[str, Any]) -> None:
@@ -211,12 +211,12 @@ class _NodeEvents:
     def __init__(self, scope: Scope, query: LogQuery) -> None:
         from agent.core.views.event_dedup import SeenEvents
 
-        self._scope, self._told, self._query = scope, SeenEvents(), query
+        self._scope, self._printed, self._query = scope, SeenEvents(), query
         self._limit = EVENTS_KEPT if scope.more["limit"] is None else scope.more["limit"]
         self._last_ms = 0
 
     async def items(self, target: Target) -> AsyncGenerator[tuple[Target, dict[str, Any]], None]:
-        self._told.next_stream()
+        self._printed.next_stream()
         if not self._query.follow:
             found = await target.client.events(EVENTS_KEPT, target.id)
             wanted = [event for event in found if self._wants(event)]
@@ -226,7 +226,7 @@ class _NodeEvents:
         since_ms, limit, self._limit = self._last_ms, self._limit, EVENTS_KEPT
         async for event in target.client.follow(limit, target.id):
             at_ms = event.get("at_ms") or 0
-            if self._told.add(event) and at_ms >= since_ms and self._wants(event):
+            if self._printed.add(event) and at_ms >= since_ms and self._wants(event):
                 self._last_ms = max(self._last_ms, at_ms)
                 yield target, event
 
@@ -280,8 +280,8 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     found = []
     for client in {id(target.client): target.client for target in targets}.values():
         ids = [target.id for target in targets if target.client is client]
-        told = await client.services(scope.mesh, ids if words else None, scope.more["all"])
-        for row in told["rows"]:
+        answer = await client.services(scope.mesh, ids if words else None, scope.more["all"])
+        for row in answer["rows"]:
             if row.get("wanted_as"):
                 continue  # the daemon that adopts it has the same log
             target = by_id.get(str(row.get("node_id")))

@@ -35,10 +35,10 @@ async def forecast_of(
     meshes = [row for client in clients for row in await client.meshes()]
     daemons = await _running(targets) if verb in STOPPING_OPS else {}
     chains = args.get("chains", ())
-    told = forecast(rows, [t.id for t in targets], verb, meshes=meshes, daemons=daemons, chains=chains)
+    effects = forecast(rows, [t.id for t in targets], verb, meshes=meshes, daemons=daemons, chains=chains)
     answering = next((t.name for t in targets if t.is_agent), "")
     return replace(
-        told,
+        effects,
         order_text=rolling_text(verb, [t.name for t in targets], answering) if in_turns else "",
         shown_text=_shown_text(args.get("fields", {})),
     )
@@ -49,8 +49,8 @@ def _shown_text(fields: Mapping[str, Any]) -> str:
     from agent.core.views.formatting import age
 
     lasts = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
-    said = ": ".join(filter(None, (lasts, fields.get("reason", ""))))
-    return f"Shown with your name: {said}" if said else ""
+    terms = ": ".join(filter(None, (lasts, fields.get("reason", ""))))
+    return f"Shown with your name: {terms}" if terms else ""
 
 
 async def _running(targets: Sequence[Target]) -> dict[str, tuple[str, ...]]:

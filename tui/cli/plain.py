@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 PROMPT = "qd> "
 LEAVE = frozenset({"q", "quit", "exit", ":q"})
 HELP = frozenset({"?", "help"})
-TOLD = """\
+HELP_TEXT = """\
 Type a view, with filters if you like: fleet state:dead, daemons, failures, events, alerts, audit, chains, meshes.
 Or type a command of qd: node NAME, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
 Press Enter alone for a summary. Type more for the rest of a long answer, help for this text, quit to leave."""
@@ -126,16 +126,16 @@ class Rows:
 
     def more(self) -> str:
         """Returns the next rows."""
-        said, self._rest = self._rest[:PAGE], self._rest[PAGE:]
+        page, self._rest = self._rest[:PAGE], self._rest[PAGE:]
         rest = [f"{len(self._rest)} more; type more to hear them"] if self._rest else []
-        return "\n".join([*said, *rest]) or "there is no more"
+        return "\n".join([*page, *rest]) or "there is no more"
 
 
 def converse(scope: Scope, first: str, command: Command) -> int:
     """Describes the state of the fleet, then answers until the user leaves or the input ends."""
     rows = Rows()
     _answer(scope, first, command, rows)
-    out(TOLD)
+    out(HELP_TEXT)
     while True:
         sys.stdout.write(PROMPT)
         sys.stdout.flush()
@@ -158,7 +158,7 @@ def _answer(scope: Scope, text: str, command: Command, rows: Rows) -> None:
     """Answers one line of input. An error is answered with a line, too."""
     try:
         if text in HELP:
-            out(TOLD)
+            out(HELP_TEXT)
         elif text == "more":
             out(rows.more())
         elif not text:

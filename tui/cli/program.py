@@ -280,13 +280,13 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
         return why.exit_code
     except click.UsageError as why:
         what = why.ctx.info_name if why.ctx and why.ctx.parent else command
-        return _told(f"{what or 'command line'}: {why.format_message()}", USAGE, command)
+        return _print_error(f"{what or 'command line'}: {why.format_message()}", USAGE, command)
     except click.ClickException as why:
-        return _told(f"{command or 'qd'}: {why.format_message()}", FAILED, command)
+        return _print_error(f"{command or 'qd'}: {why.format_message()}", FAILED, command)
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except QuarterdeckError as why:
-        status = _told(str(why), status_of(why), command)
+        status = _print_error(str(why), status_of(why), command)
         if "--json" not in args and _restart_hanging(why):
             return run_command(entry, args, prog_name, command)
         return status
@@ -296,12 +296,12 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
     except OSError as why:
         _abandon(sys.stdout)
         where = f"{why.filename}: " if why.filename else f"{command or 'qd'}: "
-        return _told(f"{where}{why.strerror or why}", FAILED, command)
+        return _print_error(f"{where}{why.strerror or why}", FAILED, command)
     except Exception as why:
         if os.environ.get("QD_DEBUG"):
             raise
         what = f"{command or 'qd'}: unexpected {type(why).__name__}: {why}"
-        return _told(
+        return _print_error(
             f"{what}; this is a bug in Quarterdeck: please report it with what QD_DEBUG=1 prints",
             FAILED,
             command,
@@ -324,12 +324,12 @@ def _restart_hanging(why: QuarterdeckError) -> bool:
     except (click.Abort, KeyboardInterrupt):
         return False
     except QuarterdeckError as failed:
-        _told(str(failed), status_of(failed), None)
+        _print_error(str(failed), status_of(failed), None)
         return False
     return True
 
 
-def _told(text: str, status: int, command: str | None) -> int:
+def _print_error(text: str, status: int, command: str | None) -> int:
     """Prints an error on one line and returns the status."""
     try:
         _flush()

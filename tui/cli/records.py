@@ -170,7 +170,7 @@ async def _tail(scope: Scope, chain: str) -> None:
     from agent.core.views.event_dedup import SeenLines
 
     limit = RECORDS_SHOWN if scope.more["limit"] is None else scope.more["limit"]
-    follow, told = scope.more["follow"], SeenLines()
+    follow, printed = scope.more["follow"], SeenLines()
 
     @contextlib.asynccontextmanager
     async def connect() -> AsyncIterator[Client]:
@@ -178,10 +178,10 @@ async def _tail(scope: Scope, chain: str) -> None:
             yield client
 
     async def rows(client: Client) -> AsyncGenerator[dict[str, Any], None]:
-        told.restart()
+        printed.restart()
         async with contextlib.aclosing(client.tail(chain, limit, follow)) as records:
             async for row in records:
-                if told.add(row.get("at_ms"), str(row.get("op_id"))):
+                if printed.add(row.get("at_ms"), str(row.get("op_id"))):
                     yield row
 
     def show(row: Mapping[str, Any]) -> None:

@@ -198,7 +198,7 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
     kept = CollectedOutput(len(targets))
     printed = PrintedOutput([target.name for target in targets], sys.stdout, colours())
     places = {target.id: at for at, target in enumerate(targets)}
-    said: dict[str, str] = {}
+    last_printed: dict[str, str] = {}
     job: Mapping[str, Any] = {}
     writing = None if scope.json else asyncio.create_task(printed.write())
     try:
@@ -208,16 +208,16 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
             job = row
             for host in hosts_of(job):
                 node, text = str(host["node_id"]), host_text(host)
-                if host["stage"] is None or said.get(node) == text:
+                if host["stage"] is None or last_printed.get(node) == text:
                     continue
-                said[node] = text
+                last_printed[node] = text
                 say(f"{host['node']}: {text}")
                 if host["stage"] in ("done", "failed"):
                     for item in await follower.output(node) if host["status"] is not None else ():
                         await (kept if scope.json else printed).hear(places[node], item)
                     printed.ended(places[node], text, True)
         if writing is not None:
-            for node in places.keys() - said.keys():
+            for node in places.keys() - last_printed.keys():
                 printed.ended(places[node], "", True)
             await writing
     finally:

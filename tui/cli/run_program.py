@@ -200,10 +200,10 @@ async def _run(
 
         async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> dict[str, Any]:
             under_way.add(target.name)
-            told = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
+            outcome = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
             under_way.remove(target.name)
-            began = told["op_id"] is not None and told["result"] != "refused"
-            return told | {"confirm_id": condition["id"] if condition and began else None}
+            began = outcome["op_id"] is not None and outcome["result"] != "refused"
+            return outcome | {"confirm_id": condition["id"] if condition and began else None}
 
         try:
             if scope.json:
@@ -232,14 +232,16 @@ async def _wait(
     """Waits for the nodes on which the command began, and stores the outcome as `wait` in each result."""
     from tui.ops.sender import wait_for
 
-    async def one(target: Target, told: dict[str, Any]) -> None:
+    async def one(target: Target, outcome: dict[str, Any]) -> None:
         reached = await wait_for(scope.home, target, wanted, WAIT_S, scope.operator_key, restarted=True)
-        told["wait"] = {"state": wanted, "reached": reached}
+        outcome["wait"] = {"state": wanted, "reached": reached}
         text = f"{wanted} again" if reached else f"not {wanted} within {WAIT_S:g} s after a restart"
         say(f"{target.name}: {text}")
 
-    began = [(t, told) for t, told in zip(targets, ended, strict=True) if told["result"] != "refused"]
-    await asyncio.gather(*(one(target, told) for target, told in began))
+    began = [
+        (t, outcome) for t, outcome in zip(targets, ended, strict=True) if outcome["result"] != "refused"
+    ]
+    await asyncio.gather(*(one(target, outcome) for target, outcome in began))
 
 
 async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[dict[str, Any]]:
@@ -255,8 +257,8 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
     async def one(at: int) -> dict[str, Any]:
         return await run_one(targets[at], lambda item: shown.hear(at, item), turns)
 
-    def end(at: int, told: dict[str, Any]) -> None:
-        shown.ended(at, _outcome(told), told["result"] == "done" and told.get("status") == 0)
+    def end(at: int, outcome: dict[str, Any]) -> None:
+        shown.ended(at, _outcome(outcome), outcome["result"] == "done" and outcome.get("status") == 0)
 
     writing = asyncio.create_task(shown.write())
     try:
@@ -286,8 +288,8 @@ async def _print_json(
 
     ended = await exec_on_all(len(targets), one, parallel)
     rows = [
-        dict.fromkeys(KEYS) | {"node": target.name, "id": target.id, "mesh": target.mesh} | told
-        for target, told in zip(targets, ended, strict=True)
+        dict.fromkeys(KEYS) | {"node": target.name, "id": target.id, "mesh": target.mesh} | outcome
+        for target, outcome in zip(targets, ended, strict=True)
     ]
     rows += [
         dict.fromkeys(KEYS) | {"node": row["target"], "result": row["result"], "reason": row["reason"]}
@@ -297,24 +299,24 @@ async def _print_json(
     return ended
 
 
-def _outcome(told: Mapping[str, Any]) -> str:
+def _outcome(outcome: Mapping[str, Any]) -> str:
     """Describes how the program ended on one host."""
-    if told["result"] == "done":
-        return f"exit {told.get('status')}"
-    if told["result"] == "timed_out":
+    if outcome["result"] == "done":
+        return f"exit {outcome.get('status')}"
+    if outcome["result"] == "timed_out":
         return "ended at its time limit; its outcome is unknown"
-    code = f" ({told['code']})" if told["code"] else ""
-    return f"{told['result']}: {told['reason']}{code}"
+    code = f" ({outcome['code']})" if outcome["code"] else ""
+    return f"{outcome['result']}: {outcome['reason']}{code}"
 
 
-def _status(told: Mapping[str, Any]) -> int:
+def _status(outcome: Mapping[str, Any]) -> int:
     """Returns the exit status for one host. A command that its host ended at a reboot has done what was waited for."""
-    if "wait" in told and not told["wait"]["reached"]:
+    if "wait" in outcome and not outcome["wait"]["reached"]:
         return TIMED_OUT
-    if "wait" in told and (told["code"] == ENDED_WITH_HOST or told.get("status") == TERMINATED):
+    if "wait" in outcome and (outcome["code"] == ENDED_WITH_HOST or outcome.get("status") == TERMINATED):
         return OK
-    if told["result"] == "done":
-        return OK if told.get("status") == 0 else FAILED
-    if told["result"] == "timed_out":
+    if outcome["result"] == "done":
+        return OK if outcome.get("status") == 0 else FAILED
+    if outcome["result"] == "timed_out":
         return TIMED_OUT
-    return refusal_status(str(told["code"])) if told["result"] == "refused" else UNREACHABLE
+    return refusal_status(str(outcome["code"])) if outcome["result"] == "refused" else UNREACHABLE

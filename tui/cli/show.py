@@ -110,15 +110,15 @@ async def _node(scope: Scope, text: str) -> None:
             await _wait(scope, resolver, text)
         try:
             target = await resolver.resolve(text)
-            told = await target.client.node(target.id)
+            answer = await target.client.node(target.id)
         except Refused as why:
             if why.code != "gone":
                 raise
             try:  # its row is gone, and its last may still be held
-                told = await (await resolver.first()).last(text)
+                answer = await (await resolver.first()).last(text)
             except Refused:
                 raise why from None
-        page = {**NODE_PAGE, **told}
+        page = {**NODE_PAGE, **answer}
         if scope.json:
             document(page)
         else:

@@ -85,14 +85,14 @@ class VisitorLink:
     def _ask(self) -> socket.socket:
         try:
             self._control.send(b"link")
-            said, fds, _, _ = socket.recv_fds(self._control, 16, 1)
+            message, fds, _, _ = socket.recv_fds(self._control, 16, 1)
         except OSError as why:
             raise Unreachable(
                 f"the agent that you are connected to has stopped: {why.strerror or why}"
             ) from why
         if not fds:
             raise Unreachable(
-                f"the agent that you are connected to allows no more connections ({said.decode() or 'gone'})"
+                f"the agent that you are connected to allows no more connections ({message.decode() or 'gone'})"
             )
         return socket.socket(fileno=fds[0])
 

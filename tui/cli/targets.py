@@ -194,8 +194,8 @@ async def resolve_targets(
             if status == USAGE and len(texts) == 1:
                 raise
             result = "unreachable" if status == UNREACHABLE else "refused"
-            said = "; ".join(filter(None, (str(why), away_hint if status == UNREACHABLE else "")))
-            missed.append((said, status, blank_row(verb, text, result, said)))
+            explanation = "; ".join(filter(None, (str(why), away_hint if status == UNREACHABLE else "")))
+            missed.append((explanation, status, blank_row(verb, text, result, explanation)))
             continue
         targets.setdefault((target.id, target.name), target)
     return list(targets.values()), missed

@@ -284,14 +284,14 @@ def result_line(row: Row) -> str:
     """Describes the result of one op in a sentence: verb, target, outcome, reason, and duration."""
     from agent.core.views.formatting import elapsed
 
-    said = [_text(row, "result") or UNKNOWN]
+    phrases = [_text(row, "result") or UNKNOWN]
     if state := _text(row, "state"):
-        said.append(state)
+        phrases.append(state)
     if (ms := number(row.get("took_ms"))) is not None:
-        said.append(elapsed(ms))
+        phrases.append(elapsed(ms))
     if route := _text(row, "route"):
-        said.append(route)
-    line = f"{_text(row, 'op')} {_text(row, 'target')}: {', '.join(said)}"
+        phrases.append(route)
+    line = f"{_text(row, 'op')} {_text(row, 'target')}: {', '.join(phrases)}"
     return f"{line}: {_text(row, 'reason')}" if _text(row, "reason") else line
 
 

@@ -74,10 +74,10 @@ async def _attach(
         if client := await attach_nearby(home, mesh, operator_key, tell):
             return client
         if mesh is not None and mesh not in (known := home.meshes()):
-            said = (
+            sentence = (
                 f"this machine has {', '.join(known)}" if known else f"create it with `qd init --mesh {mesh}`"
             )
-            raise Refused("unknown_mesh", f"mesh {mesh}: not known here; {said}")
+            raise Refused("unknown_mesh", f"mesh {mesh}: not known here; {sentence}")
     if via is None:
         return await _first(
             home, _preferred(entries, mesh), operator_key, tell, lambda: _nobody(home, entries, mesh)
@@ -94,8 +94,8 @@ async def _attach(
     except Refused as why:
         if why.code != "unknown" or via not in home.meshes():
             raise
-        said = f"{via}: no agent of this mesh runs on this machine; start one with `{start_command(via)}`"
-        raise Unreachable(said) from why
+        sentence = f"{via}: no agent of this mesh runs on this machine; start one with `{start_command(via)}`"
+        raise Unreachable(sentence) from why
 
 
 def select_agents(entries: Sequence[RunEntry], via: str) -> list[RunEntry] | None:

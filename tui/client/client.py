@@ -278,10 +278,10 @@ class Client:
         if why.code not in ("unknown", "not_held"):
             return why
         try:
-            told = await (self.chains() if node is None else self.services(None, [node], True))
+            answer = await (self.chains() if node is None else self.services(None, [node], True))
         except QuarterdeckError:
             return why
-        names = [str(row.get("name") or "") for row in told["rows"]]
+        names = [str(row.get("name") or "") for row in answer["rows"]]
         return _suggesting(
             why, name.rpartition(":")[2], [name.removesuffix(".service") for name in names] + names
         )
@@ -318,8 +318,8 @@ class Client:
     async def _known(self, method: str, mesh: str | None, params: dict[str, Any]) -> dict[str, Any]:
         """Calls a method that knows this agent's own mesh only. Refused for another mesh."""
         if mesh not in (None, self.mesh):
-            said = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
-            raise Refused("unknown_mesh", said)
+            why = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
+            raise Refused("unknown_mesh", why)
         return await self.ask(method, params)
 
     async def _gathered(self, method: str, mesh: str | None, **more: Any) -> dict[str, Any]:

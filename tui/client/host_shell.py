@@ -177,10 +177,10 @@ async def stream_to(client: Client, node: str) -> Tunnel:
 async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     """Returns the host key and the port of a node's sshd, as the node reports them."""
     try:
-        told = await client.ask("sshd", {"target": node})
+        answer = await client.ask("sshd", {"target": node})
     except Refused as why:
         raise if_old(why, client.name) from why
-    key, port = told.get("key"), told.get("port")
+    key, port = answer.get("key"), answer.get("port")
     if not isinstance(key, str) or len(key.split()) != 2 or not isinstance(port, int):
         raise RemoteError(f"{client.name}: reports no host key of an sshd")
     return key, port

@@ -51,12 +51,12 @@ async def ask_meshes(
             return await ask(await client_for(app, client, mesh), mesh)
 
     found = await asyncio.gather(*map(one, meshes), return_exceptions=True)
-    told = {
+    merged = {
         m: answer for m, answer in zip(meshes, found, strict=True) if not isinstance(answer, BaseException)
     }
-    if not told:
+    if not merged:
         raise next(why for why in found if isinstance(why, BaseException))
-    return told, [mesh for mesh in meshes if mesh not in told]
+    return merged, [mesh for mesh in meshes if mesh not in merged]
 
 
 class MeshClients:
@@ -84,14 +84,14 @@ class MeshClients:
         for entry in [entry for entry in self._home.running() if entry.mesh == mesh][:TRIED]:
             try:
                 return await attach_entry(self._home, entry, self._operator_key)
-            except QuarterdeckError as said:
-                why = said
+            except QuarterdeckError as error:
+                why = error
         reachable = [row for row in rows if row.get("addr")]
         for row in sorted(reachable, key=lambda row: row.get("kind") != "gateway")[:TRIED]:
             try:
                 return await self._outside(row)
-            except QuarterdeckError as said:
-                why = said
+            except QuarterdeckError as error:
+                why = error
         raise why
 
     async def _outside(self, row: Row) -> Client:

@@ -31,11 +31,11 @@ def forecast_alerts(verb: str, alerts: Sequence[AlertRow], data_age_ms: float) -
         title = f"End the silence of {named}"
         lines = tuple((f"{alert.name}: {alert.subject}", _end_text(alert)) for alert in alerts)
     else:
-        said = {
+        question = {
             "ack": "no more reminders; you are notified when it is over",
             "silence": "no reminders until then; you are notified when it is over",
         }[verb]
-        lines = tuple((f"{alert.name}: {alert.subject}", said) for alert in alerts)
+        lines = tuple((f"{alert.name}: {alert.subject}", question) for alert in alerts)
         if verb == "silence":
             wider = f"Later alerts are sent. To mute them too: {wider_command(alerts[0])}"
     return Forecast(

@@ -204,12 +204,12 @@ class ConsoleOps:
         app = self._app
         jobs, me = selected_jobs(app), app.fleet.my_id
         if app.session.client is None or not jobs:
-            said = (
+            question = (
                 "no agent connected: the command can't be sent now"
                 if jobs
                 else "no unfinished job is selected"
             )
-            app.say(said, "error")
+            app.say(question, "error")
             return
 
         def send(_: float | None, __: str) -> None:
@@ -236,12 +236,12 @@ class ConsoleOps:
         def look() -> Forecast:
             fleet = app.fleet
             meshes = fleet.directory.rows.values()
-            told = forecast(
+            effects = forecast(
                 fleet.rows.values(), ids, verb, attached=fleet.my_id, now=app.now(), meshes=meshes,
                 daemons=app.daemons.running_names(app.now()), chains=chains, holdings=self._holdings(),
             )  # fmt: skip
             return replace(
-                told, order_text=rolling_text(verb, list(names.values()), names.get(fleet.my_id, ""))
+                effects, order_text=rolling_text(verb, list(names.values()), names.get(fleet.my_id, ""))
             )
 
         def send(limit_ms: float | None, reason: str) -> None:
@@ -378,8 +378,8 @@ class ConsoleOps:
             if result.get("well") is False and "wait" in result:
                 result = {**result, "result": "failed", "reason": result["wait"]["reason"]}
             elif result.get("well"):
-                said = ("alive, its daemons run", clean(result.get("reason")))
-                result = {**result, "state": "", "reason": "; ".join(filter(None, said))}
+                progress = ("alive, its daemons run", clean(result.get("reason")))
+                result = {**result, "state": "", "reason": "; ".join(filter(None, progress))}
             elif "note" in result:
                 result = {**result, "reason": result["note"]}
             entries[waiting.id].finish({**result, "took_ms": None}, app.now())

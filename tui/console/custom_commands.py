@@ -83,8 +83,8 @@ class CustomCommands:
         except (termios.error, OSError):  # the terminal went while the program had it, whose hang-up that was
             app.leave_by_signal(signal.SIGHUP)
         else:
-            said = ", ".join(map(str, ends))
-            app.say(f"{command.title}: exit status {said}", "error" if any(ends) else "text")
+            statuses = ", ".join(map(str, ends))
+            app.say(f"{command.title}: exit status {statuses}", "error" if any(ends) else "text")
         app.folded(FleetChange(full=True))
 
     def values(self) -> list[dict[str, str]]:

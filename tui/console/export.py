@@ -65,36 +65,36 @@ class Exporter:
         when = formatting.zoned_date(app.wall_ms())
         return f"{about}; saved {when} by {key_comment()}, as {app.session.agent} sees it"
 
-    def _write(self, kind: str, told: Export | None) -> None:
-        if told is None:
+    def _write(self, kind: str, export: Export | None) -> None:
+        if export is None:
             return
         from agent.mesh.admission.bootstrap import key_comment
 
-        app, by, head = self._app, key_comment(), self.head(told.about)
+        app, by, head = self._app, key_comment(), self.head(export.about)
         now, wall_ms = app.now(), app.wall_ms()
 
         def write(file: TextIO) -> None:
             if kind == "csv":
                 writer = csv.writer(file)
                 writer.writerow([f"# {head}"])
-                writer.writerow(told.titles)
-                writer.writerows([_inert(cell) for cell in row] for row in told.rows)
+                writer.writerow(export.titles)
+                writer.writerows([_inert(cell) for cell in row] for row in export.rows)
             elif kind == "json":
-                saved = {"at_ms": round(wall_ms), "by": by, "rows": told.about, "node": app.session.agent}
+                saved = {"at_ms": round(wall_ms), "by": by, "rows": export.about, "node": app.session.agent}
                 documents = [
                     {
                         **row,
                         "read_at_ms": round(wall_ms - (0 if at is None else now - at) * 1000),
                         "saved": saved,
                     }
-                    for row, at in zip(told.documents, told.read_at, strict=True)
+                    for row, at in zip(export.documents, export.read_at, strict=True)
                 ]
                 json.dump(documents, file, indent=1, ensure_ascii=False, default=str)
             else:
-                file.write(f"{head}\n\n{text_table(told.titles, told.rows)}")
+                file.write(f"{head}\n\n{text_table(export.titles, export.rows)}")
 
-        if path := self.save(f"quarterdeck-{told.name}", kind, write):
-            app.say(f"{len(told.rows)} rows saved to {path}")
+        if path := self.save(f"quarterdeck-{export.name}", kind, write):
+            app.say(f"{len(export.rows)} rows saved to {path}")
 
     def save(self, stem: str, kind: str, write: Callable[[TextIO], object]) -> Path | None:
         """Writes a new file to the export folder, completely or not at all. Returns None if that failed, after a

@@ -116,8 +116,8 @@ class Prompt:
             )
         if self.error is not None and most > 1:
             start = 1 + len(self.lead) + width(head(self.edit.text, self.error.pos))
-            said = f"^ {self.error.text}"
-            start = max(0, min(start, cells - width(said) - 1))
-            out.append([(" " * start, "text"), (shorten(said, cells - start), "error")])
+            pointer = f"^ {self.error.text}"
+            start = max(0, min(start, cells - width(pointer) - 1))
+            out.append([(" " * start, "text"), (shorten(pointer, cells - start), "error")])
         out.append([(" ", "text"), (self.lead, "key"), *self.edit.spans(cells - 3)])
         return out

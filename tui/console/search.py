@@ -145,10 +145,12 @@ class Search:
     def _go(self, text: str) -> None:
         """Runs an action, or opens a node or a view."""
         app = self._app
-        said = {text, text.replace(" ", "_").replace("-", "_")}
-        meant = [a for a in app.keymap.actions if said & {a.id, a.verb, a.label}]
+        spellings = {text, text.replace(" ", "_").replace("-", "_")}
+        meant = [a for a in app.keymap.actions if spellings & {a.id, a.verb, a.label}]
         here = app.view_for_keys()
-        action = min(meant, key=lambda a: (not a.works_in(here), not said & {a.id, a.verb}), default=None)
+        action = min(
+            meant, key=lambda a: (not a.works_in(here), not spellings & {a.id, a.verb}), default=None
+        )
         if action is not None and text not in VIEWS:
             app.run_key_action(action)
             return

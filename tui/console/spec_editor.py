@@ -96,7 +96,7 @@ class SpecEditor:
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Does this work in the background, and shows its error."""
-        self._start(self._told(work))
+        self._start(self._show_errors(work))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -108,7 +108,7 @@ class SpecEditor:
         for task in self._tasks:
             task.cancel()
 
-    async def _told(self, work: Any) -> None:
+    async def _show_errors(self, work: Any) -> None:
         try:
             await work
         except (QuarterdeckError, TimeoutError) as why:
@@ -259,14 +259,14 @@ class SpecEditor:
         if why := dead_alerts(spec, now):
             raise LocalError(why)
         diff = diff_with_current(now, spec, goal.rows)
-        said = preview_lines(goal, now, diff, await receiver_warnings(goal, spec, text))[1:]
+        preview = preview_lines(goal, now, diff, await receiver_warnings(goal, spec, text))[1:]
         if not may_open("spec loaded"):
             return
         app.message = None
         app.open_panel(
             SpecChange(
                 title,
-                [line.removeprefix("  ") for line in said],
+                [line.removeprefix("  ") for line in preview],
                 changed_lines(now.text or "", text),
                 StoppedDaemons.from_diff(diff),
                 app.options.signer,

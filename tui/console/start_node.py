@@ -84,7 +84,7 @@ class NodeStart:
         since = f"{row.name}: {row.word} for {formatting.age(row.since_ms(app.now()))}"
         running = None if self._spawner is None else self._spawner.running(row)
         if running is not None:
-            said = f"{since}. Its process {running.pid} still runs on this machine, but hangs: it doesn't answer."
+            sentence = f"{since}. Its process {running.pid} still runs on this machine, but hangs: it doesn't answer."
             answers = [
                 (
                     "enter",
@@ -92,12 +92,12 @@ class NodeStart:
                     lambda: self._begin(row.mesh, row.kind, row, running=running),
                 )
             ]
-            app.open_panel(Choice(f"Start {row.name}", said, answers))
+            app.open_panel(Choice(f"Start {row.name}", sentence, answers))
             return
         if seat is not None:
-            said = f"{since}. It belongs to this machine: its agent starts here again, as the same node."
+            sentence = f"{since}. It belongs to this machine: its agent starts here again, as the same node."
             answers = [("enter", "start", lambda: self._begin(row.mesh, row.kind, row, seat))]
-            app.open_panel(Choice(f"Start {row.name}", said, answers))
+            app.open_panel(Choice(f"Start {row.name}", sentence, answers))
             return
         command = f"qd ssh {row.name} sudo systemctl start {UNIT.removesuffix('.service')}"
         text = f"{since}. Start its agent on its host ({row.host or 'unknown'}) with: {command}"
@@ -124,9 +124,11 @@ class NodeStart:
                 app.everywhere.lending.shell(far, (START,))
             app.view_shown().clear_marks()
 
-        said = [f"On this machine: {', '.join(row.name for row, _, _ in here)}."] * bool(here)
-        said += [f"With your ssh, one after the other: {', '.join(row.name for row in far)}."] * bool(far)
-        app.open_panel(Choice(f"Start {len(rows)} nodes", " ".join(said), [("enter", "start", start)]))
+        paragraphs = [f"On this machine: {', '.join(row.name for row, _, _ in here)}."] * bool(here)
+        paragraphs += [f"With your ssh, one after the other: {', '.join(row.name for row in far)}."] * bool(
+            far
+        )
+        app.open_panel(Choice(f"Start {len(rows)} nodes", " ".join(paragraphs), [("enter", "start", start)]))
 
     def _copy(self, text: str) -> None:
         self._app.copy_to_clipboard(text)

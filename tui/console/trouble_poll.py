@@ -53,7 +53,7 @@ class ServicePoll:
     def __init__(self, app: QuarterdeckApp, came: Callable[[], None]) -> None:
         self._app = app
         self._came = came
-        self._told: list[tuple[float, dict[str, Any]]] | None = None
+        self._mesh_answers: list[tuple[float, dict[str, Any]]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
         self._request: asyncio.Task[None] | None = None
         self._asked_at = float("-inf")
@@ -65,14 +65,16 @@ class ServicePoll:
         if self._request is None and self._app.now() - self._asked_at >= every_s:
             self._request = asyncio.create_task(self._ask(client, mesh))
         daemons, now = await client.daemons(mesh, absent=True), self._app.now()
-        return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._told or ()])
+        return with_services(
+            daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._mesh_answers or ()]
+        )
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
-        first, every = self._told is None, self.every
-        told, silent = list[dict[str, Any]](), None
+        first, every = self._mesh_answers is None, self.every
+        daemon_rows, silent = list[dict[str, Any]](), None
         try:
             answers, quiet = await self._answers(client, mesh, every)
-            told = [row for answer in answers for row in answer["rows"]]
+            daemon_rows = [row for answer in answers for row in answer["rows"]]
             silent = {name for answer in answers for name in answer["silent"]}
             silent |= {row.name for row in self._app.fleet.rows.values() if row.mesh in quiet}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
@@ -82,10 +84,10 @@ class ServicePoll:
         now = self._asked_at
         before = [
             (at, row)
-            for at, row in self._told or ()
+            for at, row in self._mesh_answers or ()
             if now - at <= SILENT_KEPT_S and (silent is None or row.get("node") in silent)
         ]
-        self._told = [*((now, row) for row in told), *before]
+        self._mesh_answers = [*((now, row) for row in daemon_rows), *before]
         if every is not self.every:
             self._asked_at = float("-inf")
         if first or every is not self.every:
@@ -102,12 +104,12 @@ class ServicePoll:
         async def of(there: Any, mesh: str) -> dict[str, Any]:
             return dict(await there.services(mesh, every=every))
 
-        told, quiet = await ask_meshes(self._app, client, mesh, of)
-        return list(told.values()), quiet
+        answers, quiet = await ask_meshes(self._app, client, mesh, of)
+        return list(answers.values()), quiet
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
-        self._told, self._asked_at = None, float("-inf")
+        self._mesh_answers, self._asked_at = None, float("-inf")
 
     def stop(self) -> None:
         if self._request is not None:
@@ -122,7 +124,7 @@ class TroublePoll:
         self._fresh = fresh
         self.daemons = Daemons()
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
-        self.poll = FleetPoll(app, view, self.daemons, self._ask, self._told, EVERY)
+        self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY)
         self.chains = Chains()
         self._chain_poll = FleetPoll(app, view, self.chains, self._ask_chains, fresh, CHAINS_EVERY)
         self.alerts = Alerts()
@@ -161,7 +163,7 @@ class TroublePoll:
     async def _ask_chains(self, client: Any) -> Any:
         return await ask_chains(self._app, client, None)
 
-    def _told(self) -> None:
+    def _on_answer(self) -> None:
         app = self._app
         if app.daemons.answered_at is None and self.daemons.answered_at is not None:
             app.daemons.rows, app.daemons.answered_at = dict(self.daemons.rows), self.daemons.answered_at
@@ -241,8 +243,8 @@ class PanePoll:
 
     async def _last_lines(self, client: Any, of: DaemonRow) -> list[str]:
         lines = deque[str](maxlen=LOG_LINES)
-        async with contextlib.aclosing(client.daemon_log(of.node_id, of.op_name, LOG_LINES, False)) as told:
-            async for item in told:
+        async with contextlib.aclosing(client.daemon_log(of.node_id, of.op_name, LOG_LINES, False)) as stream:
+            async for item in stream:
                 lines.append(item_text(LogSource(of.node_id, of.node, of.mesh, of.op_name), item))
         return list(lines)
 

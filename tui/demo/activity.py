@@ -56,18 +56,18 @@ class DemoActivity:
     async def run(self) -> None:
         """Plays everything once."""
         for mesh in SERVICES:
-            await self._told(self._serve(mesh))
-        await self._told(self._keep())
-        await self._told(self._act("cordon", self._last("alpha")))
+            await self._report_errors(self._serve(mesh))
+        await self._report_errors(self._keep())
+        await self._report_errors(self._act("cordon", self._last("alpha")))
         await asyncio.sleep(GOES_AFTER_S)
         host = self._last("beta")
         if host.running():
             self._fleet.lose(host)
-            await self._told(self._act("uncordon", self._last("alpha")))
+            await self._report_errors(self._act("uncordon", self._last("alpha")))
             await asyncio.sleep(AWAY_S)
             self._fleet.bring_back(host)
 
-    async def _told(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _report_errors(self, work: Coroutine[Any, Any, None]) -> None:
         try:
             async with asyncio.timeout(LIMIT_S):
                 await work

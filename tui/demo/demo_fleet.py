@@ -365,7 +365,7 @@ class Fleet:
 
     async def _until_seen(self) -> None:
         """Waits until every node is up and sees all of its mesh."""
-        told = 0
+        reported = 0
         waiting = set(self.nodes)
         watching: dict[FleetNode, asyncio.Task[None]] = {}
         try:
@@ -384,8 +384,8 @@ class Fleet:
                             f"demo: {node.name} ended while booting: {why}; {self._logs()}"
                         )
                 up = len(self.nodes) - len(waiting)
-                if up != told:
-                    told = up
+                if up != reported:
+                    reported = up
                     self.tell(f"{up} of {len(self.nodes)} up")
                 await asyncio.sleep(LOOK_EVERY_S)
             for task in watching.values():

@@ -221,9 +221,9 @@ class Proof:
             spec.write_text(
                 f'[[daemon]]\nname = "proof"\ncommand = ["sleep", "3600"]\non = "node={target.name}"\n'
             )
-            code, said = await self._qd("apply", str(spec), "--via", witness.name, "--json")
+            code, output = await self._qd("apply", str(spec), "--via", witness.name, "--json")
         if code:
-            raise Broken(f"qd apply: exit {code}: {said}")
+            raise Broken(f"qd apply: exit {code}: {output}")
 
         async def runs() -> int | None:
             rows = (await (await self._client(witness)).daemons(target.mesh))["rows"]
@@ -253,9 +253,9 @@ class Proof:
         if shutil.which("ssh-keygen") is None:
             raise Broken("ssh-keygen is not installed: the audit can't be verified")
         with tempfile.TemporaryDirectory() as place:
-            code, said = await self._qd("audit", "--export", place, "--via", viewer.name)
+            code, audit_output = await self._qd("audit", "--export", place, "--via", viewer.name)
             if code:
-                raise Broken(f"qd audit: exit {code}: {said}")
+                raise Broken(f"qd audit: exit {code}: {audit_output}")
             signed = sorted(Path(place).glob("*.json.sig"))
             if not signed:
                 raise Broken("no op in the audit")

@@ -111,7 +111,7 @@ class Systemd:
         if not link.is_symlink():
             link.symlink_to(unit)
 
-    def said(self) -> list[str]:
+    def last_lines(self) -> list[str]:
         """Returns the end of the agent's log."""
         whose = ["--user"] if self._user else []
         asked = ran(["journalctl", *whose, "-u", UNIT, "-o", "cat", "-n", "40", "--no-pager"])
@@ -164,7 +164,7 @@ class Loop:
     def guard(self, version: str | None, current: Path) -> None:
         """Does nothing: a loop doesn't start with the host."""
 
-    def said(self) -> list[str]:
+    def last_lines(self) -> list[str]:
         try:
             return self._log.read_text(encoding="utf-8", errors="replace").splitlines()[-40:]
         except OSError:

@@ -45,8 +45,8 @@ say groups "$(id -Gn)"
 say ssh "$SSH_CONNECTION"
 say gzip "$(command -v gzip)"
 if [ "$uid" != 0 ] && command -v sudo >/dev/null; then
-  if said=$(LC_ALL=C sudo -n true 2>&1); then say sudo yes; else
-    case $said in *" tty "*) say sudo tty ;; *) say sudo asks ;; esac
+  if output=$(LC_ALL=C sudo -n true 2>&1); then say sudo yes; else
+    case $output in *" tty "*) say sudo tty ;; *) say sudo asks ;; esac
   fi
 fi
 if [ -d /run/systemd/system ]; then
@@ -81,9 +81,9 @@ command -v tar >/dev/null || fail 'tar is missing there; install it'
 mkdir -p "$code/python" && chmod 755 "$code" "$code/python" || exit 1
 new="$code/python/.$name.$$"
 trap 'rm -rf "$new"' EXIT
-mkdir "$new" && said=$({ $unpack | tar -x -f - -C "$new"; } 2>&1) || {
+mkdir "$new" && output=$({ $unpack | tar -x -f - -C "$new"; } 2>&1) || {
   free=$(df -Pk "$code" | tail -n 1 | tr -s ' ' | cut -d' ' -f4)
-  fail "can't be unpacked, with $((free / 1024)) MB free on the disk: $(printf '%s' "$said" | head -n 1)"
+  fail "can't be unpacked, with $((free / 1024)) MB free on the disk: $(printf '%s' "$output" | head -n 1)"
 }
 [ -e "$new/python/$whole" ] || fail 'the upload is incomplete'
 [ -x "$new/python/bin/python3" ] || fail "$code: {NOEXEC}"
@@ -101,27 +101,27 @@ def unpack_script(code: str, name: str, gzip: bool) -> str:
     return _SAY + "".join(f"{key}={quote(value)}\n" for key, value in values.items()) + _UNPACK
 
 
-def read_facts(said: Mapping[str, str]) -> dict[str, Any]:
+def read_facts(values: Mapping[str, str]) -> dict[str, Any]:
     """Returns the facts about a host from the values that LOOK has printed."""
-    root, sudo = said["uid"] == "0", said.get("sudo")
-    machine = said["machine"]
-    connection = said["ssh"].split()
+    root, sudo = values["uid"] == "0", values.get("sudo")
+    machine = values["machine"]
+    connection = values["ssh"].split()
     return {
-        **{key: said[key] for key in ("id", "hostname", "os", "user", "folder")},
-        "machine": NARROW.get(machine, machine) if said["bits"] == "32" else machine,
-        "libc": read_libc(said["libc"]),
-        "python": _python(said.get("python")),
-        "brought": _python(said.get("brought")),
-        "pythons": {key: said[f"has_{key}"].split() for key in ("system", "user")},
-        "gzip": bool(said["gzip"]),
+        **{key: values[key] for key in ("id", "hostname", "os", "user", "folder")},
+        "machine": NARROW.get(machine, machine) if values["bits"] == "32" else machine,
+        "libc": read_libc(values["libc"]),
+        "python": _python(values.get("python")),
+        "brought": _python(values.get("brought")),
+        "pythons": {key: values[f"has_{key}"].split() for key in ("system", "user")},
+        "gzip": bool(values["gzip"]),
         "root": root,
         "sudo": sudo == "yes",
         "sudo_asks": sudo in ("asks", "tty"),
         "sudo_needs_tty": sudo == "tty",
-        "admin": not {*said["groups"].split()}.isdisjoint(ADMINS),
-        "deployed": {"system": _record(said["system"]), "user": _record(said.get("own", ""))},
+        "admin": not {*values["groups"].split()}.isdisjoint(ADMINS),
+        "deployed": {"system": _record(values["system"]), "user": _record(values.get("own", ""))},
         "ssh_port": ssh_port(connection),
-        **{key: key in said for key in ("systemd", "manager", "linger")},
+        **{key: key in values for key in ("systemd", "manager", "linger")},
     }
 
 

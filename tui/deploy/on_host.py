@@ -478,7 +478,9 @@ class Here:
 
     def last_words(self) -> str:
         """Returns the agent's last log lines, to be added to an error."""
-        lines = [line.strip() for line in self.keeper.said() if line.startswith("qd: ") or "Error: " in line]
+        lines = [
+            line.strip() for line in self.keeper.last_lines() if line.startswith("qd: ") or "Error: " in line
+        ]
         return f": {lines[-1].removeprefix('qd: ')}" if lines else ""
 
     def row(self, record: Order) -> Order | None:
@@ -493,8 +495,8 @@ class Here:
         except (ValueError, StopIteration, TypeError, KeyError):
             return None
         others = sum(other["id"] != row["id"] and other["state"] in UP for other in rows)
-        told = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags")}
-        return {**told, "others": others, "pub": self.entry().get("pub")}
+        summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags")}
+        return {**summary, "others": others, "pub": self.entry().get("pub")}
 
     def qd(self, version: str, *words: str, **how: Any) -> Any:
         """Runs the `qd` of that version in the agent's home, or of the ordered one if the Python of that version is gone."""
@@ -517,7 +519,7 @@ class Alone:
         if not self._here.code.is_dir():
             return
         self._lock = (self._here.code / ".lock").open("a")
-        until, told = time.monotonic() + OTHERS_S, False
+        until, reported = time.monotonic() + OTHERS_S, False
         while True:
             try:
                 fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -525,9 +527,9 @@ class Alone:
             except OSError:
                 if time.monotonic() > until:
                     raise Trouble("another deploy of this host is running; try again later") from None
-                if not told:
+                if not reported:
                     say(step="waiting for another deploy of this host")
-                told = True
+                reported = True
                 time.sleep(0.2)
         if self._mend and self._here.trial_file.exists():
             say(step="going back to the version before, as the last upgrade was interrupted")

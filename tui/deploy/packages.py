@@ -282,11 +282,11 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
     cache.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
         done = subprocess.run([*command, *wanted], capture_output=True, text=True, timeout=FETCH_LIMIT_S)
-        said = done.stderr.strip().splitlines() if done.returncode else None
+        error_lines = done.stderr.strip().splitlines() if done.returncode else None
     except (OSError, subprocess.TimeoutExpired) as why:
-        said = [str(why)]
-    if said is not None:
-        last = said[-1].strip() if said else "failed"
+        error_lines = [str(why)]
+    if error_lines is not None:
+        last = error_lines[-1].strip() if error_lines else "failed"
         raise LocalError(
             f"packages for {machine}: {last}; download them elsewhere, and name their folder with --wheels"
         )

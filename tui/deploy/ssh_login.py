@@ -36,7 +36,7 @@ DEFAULTS = (
 TOUCH = "Confirm user presence"
 """The text with which ssh asks for a touch of a hardware key."""
 CHUNK = 256 * 1024
-SAID_MAX = 300
+ERROR_TEXT_MAX = 300
 OPEN_EVERY_S = 0.05
 LOGIN_S = 120.0
 """Time for a login, with the touch of a hardware key."""
@@ -158,19 +158,19 @@ class Ssh:
         ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *(_jump_options(jump) if jump else ())))
         ssh = ["ssh", *logged, *shared, *ours, *self._settings, "-N", "--", self._to]
         keeper = [sys.executable, "-P", "-m", "tui.deploy.ssh_process", str(self._log.parent)]
-        said = self._log.with_name("said")
-        with said.open("wb") as file:
+        stderr_file = self._log.with_name("said")
+        with stderr_file.open("wb") as file:
             self._master = master = await _begin(
                 [*keeper, *ssh], stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
-        until, told = time.monotonic() + LOGIN_S, 0
+        until, reported = time.monotonic() + LOGIN_S, 0
         while not self._socket.exists():
             ended = master.returncode is not None
-            lines = _text(said).splitlines(keepends=True)
-            for line in lines[told:]:
+            lines = _text(stderr_file).splitlines(keepends=True)
+            for line in lines[reported:]:
                 if TOUCH in line:
-                    self._say(plain(line).strip()[:SAID_MAX])
-            told = len(lines)
+                    self._say(plain(line).strip()[:ERROR_TEXT_MAX])
+            reported = len(lines)
             if ended:
                 raise _why(without_debug("".join(lines) + _text(self._log)))
             if time.monotonic() > until:
@@ -207,9 +207,9 @@ class Ssh:
                 if "done" in answer:
                     return answer["done"]
                 if "failed" in answer:
-                    raise HostError(plain(str(answer["failed"]))[:SAID_MAX])
+                    raise HostError(plain(str(answer["failed"]))[:ERROR_TEXT_MAX])
                 if "step" in answer:
-                    self._say(plain(str(answer["step"]))[:SAID_MAX])
+                    self._say(plain(str(answer["step"]))[:ERROR_TEXT_MAX])
         raise AssertionError("unreachable: `_run` raises at the end of the output")
 
     async def script(
@@ -237,14 +237,14 @@ class Ssh:
         caller stops at the answer."""
         run = f"sudo -n {command}" if sudo else command
         process = await _begin([*self._shared, "--", self._to, run], stdin=asyncio.subprocess.PIPE)
-        said = asyncio.create_task(_read(process.stderr))
+        stderr_task = asyncio.create_task(_read(process.stderr))
         sending: asyncio.Task[None] | None = None
         try:
             try:
                 async with asyncio.timeout(BEGIN_S):
                     if (printed := await _printed_before(process.stdout)) is not None:
                         await process.wait()
-                        raise _not_begun(process.returncode or 0, await said or printed)
+                        raise _not_begun(process.returncode or 0, await stderr_task or printed)
             except TimeoutError:
                 raise HostError(OTHER_PROGRAM) from None
             sending = asyncio.create_task(_send(process.stdin, head, payload, unzip))
@@ -257,12 +257,12 @@ class Ssh:
                 raise
             await process.wait()
             raise (
-                _why(await said)
+                _why(await stderr_task)
                 if process.returncode == SSH_FAILED
-                else HostError(_last(await said) or CUT_SHORT)
+                else HostError(_last(await stderr_task) or CUT_SHORT)
             )
         finally:  # even after an answer: a program that a start file has left there may keep the session open
-            said.cancel()
+            stderr_task.cancel()
             if sending is not None:
                 sending.cancel()
             if process.returncode is None:
@@ -381,14 +381,14 @@ async def _printed_before(pipe: asyncio.StreamReader | None) -> str | None:
     return printed
 
 
-def _not_begun(status: int, said: str) -> HostError:
+def _not_begun(status: int, stderr: str) -> HostError:
     """Returns the error for a login that ended without running the given program."""
-    if "Session open refused by peer" in said:
+    if "Session open refused by peer" in stderr:
         return HostError("its sshd allows no further session; raise MaxSessions in its sshd_config")
     if status == SSH_FAILED:
         return _why("")
-    cure = next((cure for sign, cure in CLOSED_LOGINS if sign in said), OTHER_PROGRAM)
-    return HostError(f"{_last(said)}; {cure}" if _last(said) else cure)
+    cure = next((cure for sign, cure in CLOSED_LOGINS if sign in stderr), OTHER_PROGRAM)
+    return HostError(f"{_last(stderr)}; {cure}" if _last(stderr) else cure)
 
 
 def _answer(line: str) -> dict[str, Any] | None:
@@ -402,13 +402,13 @@ def _answer(line: str) -> dict[str, Any] | None:
     return found if isinstance(found, dict) else None
 
 
-def _why(said: str) -> HostError:
+def _why(stderr: str) -> HostError:
     """Returns the error for ssh's last messages, with what helps."""
-    sign, cure = next(((sign, f"; {cure}") for sign, cure in CURES if sign in said), ("", ""))
-    denied = "Permission denied" in said or "authentication failures" in said
-    stranger = "ost key verification" in said
+    sign, cure = next(((sign, f"; {cure}") for sign, cure in CURES if sign in stderr), ("", ""))
+    denied = "Permission denied" in stderr or "authentication failures" in stderr
+    stranger = "ost key verification" in stderr
     text = (
-        _last("\n".join(line for line in said.splitlines() if sign in line))
+        _last("\n".join(line for line in stderr.splitlines() if sign in line))
         or "the connection was lost; run the command again, it continues or starts over safely"
     )
     return HostError(f"{text}{cure}", unreachable=not (denied or stranger), login=denied)
@@ -416,4 +416,4 @@ def _why(said: str) -> HostError:
 
 def _last(text: str) -> str:
     lines = [plain(line).strip() for line in text.splitlines() if line.strip()]
-    return lines[-1][:SAID_MAX].removeprefix("ssh: ").rstrip(".") if lines else ""
+    return lines[-1][:ERROR_TEXT_MAX].removeprefix("ssh: ").rstrip(".") if lines else ""

@@ -157,10 +157,10 @@ def forecast(
 def effect_counts(effects: Iterable[str]) -> str:
     """Returns the commonest effects with their number, such as `197 × takes nothing new`."""
     found = Counter(effect.partition("; ")[0] for effect in effects).most_common()
-    said = [f"{times} × {effect}" for effect, times in found[:EFFECTS_MAX]]
+    phrases = [f"{times} × {effect}" for effect, times in found[:EFFECTS_MAX]]
     if rest := sum(times for _, times in found[EFFECTS_MAX:]):
-        said.append(f"{rest} other")
-    return "; ".join(said)
+        phrases.append(f"{rest} other")
+    return "; ".join(phrases)
 
 
 def _receives(row: NodeRow) -> bool:
@@ -188,9 +188,9 @@ def _moving(leases: Iterable[str]) -> str:
     texts = list(leases)
     moves = sum(text.endswith("then publishes its mesh") for text in texts)
     silent = sum(text.startswith("no node publishes") for text in texts)
-    said = [f"{moves} mesh{' gets' if moves == 1 else 'es get'} another publisher"] if moves else []
-    said += [f"no node publishes {silent} mesh{'es' * (silent != 1)} then"] if silent else []
-    return ", ".join(said)
+    phrases = [f"{moves} mesh{' gets' if moves == 1 else 'es get'} another publisher"] if moves else []
+    phrases += [f"no node publishes {silent} mesh{'es' * (silent != 1)} then"] if silent else []
+    return ", ".join(phrases)
 
 
 def _short(count: int) -> str:
@@ -230,13 +230,13 @@ def _underheld(
             found.setdefault(node, []).append(
                 f"{chain.name} {chain.held:.0f} → {after} of {chain.desired:.0f} held"
             )
-    said: dict[str, tuple[str, ...]] = {node: (_some(names),) for node, names in found.items()}
+    texts: dict[str, tuple[str, ...]] = {node: (_some(names),) for node, names in found.items()}
     for node, count in own.items():
-        said[node] = (
-            *said.get(node, ()),
+        texts[node] = (
+            *texts.get(node, ()),
             f"record{'s' * (count != 1)} of {count} node{'s' * (count != 1)} short of copies",
         )
-    return said, lost, short
+    return texts, lost, short
 
 
 def next_holder(view: Iterable[NodeRow], mesh: str, struck: Collection[str] = ()) -> NodeRow | None:
@@ -335,9 +335,9 @@ def _maintenance(row: NodeRow, verb: str, daemons: str) -> str:
 
 def _taken_out(row: NodeRow, verb: str, now: float) -> str:
     """Returns who has taken the node out of service, for an op that would end or replace that; else empty."""
-    said = row.planned_text(now) if verb in PLANNED_OPS else ""
+    planned = row.planned_text(now) if verb in PLANNED_OPS else ""
     how = "in maintenance" if row.maintenance else "drained" if row.state == "draining" else "cordoned"
-    return f"{how} {said}" if said else ""
+    return f"{how} {planned}" if planned else ""
 
 
 def _quiet_effect(row: NodeRow, verb: str, running: int, named: str, chains: Sequence[str]) -> str:

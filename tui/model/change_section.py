@@ -13,9 +13,9 @@ from agent.host.changes.hint import hint_text
 SHOWN_MAX = 8
 
 
-def changes_before(told: Mapping[str, Any], cells: int) -> list[Line]:
+def changes_before(document: Mapping[str, Any], cells: int) -> list[Line]:
     """Returns the nearest changes, the last one first, each with the hosts that had the same one."""
-    given = told.get("changes")
+    given = document.get("changes")
     rows = [row for row in given if isinstance(row, Mapping)] if isinstance(given, list) else []
     lines: list[Line] = []
     for row in rows[:SHOWN_MAX]:

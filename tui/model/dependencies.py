@@ -69,7 +69,7 @@ def dependent_texts(
     """
     here = {one.name: one for one in daemons if one.node_id == row.id and one.state == "running"}
     ran = {row.id: sorted(name for name, one in here.items() if one.kind == "daemon")}
-    told = forecast(
+    effects = forecast(
         rows,
         [row.id],
         "kill",
@@ -79,10 +79,10 @@ def dependent_texts(
         daemons=ran if daemons else {},
         holdings=holdings,
     )
-    said = [*told.warnings]
-    for effect in told.lines[0][1].split("; ") if row.present else ():
+    sentences = [*effects.warnings]
+    for effect in effects.lines[0][1].split("; ") if row.present else ():
         if "daemon" not in effect and not effect.startswith("its agent"):
-            said.append(effect)
+            sentences.append(effect)
     for name in ran[row.id]:
         others = sorted(
             one.node
@@ -91,11 +91,11 @@ def dependent_texts(
         )
         waiting = sorted(other for other, needs in after.items() if name in needs and other in here)
         where = f"also on {_some(others)}" if others else "runs on no other node"
-        said.append(
+        sentences.append(
             f"{name}: {where}"
             + (f"; {_some(waiting)} here wait{'s' * (len(waiting) == 1)} for it" if waiting else "")
         )
-    return said
+    return sentences
 
 
 def dependency_pane(
@@ -109,8 +109,8 @@ def dependency_pane(
     ]
     if cut or why:
         lines += [[], section("disconnected", cells, glyphs)]
-        said = [f"no connection between it and {name}, but both are alive" for name in cut] or [why]
-        lines += [line for text in said for line in _wrapped(text, cells, "hot")]
+        sentences = [f"no connection between it and {name}, but both are alive" for name in cut] or [why]
+        lines += [line for text in sentences for line in _wrapped(text, cells, "hot")]
     if row.is_remote and mesh is not None and mesh.path_text():
         lines += [
             [],

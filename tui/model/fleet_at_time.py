@@ -139,8 +139,8 @@ def past_lines(
 
     `loads`: recorded loads by node id. `standing`: a text about them.
     """
-    said = f" as of {formatting.date(moment, year=False)}, from events stored by {teller}"
-    lines: list[Line] = [[(elide(said, cells - 1, glyphs.ellipsis), "title")]]
+    caption = f" as of {formatting.date(moment, year=False)}, from events stored by {teller}"
+    lines: list[Line] = [[(elide(caption, cells - 1, glyphs.ellipsis), "title")]]
     counts = state_counts(found, glyphs)
     left: Line = [(" ", "text"), *counts]
     lines.append(
@@ -176,16 +176,16 @@ def past_lines(
 def replica_note(found: Iterable[PastNode], loads: Mapping[str, PastLoad]) -> str:
     """Returns a note about loads that were read from another node's replica; empty if all come from the nodes
     themselves."""
-    told = [
+    recorded = [
         (then.name, load.holder)
         for then in found
         if then.state not in GONE_STATES and (load := loads.get(then.id)) and load.holder
     ]
-    if not told:
+    if not recorded:
         return ""
-    holders = ", ".join(sorted({holder for _, holder in told}))
-    chain = "its chain" if len(told) == 1 else "their chains"
-    return f"from a copy of {chain} on {holders}: {', '.join(sorted(name for name, _ in told))}"
+    holders = ", ".join(sorted({holder for _, holder in recorded}))
+    chain = "its chain" if len(recorded) == 1 else "their chains"
+    return f"from a copy of {chain} on {holders}: {', '.join(sorted(name for name, _ in recorded))}"
 
 
 LOAD_COLUMNS = (("CPU", 4), ("MEM", 4), ("DISK", 4), ("DAEMONS", 7), ("AGE", 4))
@@ -210,5 +210,5 @@ def _figures(load: PastLoad | None) -> dict[str, str]:
     shares = {"CPU": load.cpu, "MEM": load.mem, "DISK": load.disk}
     running = formatting.UNKNOWN if load.running is None else load.running
     daemons = formatting.UNKNOWN if load.total is None else f"{running}/{load.total}"
-    told = {title: formatting.share(value) for title, value in shares.items()}
-    return {**told, "DAEMONS": daemons, "AGE": formatting.age(load.age_ms)}
+    percentages = {title: formatting.share(value) for title, value in shares.items()}
+    return {**percentages, "DAEMONS": daemons, "AGE": formatting.age(load.age_ms)}

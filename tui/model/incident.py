@@ -132,9 +132,9 @@ def change_text(change: Mapping[str, Any]) -> str:
 
 def command_text(command: Mapping[str, Any]) -> str:
     """Returns a signed command in words: the operator, what it did, the result and the reason."""
-    said = [clean(command.get(key)).replace("_", " ") for key in ("operator", "op")]
+    phrases = [clean(command.get(key)).replace("_", " ") for key in ("operator", "op")]
     result = ": ".join(filter(None, (clean(command.get("result")), clean(command.get("reason")))))
-    return ", ".join(filter(None, (" ".join(filter(None, said)), result)))
+    return ", ".join(filter(None, (" ".join(filter(None, phrases)), result)))
 
 
 def load_text(sample: list[Any]) -> str:

@@ -37,9 +37,9 @@ def last_seen(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
     lines = _loads(last, cells)
     if last.get("processes") is None and last.get("lines") is None and last.get("commands") is None:
         return [*lines, *([(f" {part}", "soft")] for part in wrap(NOT_ALLOWED, cells - 2))]
-    lines += _told(last.get("lines"), "source", cells, glyphs)
+    lines += _reported_lines(last.get("lines"), "source", cells, glyphs)
     lines += service_sections.processes(last, cells, glyphs)
-    commands = _told(last.get("commands"), "by", cells, glyphs)
+    commands = _reported_lines(last.get("commands"), "by", cells, glyphs)
     return [*lines, *([[(" commands", "head")], *commands] if commands else [])]
 
 
@@ -65,27 +65,27 @@ def _line_text(row: Mapping[str, Any]) -> str:
 
 
 def _loads(last: Mapping[str, Any], cells: int) -> list[Line]:
-    said = _loads_text(last)
-    return [[(f" {part}", "text")] for part in wrap(said, cells - 2)] if said else []
+    loads_text = _loads_text(last)
+    return [[(f" {part}", "text")] for part in wrap(loads_text, cells - 2)] if loads_text else []
 
 
 def _loads_text(last: Mapping[str, Any]) -> str:
     load = number(last.get("load"))
-    said = [
+    phrases = [
         f"{label} {formatting.share(value)}"
         for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
         if (value := number(last.get(key))) is not None
     ]
-    said += [] if load is None else [f"load {load:.1f}"]
-    said += [
+    phrases += [] if load is None else [f"load {load:.1f}"]
+    phrases += [
         f"{clean(disk.get('path'))} {formatting.share(used)} full"
         for disk in _maps(last.get("disks"))
         if (used := number(disk.get("used"))) is not None and used >= FULL
     ]
-    return ", ".join(said)
+    return ", ".join(phrases)
 
 
-def _told(rows: object, who: str, cells: int, glyphs: Glyphs) -> list[Line]:
+def _reported_lines(rows: object, who: str, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a line for each row: its time, its source or operator, and its text."""
     lines: list[Line] = []
     for row in _maps(rows)[-LINES_MAX:]:

@@ -264,25 +264,25 @@ class _Lane:
             (elide(self.mesh, max(4, self._style.cells - 12)), "title"),
         ]
         for tail in (*([*counts, *lease] for lease in self._leases()), counts, []):
-            said: Line = [*head, *tail, (" ", "frame")]
-            if line_width(said) <= self._style.cells - 2:
+            heading: Line = [*head, *tail, (" ", "frame")]
+            if line_width(heading) <= self._style.cells - 2:
                 break
-        fill = self._style.cells - line_width(said) - 1
-        self.lines.append([*said, (rule * fill + top_right, "frame")])
+        fill = self._style.cells - line_width(heading) - 1
+        self.lines.append([*heading, (rule * fill + top_right, "frame")])
 
     def _leases(self) -> list[Line]:
         """Returns texts about the lease, the longest first: its holder and time, or what is wrong."""
-        told = self._mesh_row
-        if told is None:
+        mesh_row = self._mesh_row
+        if mesh_row is None:
             return []
         gap = ("  ", "text")
-        wrong: Line = [gap, ("IMPOSTOR", "hot")] if told.impostors else []
-        said = told.lease_text(self._style.now)
-        if told.expired or told.has_no_publisher:
-            return [[*wrong, gap, (said, "hot")], [gap, (said, "hot")]]
+        wrong: Line = [gap, ("IMPOSTOR", "hot")] if mesh_row.impostors else []
+        lease = mesh_row.lease_text(self._style.now)
+        if mesh_row.expired or mesh_row.has_no_publisher:
+            return [[*wrong, gap, (lease, "hot")], [gap, (lease, "hot")]]
         sign = self._style.glyphs.lease
-        full: Line = [gap, (f"{sign} {told.publisher_short} {said}", "text")]
-        short: Line = [gap, (f"{sign} {said}", "text")]
+        full: Line = [gap, (f"{sign} {mesh_row.publisher_short} {lease}", "text")]
+        short: Line = [gap, (f"{sign} {lease}", "text")]
         return [[*wrong, *full], [*wrong, *short], short]
 
     def _frame_bottom(self) -> None:

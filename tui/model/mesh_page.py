@@ -63,11 +63,11 @@ def _lease(mesh: MeshRow, now: float, cells: int) -> list[Line]:
 
 def _nodes(mesh: MeshRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
     total = mesh.total
-    told: Line = [
+    heading: Line = [
         (" " + pad("nodes", LABEL_CELLS), "soft"),
         (formatting.UNKNOWN if total is None else f"{total:.0f}  ", "text"),
     ]
-    lines: list[Line] = [[*told, *state_counts(mesh, glyphs)]]
+    lines: list[Line] = [[*heading, *state_counts(mesh, glyphs)]]
     room = max(6, min(30, cells - LABEL_CELLS - 9))
     for key, label in (("cpu", "cpu"), ("mem", "memory")):
         lines.append(gauge(label, None if mesh.expired else mesh.figure(key), room, glyphs))

@@ -40,8 +40,8 @@ def fact(label: str, value: str, cells: int, role: str = "text") -> list[Line]:
 
 def section(title: str, cells: int, glyphs: Glyphs) -> Line:
     """Returns the title line of a section."""
-    said = f" {title} "
-    return [(said, "title"), (glyphs.rule * max(0, cells - width(said) - 1), "frame")]
+    heading = f" {title} "
+    return [(heading, "title"), (glyphs.rule * max(0, cells - width(heading) - 1), "frame")]
 
 
 def node_head(row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
@@ -80,11 +80,11 @@ def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
 
 
 def load_lines(
-    row: NodeRow, told: Mapping[str, Any], now: float, cells: int, glyphs: Glyphs, wall_ms: float | None
+    row: NodeRow, document: Mapping[str, Any], now: float, cells: int, glyphs: Glyphs, wall_ms: float | None
 ) -> list[Line]:
     """Returns the present loads, and graphs over time: recorded ones if there are any, else those seen from here."""
     lines = gauges(row, now, cells, glyphs)
-    course = told.get("course")
+    course = document.get("course")
     if (
         isinstance(course, Mapping)
         and sum(value is not None for value in read_shares(course.get("cpu"))) >= GRAPH_SAMPLES_MIN
@@ -163,9 +163,9 @@ def node_facts(row: NodeRow, fleet: Fleet, now: float, cells: int) -> list[Line]
     return lines
 
 
-def code_facts(told: Mapping[str, Any], cells: int) -> list[Line]:
+def code_facts(document: Mapping[str, Any], cells: int) -> list[Line]:
     """Returns the folder and version of the node's code, and any other copies on its host."""
-    code = told.get("code")
+    code = document.get("code")
     if not isinstance(code, Mapping):
         return []
     version = clean(code.get("version")) or "of unknown version"
@@ -257,8 +257,8 @@ def node_page(
             [(" This node is no longer in the view: it left, or its mesh expired.", "text")],
             [(" Esc", "key"), (" goes back; Events shows what happened", "soft")],
         ]
-    told = doc or {}
-    top = node_head(row, fleet, now, cells, glyphs) + node_sections.backpressure(told, cells)
+    document = doc or {}
+    top = node_head(row, fleet, now, cells, glyphs) + node_sections.backpressure(document, cells)
     if error:
         top += [[], [(f" {shorten(error, cells - 2)}", "error")], [(" F5", "key"), (" tries again", "soft")]]
     elif doc is None:
@@ -267,20 +267,24 @@ def node_page(
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
-    here, rest = _told_sections(row, told, passed_ms, right_cells, glyphs, doc is not None)
-    if last := last_seen(told, right_cells, glyphs):
-        here = [[], section(section_title(told, passed_ms), right_cells, glyphs), *last, *here]
-    why = [EventRow(event, at) for at, event in enumerate(_maps(told.get("why")))]
+    here, rest = _reported_sections(row, document, passed_ms, right_cells, glyphs, doc is not None)
+    if last := last_seen(document, right_cells, glyphs):
+        here = [[], section(section_title(document, passed_ms), right_cells, glyphs), *last, *here]
+    why = [EventRow(event, at) for at, event in enumerate(_maps(document.get("why")))]
     about = [e for e in why or fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)]
     led = event_lines(reversed(about), right_cells, glyphs) or [[(" no events", "soft")]]
     here += [[], section("why it is in this state, newest first", right_cells, glyphs), *led]
-    over = clean(told.get("span"))
+    over = clean(document.get("span"))
     title = f"vitals{f', the last {over}' if over else ''}"
-    what = [[], section(title, left_cells, glyphs), *load_lines(row, told, now, left_cells, glyphs, wall_ms)]
+    what = [
+        [],
+        section(title, left_cells, glyphs),
+        *load_lines(row, document, now, left_cells, glyphs, wall_ms),
+    ]
     what += [[], section("facts", left_cells, glyphs), *node_facts(row, fleet, now, left_cells)]
-    what += code_facts(told, left_cells)
+    what += code_facts(document, left_cells)
     if doc is not None:
-        what += _standing(row, told, passed_ms, left_cells)
+        what += _standing(row, document, passed_ms, left_cells)
     if beside:
         return top + side_by_side(what, here + rest, left_cells)
     return top + here + what + rest
@@ -302,12 +306,12 @@ def side_by_side(left: list[Line], right: list[Line], left_cells: int) -> list[L
     return lines
 
 
-def _standing(row: NodeRow, told: Mapping[str, Any], passed_ms: float, cells: int) -> list[Line]:
+def _standing(row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: int) -> list[Line]:
     """Returns the source and age of the document, and a line for each part without trouble."""
-    by = clean(told.get("told_by")) or clean(told.get("answered_by")) or formatting.UNKNOWN
-    age = formatting.age((number(told.get("age_ms")) or 0.0) + passed_ms)
+    by = clean(document.get("told_by")) or clean(document.get("answered_by")) or formatting.UNKNOWN
+    age = formatting.age((number(document.get("age_ms")) or 0.0) + passed_ms)
     itself = by == row.name
-    last = told.get("last_vitals")
+    last = document.get("last_vitals")
     if last is not None:
         lines = fact("reported by", f"the copy of its record on {by}, {age} old", cells)
         last_loads = [
@@ -326,49 +330,49 @@ def _standing(row: NodeRow, told: Mapping[str, Any], passed_ms: float, cells: in
     )
     if not itself:
         return lines
-    wanted = "only what is held back" if told.get("held_back") else "nothing"
+    wanted = "only what is held back" if document.get("held_back") else "nothing"
     quiet = (
-        ("maintenance", node_sections.maintenance(told, passed_ms, cells), "none"),
-        ("to do", told.get("wants"), wanted),
-        ("held back", told.get("held_back"), "nothing"),
-        ("copies", told.get("replicas"), "none"),
-        ("avoids", told.get("avoid_list"), "no node"),
-        ("failed", told.get("recent_failures"), "nothing recently"),
+        ("maintenance", node_sections.maintenance(document, passed_ms, cells), "none"),
+        ("to do", document.get("wants"), wanted),
+        ("held back", document.get("held_back"), "nothing"),
+        ("copies", document.get("replicas"), "none"),
+        ("avoids", document.get("avoid_list"), "no node"),
+        ("failed", document.get("recent_failures"), "nothing recently"),
     )  # fmt: skip
     for label, content, none in quiet:
         lines += [] if content else fact(label, none, cells)
     return lines
 
 
-def _told_sections(
-    row: NodeRow, told: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Glyphs, known: bool
+def _reported_sections(
+    row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Glyphs, known: bool
 ) -> tuple[list[Line], list[Line]]:
     """Returns the document's sections that have content: work under way, then the rest."""
     if not known:
         return [], []
     first = (
-        ("changed shortly before, perhaps the cause", changes_before(told, cells)),
-        ("maintenance", node_sections.maintenance(told, passed_ms, cells)),
-        ("what it will do next", node_sections.wants(told, passed_ms, cells)),
-        ("held back", node_sections.held_back(told, passed_ms, cells)),
-        ("daemons", node_sections.daemons(told, passed_ms, cells, glyphs)),
-        ("units and containers", service_sections.services(told, cells, glyphs)),
-        ("busiest processes", service_sections.processes(told, cells, glyphs)),
+        ("changed shortly before, perhaps the cause", changes_before(document, cells)),
+        ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
+        ("what it will do next", node_sections.wants(document, passed_ms, cells)),
+        ("held back", node_sections.held_back(document, passed_ms, cells)),
+        ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
+        ("units and containers", service_sections.services(document, cells, glyphs)),
+        ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )
-    deeds = [EventRow(event, at) for at, event in enumerate(_maps(told.get("did")))]
+    deeds = [EventRow(event, at) for at, event in enumerate(_maps(document.get("did")))]
     did = event_lines(reversed(deeds), cells, glyphs)
-    emitted = told.get("recently_emitted")
+    emitted = document.get("recently_emitted")
     then = (
         ("what it did, newest first", did),
-        ("recent failures", node_sections.failures(told, passed_ms, cells, glyphs)),
-        ("copies", node_sections.replicas(told, cells, glyphs)),
-        ("nodes that it avoids", node_sections.avoided(told, passed_ms, cells)),
-        ("recent decisions", _items(emitted, cells) if emitted != told.get("wants") else []),
-        ("other nodes", node_sections.peers(told, cells, glyphs)),
-        ("counters since its start", node_sections.stats(told, cells)),
-        ("refused or dropped", _items(told.get("counters"), cells)),
+        ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
+        ("copies", node_sections.replicas(document, cells, glyphs)),
+        ("nodes that it avoids", node_sections.avoided(document, passed_ms, cells)),
+        ("recent decisions", _items(emitted, cells) if emitted != document.get("wants") else []),
+        ("other nodes", node_sections.peers(document, cells, glyphs)),
+        ("counters since its start", node_sections.stats(document, cells)),
+        ("refused or dropped", _items(document.get("counters"), cells)),
     )
-    old = number(told.get("age_ms")) if "last_vitals" in told else None
+    old = number(document.get("age_ms")) if "last_vitals" in document else None
     ago = "" if old is None else f", as of {formatting.age(old + passed_ms)} ago"
     here, rest = (
         [

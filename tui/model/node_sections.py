@@ -76,9 +76,9 @@ def daemons(doc: Doc, passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line
             )
         ]
         room = cells - sum(width(text) for text, _ in line) - 3
-        said = ", ".join(fact for fact in facts if fact)
-        if said and room > 8:
-            line.append((f"  {elide(said, room, glyphs.ellipsis)}", "soft"))
+        summary = ", ".join(fact for fact in facts if fact)
+        if summary and room > 8:
+            line.append((f"  {elide(summary, room, glyphs.ellipsis)}", "soft"))
         why = daemon.detail(now)
         more: list[Line] = (
             [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
@@ -90,17 +90,17 @@ def daemons(doc: Doc, passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line
 def maintenance(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
     """Returns the maintenance or drain under way: since when, by whom, what is left, and the deadline."""
     given = doc.get("local_maintenance")
-    told: Doc = given if isinstance(given, Mapping) else {}
+    document: Doc = given if isinstance(given, Mapping) else {}
     local = doc.get("local")
     drain = local.get("drain") if isinstance(local, Mapping) else None
     lines: list[Line] = []
-    state = clean(told.get("state"))
+    state = clean(document.get("state"))
     if state and state != "active":
-        since = number(told.get("since_ms"))
+        since = number(document.get("since_ms"))
         head = state.replace("_", " ") + (
             f" for {formatting.age(since + passed_ms)}" if since is not None else ""
         )
-        lines += _stands(head, told, passed_ms, cells, "dead" if state == "drain_failed" else "draining")
+        lines += _stands(head, document, passed_ms, cells, "dead" if state == "drain_failed" else "draining")
     if isinstance(drain, Mapping):
         since = number(drain.get("age_ms"))
         done = drain.get("left") == []
@@ -114,10 +114,10 @@ def maintenance(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
     return lines
 
 
-def _stands(head: str, told: Doc, passed_ms: float, cells: int, role: str) -> list[Line]:
-    by, reason = clean(told.get("by")), clean(told.get("reason"))
+def _stands(head: str, document: Doc, passed_ms: float, cells: int, role: str) -> list[Line]:
+    by, reason = clean(document.get("by")), clean(document.get("reason"))
     line: Line = [(f" {head}", role)]
-    due = left_text(told.get("deadline_in_ms"), passed_ms)
+    due = left_text(document.get("deadline_in_ms"), passed_ms)
     if due.startswith("in "):
         line.append((f"  {due.removeprefix('in ')} left until its deadline", "hot"))
     elif due:
@@ -125,7 +125,7 @@ def _stands(head: str, told: Doc, passed_ms: float, cells: int, role: str) -> li
     lines = [line]
     if reason:
         lines += _wrapped(reason, cells)
-    left = told.get("left")
+    left = document.get("left")
     items = (
         [clean(item) for item in left[:ITEMS_MAX] if not isinstance(item, Mapping)]
         if isinstance(left, list)
@@ -169,8 +169,8 @@ def backpressure(doc: Doc, cells: int) -> list[Line]:
     inside = isinstance(local, Mapping) and local.get("backpressure") is True
     if doc.get("backpressure") is not True and not inside:
         return []
-    said = "too many changes at once: moves of daemons and copies are delayed"
-    parts = wrap(said, max(8, cells - 17))
+    sentence = "too many changes at once: moves of daemons and copies are delayed"
+    parts = wrap(sentence, max(8, cells - 17))
     lines: list[Line] = [[(" BUSY", "hot"), (f"  {parts[0]}", "text")]]
     return lines + [[(" " * 15, "text"), (part, "text")] for part in parts[1:]]
 
@@ -230,13 +230,13 @@ def replicas(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
         counts = "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (held, desired))
         lacks = held is not None and desired is not None and held < desired
         leader = clean(replica.get("leader"))
-        said = f"leader {leader}" if leader else "no leader"
+        leader_text = f"leader {leader}" if leader else "no leader"
         line: Line = [
             (" " + pad(elide(clean(replica.get("chain")), name_cells, glyphs.ellipsis), name_cells), "name"),
             (f"  {counts:>5} held", "hot" if lacks else "text"),
         ]
         room = cells - name_cells - 16
-        line.append((f"  {elide(said, max(8, room), glyphs.ellipsis)}", "text"))
+        line.append((f"  {elide(leader_text, max(8, room), glyphs.ellipsis)}", "text"))
         if clean(replica.get("intent")) == "drop":
             line.append(("  will be dropped", "draining"))
         if replica.get("eviction_pending") is True:
@@ -270,10 +270,10 @@ def peers(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
         )
     name_cells = min(max((width(name) for _, name, *_ in found), default=0), max(10, cells // 2))
     lines: list[Line] = []
-    for _, name, far, said, role in sorted(found):
+    for _, name, far, description, role in sorted(found):
         line: Line = [(" " + pad(elide(name, name_cells, glyphs.ellipsis), name_cells), "name")]
         room = cells - name_cells - 11
-        lines.append([*line, (f"  {far:>6}  ", "text"), (elide(said, room, glyphs.ellipsis), role)])
+        lines.append([*line, (f"  {far:>6}  ", "text"), (elide(description, room, glyphs.ellipsis), role)])
     return lines + _rest(given)
 
 

@@ -88,13 +88,15 @@ class OpEntry:
             return ", ".join(part for part in parts if part) + (
                 f": {self.reason}" if self.reason else ""
             ), "ok"
-        said = self.reason or {
+        explanation = self.reason or {
             "unreachable": "the command was not delivered",
             "refused": "no reason given",
         }.get(self.result, "")
         if self.result == "unknown":
-            said = "no answer; the command may have arrived" + (f" ({self.reason})" if self.reason else "")
-        return f"{self.result}: {said}", "error"
+            explanation = "no answer; the command may have arrived" + (
+                f" ({self.reason})" if self.reason else ""
+            )
+        return f"{self.result}: {explanation}", "error"
 
 
 @dataclass
@@ -143,9 +145,9 @@ class SentOps:
         blocks = [self.entry_lines(entry, now, cells) for entry in entries[:SINGLE_OPS_MAX]]
         if len(entries) > SINGLE_OPS_MAX or sum(map(len, blocks)) > most:
             ended = Counter(entry.result for entry in entries if entry.result)
-            said = ", ".join(f"{ended[word]} {word}" for word in RESULTS if ended[word])
+            summary = ", ".join(f"{ended[word]} {word}" for word in RESULTS if ended[word])
             head = f" commands  {sum(ended.values())} of {len(entries)} finished" + (
-                f": {said}" if said else ""
+                f": {summary}" if summary else ""
             )
             lines: list[Line] = [[(head, "text"), ("   o ", "key"), ("shows all", "soft")]]
             order = sorted(entries, key=lambda entry: 2 if entry.succeeded else 1 if entry.is_open else 0)

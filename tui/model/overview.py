@@ -68,12 +68,12 @@ def overview(
 ) -> list[Trouble]:
     """Returns all troubles, the worst first. `notes`: (rank, view, sentence) for troubles beyond rows."""
     services = list(daemons)
-    found = [Trouble(rank, "", (), said, view=view) for rank, view, said in notes]
+    found = [Trouble(rank, "", (), sentence, view=view) for rank, view, sentence in notes]
     found += _nodes(list(rows), now, meshes, services)
     found += _services(services, now)
     found += _copies(chains, now)
-    told = " ".join(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
-    found += _alerts(alerts, told, now)
+    listed_names = " ".join(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
+    found += _alerts(alerts, listed_names, now)
     return sorted(found, key=lambda trouble: trouble.rank)
 
 
@@ -81,11 +81,11 @@ def _nodes(
     rows: Sequence[NodeRow], now: float, meshes: Mapping[str, MeshRow], daemons: Sequence[DaemonRow]
 ) -> list[Trouble]:
     kinds: dict[tuple[int, str, str], list[NodeRow]] = {}
-    told = {daemon.node_id for daemon in daemons if _unwell(daemon) is not None}
+    with_unwell_daemons = {daemon.node_id for daemon in daemons if _unwell(daemon) is not None}
     for row in rows:
         if row.rank >= RANK["alive"] or (row.rank >= RANK["draining"] and not row.away):
             continue
-        if (kind := _ails(row, now, row.id in told)) is not None:
+        if (kind := _ails(row, now, row.id in with_unwell_daemons)) is not None:
             kinds.setdefault(kind, []).append(row)
     ran: dict[str, list[str]] = {}
     for daemon in daemons:
@@ -106,8 +106,8 @@ def _nodes(
     return found
 
 
-def _ails(row: NodeRow, now: float, told: bool) -> tuple[int, str, str] | None:
-    """Returns (rank, colour role, word) for a node with trouble, else None. `told`: the trouble of its
+def _ails(row: NodeRow, now: float, is_listed: bool) -> tuple[int, str, str] | None:
+    """Returns (rank, colour role, word) for a node with trouble, else None. `is_listed`: the trouble of its
     daemons has its own lines."""
     if row.state == UNSEEN:
         return None  # its mesh has a line of its own
@@ -127,7 +127,7 @@ def _ails(row: NodeRow, now: float, told: bool) -> tuple[int, str, str] | None:
         return DEGRADED, "degraded", "still out of service"
     if row.state != "degraded":
         return None if row.state in RANK else (DEGRADED, "degraded", row.state or "unknown")
-    parts = [part for part in row.reason.split(", ") if not (told and part.startswith("daemon "))]
+    parts = [part for part in row.reason.split(", ") if not (is_listed and part.startswith("daemon "))]
     if row.reason and not parts:
         return None
     return (BUSY, "degraded", "busy") if only_busy(", ".join(parts)) else (DEGRADED, "degraded", "degraded")
@@ -197,19 +197,19 @@ def _service(rank: int, role: str, word: str, of: list[DaemonRow], now: float) -
     if first.last_error:
         why = f"{first.figure('errors_per_min') or 0:.0f} a minute: {first.last_error}"
     if len(names) > 1:
-        said, why = tuple(names), ""
+        shown_names, why = tuple(names), ""
         word = "do not run" if first.wanted is not None else word
     elif first.wanted is not None:
-        said, word = (first.name,), f"runs on {first.word} nodes"
+        shown_names, word = (first.name,), f"runs on {first.word} nodes"
         why = re.sub("^no (other )?node can run it: ", "", why)
     else:
         on = first.node if len(of) == 1 else f"{len(of)} nodes"
-        said = (f"{first.name} on {on}",)
+        shown_names = (f"{first.name} on {on}",)
         wait = first.restart_text(now)
         retry = f"retry {wait}" if wait and len(of) == 1 else ""
     since = tuple(None if daemon.last_error else daemon.age_ms(now) for daemon in of)
     ids = tuple(daemon.id for daemon in of)
-    return Trouble(rank, role, said, word, "services", why, "daemons", ids, since, retry)
+    return Trouble(rank, role, shown_names, word, "services", why, "daemons", ids, since, retry)
 
 
 def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
@@ -231,11 +231,11 @@ def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
     return found
 
 
-def _alerts(alerts: Iterable[AlertRow], told: str, now: float) -> list[Trouble]:
-    """Returns firing alerts, one line for each name. `told`: the names of other troubles, which aren't repeated."""
+def _alerts(alerts: Iterable[AlertRow], listed_names: str, now: float) -> list[Trouble]:
+    """Returns firing alerts, one line for each name. `listed_names`: the names of other troubles, which aren't repeated."""
     names: dict[str, list[AlertRow]] = {}
     for alert in alerts:
-        if alert.state == "firing" and (not alert.subject or alert.subject not in told):
+        if alert.state == "firing" and (not alert.subject or alert.subject not in listed_names):
             names.setdefault(alert.name, []).append(alert)
     found = []
     for name, of in names.items():
@@ -273,7 +273,7 @@ def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:
     count = min(len(names), most)
     while True:
         rest = len(names) - count
-        said = ", ".join([*map(clean, names[:count]), *([f"+{rest} more"] if rest else [])])
-        if count <= 1 or width(said) <= cells:
-            return said
+        listing = ", ".join([*map(clean, names[:count]), *([f"+{rest} more"] if rest else [])])
+        if count <= 1 or width(listing) <= cells:
+            return listing
         count -= 1

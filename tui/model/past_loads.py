@@ -103,12 +103,12 @@ class PastLoads:
             node = row.get("node_id") if isinstance(row, Mapping) else None
             if not isinstance(node, str):
                 continue
-            told = [
+            loads = [
                 s
                 for s in _list(row, "samples")[:SAMPLES_MOST]
                 if isinstance(s, (list, tuple)) and len(s) >= 6
             ]
-            found = [tuple(s) for s in told if formatting.number(s[0]) is not None]
+            found = [tuple(s) for s in loads if formatting.number(s[0]) is not None]
             window.samples[node] = sorted(found, key=lambda s: s[0])
             window.holders[node] = clean(row.get("from_replica") or "")
 
@@ -121,10 +121,10 @@ class PastLoads:
         """Returns the last load recorded up to this time, by node id, if it is recent enough."""
         window = self._windows.get(_key(moment_ms, mesh))
         found: dict[str, PastLoad] = {}
-        for node, told in window.samples.items() if window is not None else ():
-            place = bisect_right(told, moment_ms, key=lambda s: s[0]) - 1
-            if place >= 0 and moment_ms - told[place][0] <= NEAR_MS:
-                at_ms, cpu, mem, disk, running, total = told[place][:6]
+        for node, node_samples in window.samples.items() if window is not None else ():
+            place = bisect_right(node_samples, moment_ms, key=lambda s: s[0]) - 1
+            if place >= 0 and moment_ms - node_samples[place][0] <= NEAR_MS:
+                at_ms, cpu, mem, disk, running, total = node_samples[place][:6]
                 shares = (_share(cpu), _share(mem), _share(disk))
                 counts = (_count(running), _count(total))
                 found[node] = PastLoad(
@@ -139,11 +139,11 @@ class PastLoads:
             return f"loads: {window.error}"
         if window is None or not window.answered:
             return "loads: loading…"
-        said = (
+        caption = (
             "loads as recorded at that time" if self.at(moment_ms, mesh) else "no loads recorded at that time"
         )
         count = len(window.silent)
-        return f"{said}; {count} node{'s' * (count != 1)} silent" if count else said
+        return f"{caption}; {count} node{'s' * (count != 1)} silent" if count else caption
 
 
 def _key(moment_ms: float, mesh: str | None) -> tuple[int, str | None]:

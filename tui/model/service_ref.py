@@ -99,5 +99,5 @@ def forecast_services(
     count = len(effects)
     what = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
     title = VERBS[verb].title.format(n=f"{count} {what}{'s' * (count != 1)}")
-    summary = effect_counts(said for _, said in effects) if count > 1 else ""
+    summary = effect_counts(effect for _, effect in effects) if count > 1 else ""
     return Forecast(title, tuple(effects), (), False, count > 1, data_age_ms, count, summary=summary)

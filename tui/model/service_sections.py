@@ -60,13 +60,13 @@ def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
 
 def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a row for each process, the busiest first: its usage, its service or user, and its command."""
-    told = [
+    facts = [
         (row, clean(row.get("service")) or clean(row.get("user")))
         for row in _rows(doc, "processes")[:ROWS_MAX]
     ]
-    whose = min(max((width(of) for _, of in told), default=0), 24, max(8, cells // 4))
+    whose = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
     lines: list[Line] = []
-    for row, of in told:
+    for row, of in facts:
         cpu, memory, pid = (number(row.get(key)) for key in ("cpu", "mem_bytes", "pid"))
         line: Line = [(f" {formatting.share(cpu):>4}", load_role(cpu))]
         line.append((f" {formatting.UNKNOWN if memory is None else size_text(int(memory)):>6}", "text"))

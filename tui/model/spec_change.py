@@ -63,10 +63,10 @@ def changed_lines(old: str, new: str) -> list[Line]:
     return lines
 
 
-def forecast_lines(said: Sequence[str], cells: int) -> list[Line]:
+def forecast_lines(sentences: Sequence[str], cells: int) -> list[Line]:
     """Returns the lines of `SpecDiff.lines`, warnings first, each wrapped behind its sign."""
     out: list[Line] = []
-    for line in sorted(map(clean, said), key=lambda line: not line.startswith("!")):
+    for line in sorted(map(clean, sentences), key=lambda line: not line.startswith("!")):
         indent = len(line) - len(line.lstrip()) + 2
         first, *rest = wrap(line, cells - indent)
         role = SIGN_ROLES.get(line[:1], "text")

@@ -79,10 +79,10 @@ def lease_text(mesh: MeshRow | None, now: float, glyphs: Glyphs = UNICODE, cells
     """Returns `⚑ gateway.4f1a77 4s`, or what is wrong with the lease; empty for an unknown mesh."""
     if mesh is None:
         return ""
-    said = mesh.lease_text(now)
+    lease = mesh.lease_text(now)
     if mesh.expired:
-        return said
-    return f"{glyphs.lease} {elide(mesh.publisher_short, cells - width(said) - 3, glyphs.ellipsis)} {said}".replace(
+        return lease
+    return f"{glyphs.lease} {elide(mesh.publisher_short, cells - width(lease) - 3, glyphs.ellipsis)} {lease}".replace(
         "  ", " "
     )
 
@@ -92,7 +92,7 @@ def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.
 
     `now`: the viewer's clock, by which the meshes age.
     """
-    return [said for _, _, said in ranked_notices(fleet, wall_ms, update_key, now)]
+    return [sentence for _, _, sentence in ranked_notices(fleet, wall_ms, update_key, now)]
 
 
 def ranked_notices(
@@ -118,19 +118,21 @@ def ranked_notices(
     found += [(IMPOSTOR, "events", impostor_text(name)) for name in impostors]
     gone = [mesh for mesh in meshes if mesh.expired]
     if len(gone) > 2:
-        said = f"{len(gone)} meshes expired, their nodes are unreachable: {', '.join(m.name for m in gone)}"
-        found.append((EXPIRED, "meshes", said))
+        sentence = (
+            f"{len(gone)} meshes expired, their nodes are unreachable: {', '.join(m.name for m in gone)}"
+        )
+        found.append((EXPIRED, "meshes", sentence))
     else:
         found += [(EXPIRED, "meshes", f"{mesh.expiry_text(now)}; its nodes are unreachable") for mesh in gone]
-    found += [(NOTED, "alerts", said) for said in (*fleet.acked, *fleet.silences)]
-    found += [(NOTED, "", said) for said in unconfirmed_texts(fleet.unconfirmed, now)]
+    found += [(NOTED, "alerts", sentence) for sentence in (*fleet.acked, *fleet.silences)]
+    found += [(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
     fallen = dict.fromkeys(
         m.advice for mesh in meshes for m in mesh.marks(now) if m.word == mesh.backbone_problem
     )
-    found += [(NOTED, "meshes", said) for said in fallen]
-    for where, said in incompatible.items():
-        found.append((NOTED, "events", f"incompatible node {where} {said}: update the older one"))
-    return found + [(NOTED, "", said) for said in _of_nodes(fleet, update_key, now, not incompatible)]
+    found += [(NOTED, "meshes", sentence) for sentence in fallen]
+    for where, sentence in incompatible.items():
+        found.append((NOTED, "events", f"incompatible node {where} {sentence}: update the older one"))
+    return found + [(NOTED, "", sentence) for sentence in _of_nodes(fleet, update_key, now, not incompatible)]
 
 
 def unconfirmed_texts(changes: Sequence[Mapping[str, Any]], now: float) -> list[str]:
@@ -158,11 +160,11 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
         found.append(f"{marked} incompatible node{'s' * (marked != 1)}: update the older ones")
     off: dict[str, list[str]] = {}
     for row in rows:
-        if said := row.clock_trouble:
-            off.setdefault(said, []).append(row.name)
-    for said, names in off.items():
+        if skew := row.clock_trouble:
+            off.setdefault(skew, []).append(row.name)
+    for skew, names in off.items():
         who = ", ".join(sorted(names)) if len(names) <= NODES_MAX else f"{len(names)} nodes"
-        found.append(f"{who}: {said}: check time synchronisation")
+        found.append(f"{who}: {skew}: check time synchronisation")
     stale = sum(row.data.get("fresh") is False and row.present for row in rows)
     if stale:
         nodes, which = ("1 node runs", "it") if stale == 1 else (f"{stale} nodes run", "them")
@@ -182,6 +184,9 @@ def silence_text(fleet: Fleet, now: float) -> str:
 
 def reject_text(counters: Mapping[str, int]) -> list[str]:
     """Returns `9 packets under another key dropped: …` for the highest counters."""
-    found = [(sum(counters.get(code, 0) for code in codes), said) for codes, said in REJECT_TEXTS.items()]
-    told = sorted((item for item in found if item[0] > 0), key=lambda item: -item[0])
-    return [f"{count} {said}" for count, said in told[:TEXTS_MAX]]
+    found = [
+        (sum(counters.get(code, 0) for code in codes), description)
+        for codes, description in REJECT_TEXTS.items()
+    ]
+    counted = sorted((item for item in found if item[0] > 0), key=lambda item: -item[0])
+    return [f"{count} {description}" for count, description in counted[:TEXTS_MAX]]

@@ -40,9 +40,9 @@ def view_tabs(
         line, tabs = [(" ", "text")], []
         for key, name, title in shown:
             begin = line_width(line)
-            said = title if name == here else shorter.get(name, title)
+            label = title if name == here else shorter.get(name, title)
             line.append((key, "key" if name == here else "soft"))
-            line.append((blank + said, "title" if name == here else "text"))
+            line.append((blank + label, "title" if name == here else "text"))
             tabs.append(Tab(begin, line_width(line), name))
             line.append((" " * gap, "text"))
         line = [*line, *after] if after else line[:-1]

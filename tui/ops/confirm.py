@@ -48,8 +48,8 @@ async def confirm_changes(client: Client, rows: Sequence[Row], signer: Signer) -
     async def confirm_on(node: str, there: Sequence[Row]) -> list[Row]:
         target = target_of({"id": node, "name": there[0]["node"], "mesh": there[0]["mesh"]}, client)
         fields = {"ids": sorted({str(row["id"]) for row in there})}
-        told = await exec_on("confirm", target, signer, fields, _ignore, turns)
-        return [{**row, **{key: told[key] for key in ("result", "reason", "code")}} for row in there]
+        outcome = await exec_on("confirm", target, signer, fields, _ignore, turns)
+        return [{**row, **{key: outcome[key] for key in ("result", "reason", "code")}} for row in there]
 
     done = await asyncio.gather(*(confirm_on(node, there) for node, there in by_node.items()))
     return [row for found in done for row in found] + await _confirm_spec(client, specs, signer)
@@ -64,12 +64,12 @@ async def _confirm_spec(client: Client, rows: Sequence[Row], signer: Signer) -> 
     goal = await find_target(client, await client.nodes(client.mesh), client.mesh)
     now = await read_current(goal, ANSWER_S)
     if now.text is None or now.unconfirmed is None or now.unconfirmed.get("id") != rows[0]["id"]:
-        told = {"result": "refused", "reason": "the spec before is in force again", "code": "too_late"}
+        outcome = {"result": "refused", "reason": "the spec before is in force again", "code": "too_late"}
     else:
         whose = await choose_signer(signer, client, goal.target, "apply")
         result = await send_spec(goal, now, now.text, whose, ANSWER_S)
-        told = {key: result[key] for key in ("result", "reason", "code")}
-    return [{**row, **told} for row in rows]
+        outcome = {key: result[key] for key in ("result", "reason", "code")}
+    return [{**row, **outcome} for row in rows]
 
 
 async def _ignore(item: Mapping[str, Any]) -> None:

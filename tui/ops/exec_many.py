@@ -59,15 +59,15 @@ async def exec_on(
     began = time.monotonic()
     updating = target.state == UPDATING
     while True:
-        told = await _exec_once(verb, target, signer, fields, on_item, turns, reach)
-        updating = updating or told["code"] in RETRY_CODES
-        nothing_sent = told["op_id"] is None or told["code"] in RETRY_CODES
+        outcome = await _exec_once(verb, target, signer, fields, on_item, turns, reach)
+        updating = updating or outcome["code"] in RETRY_CODES
+        nothing_sent = outcome["op_id"] is None or outcome["code"] in RETRY_CODES
         if (
             not (updating and nothing_sent)
-            or told["result"] == "done"
+            or outcome["result"] == "done"
             or time.monotonic() - began >= UPDATE_S
         ):
-            return told | {"took_ms": round((time.monotonic() - began) * 1000, 1)}
+            return outcome | {"took_ms": round((time.monotonic() - began) * 1000, 1)}
         await asyncio.sleep(UPDATE_POLL_S)
 
 
@@ -81,7 +81,7 @@ async def _exec_once(
     reach: Reach | None,
 ) -> dict[str, Any]:
     """Makes one attempt for `exec_on`."""
-    told: dict[str, Any] = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
+    outcome: dict[str, Any] = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
     try:
         if target.state in ("dead", "leaving"):
             evidence = (target.row or {}).get("evidence")
@@ -90,35 +90,35 @@ async def _exec_once(
         async with contextlib.AsyncExitStack() as stack:
             async with turns:
                 letter = await _signed(verb, target, signer, fields)
-                told["op_id"] = letter.op_id
+                outcome["op_id"] = letter.op_id
                 request = {"target": target.id, "message": letter.message, "signature": letter.signature}
                 session = _Session(target, METHODS.get(verb, verb), request)
                 stack.push_async_callback(session.close)
                 await session.begin()
             async for item in session.items(letter.op_id, reach):
                 if "result" in item:
-                    told |= item
+                    outcome |= item
                 elif item:
                     await on_item(item)
-        if told["result"] == "unreachable":
-            raise Unreachable(told["reason"] or "it did not report the result")
+        if outcome["result"] == "unreachable":
+            raise Unreachable(outcome["reason"] or "it did not report the result")
     except TimeoutError:
-        told["reason"] = f"no answer within {ANSWER_S:g} s"
+        outcome["reason"] = f"no answer within {ANSWER_S:g} s"
     except Refused as why:
-        told |= {"result": "refused", "reason": why.sentence, "code": why.code}
+        outcome |= {"result": "refused", "reason": why.sentence, "code": why.code}
         if why.code == "gone":
-            told["result"] = "unreachable"
+            outcome["result"] = "unreachable"
         elif why.code == "unknown_method":
-            told |= {"reason": too_old(target.client.name), "code": "old_build"}
+            outcome |= {"reason": too_old(target.client.name), "code": "old_build"}
         elif why.code == "unknown_key" and (cure := authorize_key(signer)):
-            told["reason"] = f"{why.sentence}; {cure}"
+            outcome["reason"] = f"{why.sentence}; {cure}"
     except Unreachable as why:
-        told |= {"result": "unreachable", "reason": str(why)}
+        outcome |= {"result": "unreachable", "reason": str(why)}
     except QuarterdeckError as why:
-        told |= {"result": "refused", "reason": str(why), "code": "nonsense"}
-    if told["reason"]:
-        told["reason"] = str(told["reason"]).removeprefix(f"{target.name}: ")
-    return told
+        outcome |= {"result": "refused", "reason": str(why), "code": "nonsense"}
+    if outcome["reason"]:
+        outcome["reason"] = str(outcome["reason"]).removeprefix(f"{target.name}: ")
+    return outcome
 
 
 class _Session:
@@ -210,7 +210,7 @@ async def exec_on_all(
     count: int,
     one: Callable[[int], Awaitable[dict[str, Any]]],
     at_once: int,
-    on_end: Callable[[int, dict[str, Any]], None] = lambda at, told: None,
+    on_end: Callable[[int, dict[str, Any]], None] = lambda at, outcome: None,
 ) -> list[dict[str, Any]]:
     """Runs `one` for each number below `count`, at most `at_once` at a time, and returns the results. Cancels all with
     the caller. A target that was refused as `busy` is tried again after another one has ended: gateways relay a
@@ -224,12 +224,12 @@ async def exec_on_all(
         while True:
             async with room:
                 under_way += 1
-                told = await one(at)
+                outcome = await one(at)
                 under_way -= 1
-            if told["code"] != BUSY or not under_way:
+            if outcome["code"] != BUSY or not under_way:
                 ended.set()
-                on_end(at, told)
-                return told
+                on_end(at, outcome)
+                return outcome
             ended.clear()
             await ended.wait()
 

@@ -21,9 +21,9 @@ async def put_artifact(
     offer: UploadSource,
     name: str,
     replicas: int,
-    told: Callable[[int], None] = lambda done: None,
+    on_progress: Callable[[int], None] = lambda done: None,
 ) -> dict[str, Any]:
-    """Uploads a file to the node that `client` is attached to. Calls `told` with the number of bytes that have
+    """Uploads a file to the node that `client` is attached to. Calls `on_progress` with the number of bytes that have
     arrived."""
     about = {"name": name, "hash": offer.hash, "list": offer.list_digest, "size": offer.size}
     op = await sign_op(client, signer, "put", client.id, about | {"replicas": replicas})
@@ -35,7 +35,7 @@ async def put_artifact(
         if "result" in item:
             answer = item
         elif isinstance(item.get("done"), int):
-            told(item["done"])
+            on_progress(item["done"])
     if not answer:
         raise RemoteError(f"put {name}: {client.name} did not report the result; run the command again")
     return {key: answer.get(key) for key in ANSWER_KEYS}

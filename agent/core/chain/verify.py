@@ -263,14 +263,14 @@ class _Verifier:
     def _check_new_number(self, record: Record, digest: bytes, row: Row) -> None:
         """Checks a record that is newer than the newest one here."""
         number = record.id
-        told = _lost_numbers(record)
+        lost_numbers = _lost_numbers(record)
         if not self.pending:
             self.pending_from = (self.head, list(self.holes))
         if number != self.head.id + 1 or record.prev != self.head.hash:
             self._accept_pending()
             gap = (self.head.id + 1, number - 1)
-            declared = _covers(gap, [*self.sender_holes, *([told] if told else [])])
-            if told is None and number == self.head.id + 1:
+            declared = _covers(gap, [*self.sender_holes, *([lost_numbers] if lost_numbers else [])])
+            if lost_numbers is None and number == self.head.id + 1:
                 self.verdict.diverged = self._is_signed(digest, row[1])
                 raise _StopReading
             if not declared:
@@ -281,8 +281,8 @@ class _Verifier:
                 raise _StopReading
             if gap[0] <= gap[1]:
                 self.holes.append(gap)
-        if told is not None:
-            self.holes = subtract_span(self.holes, told)
+        if lost_numbers is not None:
+            self.holes = subtract_span(self.holes, lost_numbers)
         self.pending.append((number, *row, record.emitted_at_ms))
         self.head = Link(number, digest)
 

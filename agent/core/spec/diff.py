@@ -200,8 +200,8 @@ def changes_text(old: FleetSpec, new: FleetSpec) -> str:
         for entry in _entries(table, old, new):
             if entry.what in named:
                 named[entry.what].append(entry.name if table == "daemon" else f"{table} {entry.name}")
-    said = [f"{what} {_listed(names)}" for what, names in named.items() if names]
-    return "; ".join(said) or "only comments or layout"
+    phrases = [f"{what} {_listed(names)}" for what, names in named.items() if names]
+    return "; ".join(phrases) or "only comments or layout"
 
 
 def restarts(old: DaemonSpec, new: DaemonSpec) -> bool:

@@ -71,8 +71,8 @@ class Shortfall(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         nodes = "no node" if self.placed == 0 else f"{self.placed} node{'s' * (self.placed != 1)}"
-        said = f"{self.daemon}: {self.wanted} wanted, {nodes} can run it"
-        return f"{said}; {self.reason}" if self.reason else said
+        summary = f"{self.daemon}: {self.wanted} wanted, {nodes} can run it"
+        return f"{summary}; {self.reason}" if self.reason else summary
 
 
 class Plan(msgspec.Struct, frozen=True):

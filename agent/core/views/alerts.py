@@ -71,8 +71,8 @@ class AlertRow(ReportedRow):
         """Returns `ops: new disk is coming`, or `ops until 12-24 15:20: …` for a silence."""
         until_ms = self.figure("until_ms") if self.state == "silenced" else None
         until = "" if until_ms is None else f" until {formatting.minute(until_ms)}"
-        said = self.operator + until
-        return ": ".join(filter(None, (said, clean(self.data.get("note"))))) if self.operator else ""
+        text = self.operator + until
+        return ": ".join(filter(None, (text, clean(self.data.get("note"))))) if self.operator else ""
 
     def notified_text(self, context: CellContext | None = None) -> str:
         """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
@@ -85,7 +85,7 @@ class AlertRow(ReportedRow):
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""
-        told, taken = self.notified_text(), ""
+        notified, taken = self.notified_text(), ""
         if self.operator:
             since_ms = (self.figure("operator_ms") or 0.0) + (now - self.received) * 1000
             taken = f"{self.state} {formatting.age(since_ms)} ago by {self.operator_text()}"
@@ -95,7 +95,9 @@ class AlertRow(ReportedRow):
             f"{lasting} for {formatting.age(self.age_ms(now))}",
             taken or (self.state if lasting != self.state else ""),
             f"`qd silence {self.id} --for 0` ends the silence" if self.silence else "",
-            f"sent to {told}" + (f" by {self.by}" if self.by else "") if told else "no notification sent",
+            f"sent to {notified}" + (f" by {self.by}" if self.by else "")
+            if notified
+            else "no notification sent",
             "" if taken and self.note == f"acked by {self.operator}" else self.note,
             f"alert {self.id}",
         ]

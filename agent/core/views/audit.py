@@ -199,8 +199,8 @@ class Audit(FleetAnswers[AuditRow]):
     def fold(self, answer: object, now: float) -> None:
         """Applies `{"rows", "names", "answered_by", "silent"}`: rows oldest first, names by id. If there are
         too many, the newest are kept."""
-        told: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
-        given, names = told.get("rows"), told.get("names")
+        fields: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
+        given, names = fields.get("rows"), fields.get("names")
         rows = (
             [row for row in given if isinstance(row, Mapping)][-ROWS_MAX:] if isinstance(given, list) else []
         )
@@ -209,12 +209,12 @@ class Audit(FleetAnswers[AuditRow]):
             self.answered_at is not None
             and rows == self._order
             and names == self._names
-            and not told.get("silent")
+            and not fields.get("silent")
         ):
             self.answered_at, self.error, self.silent = now, "", ()
             return
         self._order, self._names = rows, names
-        super().fold({**told, "rows": with_names(reversed(rows), names)}, now)
+        super().fold({**fields, "rows": with_names(reversed(rows), names)}, now)
 
     def is_stale(self, row: AuditRow, now: float) -> bool:
         """Returns True if the last answer is old. Records themselves don't age."""

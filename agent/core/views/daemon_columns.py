@@ -81,7 +81,7 @@ def _pid(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "soft" if value is None else "text")]
 
 
-def _said(daemon: DaemonRow) -> str:
+def _note(daemon: DaemonRow) -> str:
     return daemon.status or ("" if daemon.detail(daemon.received) else daemon.reason)
 
 
@@ -129,8 +129,8 @@ DAEMONS: tuple[Column[DaemonRow], ...] = (
     ),
     Column("pid", "PID", "number", (7,), 7, _pid, lambda d, now: d.figure("pid"), "its process id", right=True),
     Column(
-        "status", "STATUS", "text", (12, 200), 5, text_cell(_said, cut=shorten_reason), lambda d, now: _said(d) or None,
-        "its last status message, or the reason for its state", ideal=lambda d, s: width(_said(d)),
+        "status", "STATUS", "text", (12, 200), 5, text_cell(_note, cut=shorten_reason), lambda d, now: _note(d) or None,
+        "its last status message, or the reason for its state", ideal=lambda d, s: width(_note(d)),
         needs="status",
     ),
 )  # fmt: skip
@@ -155,7 +155,7 @@ def daemon_facts(rows: list[DaemonRow]) -> frozenset[str]:
     tests: dict[str, Callable[[DaemonRow], object]] = {
         "next": lambda daemon: daemon.left_ms(daemon.received) is not None,
         "saturation": lambda daemon: saturation(daemon) is not None,
-        "status": _said,
+        "status": _note,
         "errors": lambda daemon: daemon.figure("errors_per_min"),
         "usage": lambda daemon: daemon.figure("cpu") is not None,
     }

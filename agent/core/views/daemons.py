@@ -245,12 +245,12 @@ def resources_text(given: object) -> str:
     if not isinstance(given, Mapping):
         return ""
     cpu, memory = number(given.get("cpu")), number(given.get("memory"))
-    said = []
+    amounts = []
     if cpu is not None and 0 <= cpu < RESOURCE_MAX:
-        said.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")
+        amounts.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")
     if memory is not None and 0 <= memory < RESOURCE_MAX:
-        said.append(f"{size_text(int(memory))} memory")
-    return ", ".join(said)
+        amounts.append(f"{size_text(int(memory))} memory")
+    return ", ".join(amounts)
 
 
 def read_daemon(data: Mapping[str, Any], now: float) -> DaemonRow | None:
@@ -292,8 +292,10 @@ class Daemons(FleetAnswers[DaemonRow]):
         for daemon in self.rows.values():
             if daemon.state and daemon.kind == "daemon" and now - daemon.received <= FORECAST_FRESH_S:
                 found.setdefault(daemon.node_id, []).append(daemon)
-        told = {node: tuple(_running(rows)) for node, rows in found.items()}
-        return {n: names for n, (at, names) in self._pages.items() if now - at <= FORECAST_FRESH_S} | told
+        names_by_node = {node: tuple(_running(rows)) for node, rows in found.items()}
+        return {
+            n: names for n, (at, names) in self._pages.items() if now - at <= FORECAST_FRESH_S
+        } | names_by_node
 
     def by_state(self, mesh: str | None = None) -> list[list[DaemonRow]]:
         """Groups the daemons of one mesh or of all by state and health, healthy ones first."""

@@ -27,7 +27,7 @@ def _event_mesh(event: EventRow, context: CellContext, cells: int) -> Line:
     return [(elide(event.mesh, cells, context.glyphs.ellipsis), "text")] if event.mesh else []
 
 
-def _said(event: EventRow, context: CellContext, cells: int) -> Line:
+def _event_cell(event: EventRow, context: CellContext, cells: int) -> Line:
     return [(shorten_reason(event.sentence, cells, context.glyphs.ellipsis), event.role)]
 
 
@@ -43,7 +43,7 @@ EVENTS: tuple[Column[EventRow], ...] = (
         ideal=lambda e, s: width(e.node), grows=(3,),
     ),
     Column(
-        "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _said, lambda e, now: e.sentence or None,
+        "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _event_cell, lambda e, now: e.sentence or None,
         "what happened, why, and who did it",
         ideal=lambda e, s: width(e.sentence), grows=(2, 3),
     ),

@@ -143,14 +143,14 @@ def event_sentence(event: EventFields) -> str:
     group, _, rest = event.kind.partition(".")
     if (made := _MADE.get(event.kind) or _MADE.get(group)) is not None:
         return made(event)
-    said = KIND_TEXTS.get(event.kind, rest.replace("_", " ") or group)
-    return with_reason(said, event.text("reason"), event.text("by"))
+    text = KIND_TEXTS.get(event.kind, rest.replace("_", " ") or group)
+    return with_reason(text, event.text("reason"), event.text("by"))
 
 
-def with_reason(said: str, reason: str, by: str = "") -> str:
+def with_reason(head: str, reason: str, by: str = "") -> str:
     """Returns `text: reason, by somebody`, without the parts that are empty."""
-    told = ": ".join(part for part in (said, reason) if part)
-    return f"{told}, by {by}" if by and told else told or by
+    joined = ": ".join(part for part in (head, reason) if part)
+    return f"{joined}, by {by}" if by and joined else joined or by
 
 
 def _state(event: EventFields) -> str:
@@ -162,16 +162,16 @@ def _state(event: EventFields) -> str:
         if source == "left":
             return "dead: shut down, and not back in time"
         return f"dead: it doesn't answer{f' {who}' if who else ''}" if source == "silent" else "dead"
-    said = to
+    new_state = to
     if event.kind == "node.joined":
-        said = "joined" if to in ("joining", "alive") else f"joined, {to}"
+        new_state = "joined" if to in ("joining", "alive") else f"joined, {to}"
     elif to == "alive" and before not in ("", "joining"):
-        said = "alive again"
+        new_state = "alive again"
     reason = event.text("reason")
     if reason == THERE_BEFORE:
         return f"{to}, as before"
     return with_reason(
-        said, "" if reason in PLAIN_REASONS or reason in (to, before) else reason, event.text("by")
+        new_state, "" if reason in PLAIN_REASONS or reason in (to, before) else reason, event.text("by")
     )
 
 
@@ -214,8 +214,8 @@ def _received(event: EventFields) -> str:
 
 def _sent(event: EventFields) -> str:
     """Returns `sent to web-1: cordon, done`. The node only forwards the op, and doesn't know who signed it."""
-    said = (event.text("op").replace("_", " "), event.text("result"), event.text("reason"))
-    return with_reason(f"sent to {event.text('target')}", ", ".join(filter(None, said)), event.text("by"))
+    phrases = (event.text("op").replace("_", " "), event.text("result"), event.text("reason"))
+    return with_reason(f"sent to {event.text('target')}", ", ".join(filter(None, phrases)), event.text("by"))
 
 
 def _refused(event: EventFields) -> str:

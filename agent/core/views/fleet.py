@@ -83,9 +83,9 @@ class NodeRow:
         self.received = now
         self._search: str | None = None
         self.version += 1
-        told = tuple(map(data.get, _SELDOM_NEW))
-        if told != self._seldom_changed:
-            self._seldom_changed = told
+        fixed_values = tuple(map(data.get, _SELDOM_NEW))
+        if fixed_values != self._seldom_changed:
+            self._seldom_changed = fixed_values
             self._read_seldom_changed(data)
         given = data.get("history")
         if isinstance(given, list):
@@ -210,12 +210,12 @@ class NodeRow:
         without one."""
         given = self.data.get("orders")
         orders = [order for order in given if isinstance(order, Mapping)] if isinstance(given, list) else []
-        told = [
+        phrases = [
             f"{clean(order.get('op')).replace('_', ' ')} by {clean(order.get('by'))}, until "
             f"{minute(number(order.get('until_ms')))}"
             for order in orders
         ]
-        return f"when it is back: {'; '.join(told)}" if told else ""
+        return f"when it is back: {'; '.join(phrases)}" if phrases else ""
 
     def cordon_text(self, now: float) -> str:
         """Returns that the node is cordoned, and by whom; empty if it isn't."""
@@ -276,8 +276,8 @@ class NodeRow:
                 return f"process has exited: connection refused to {names} (or blocked by a firewall)"
             if names and kind == "silent":
                 return f"no answer to {names}: host down, frozen or disconnected"
-            said = text or kind
-            return f"{said}: by {names}" if said and names else said or names
+            description = text or kind
+            return f"{description}: by {names}" if description and names else description or names
         return self.evidence[2] if self.away else self.text("reason")
 
     @property
@@ -373,15 +373,17 @@ class FleetChange(msgspec.Struct):
 
 def acked_text(alert: Doc) -> str:
     """Returns `ops takes care of host down: web-2: new disk is coming`."""
-    said = f"{clean(alert.get('by'))} takes care of {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
-    return ": ".join(filter(None, (said, clean(alert.get("reason")))))
+    sentence = (
+        f"{clean(alert.get('by'))} takes care of {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
+    )
+    return ": ".join(filter(None, (sentence, clean(alert.get("reason")))))
 
 
 def silence_text(silence: Doc) -> str:
     """Returns `ops silenced daemons name:noisy until 12-24 15:20: known trouble`."""
     until = minute(number(silence.get("until_ms")))
-    said = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
-    return ": ".join(filter(None, (said, clean(silence.get("reason")))))
+    sentence = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
+    return ": ".join(filter(None, (sentence, clean(silence.get("reason")))))
 
 
 class Fleet:

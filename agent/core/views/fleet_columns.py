@@ -50,14 +50,14 @@ def sparkline(history: Sequence[int | None], cells: int, glyphs: Glyphs) -> Line
 @lru_cache(1024)
 def _coloured(signs: str) -> Line:
     line: Line = []
-    said, role = "", ""
+    text, role = "", ""
     for sign in signs:
         own = _TRENDS.get(sign, role or "spark")
-        if said and own != role:
-            line.append((said, role))
-            said = ""
-        said, role = said + sign, own
-    return [*line, (said, role)] if said else line
+        if text and own != role:
+            line.append((text, role))
+            text = ""
+        text, role = text + sign, own
+    return [*line, (text, role)] if text else line
 
 
 def _name(row: NodeRow, context: CellContext, cells: int) -> Line:
@@ -332,8 +332,8 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
         cordoned = "" if stands else row.cordon_text(now)
         return "; ".join(part for part in (row.reason, stands, cordoned) if part)
     if row.state in ("draining", "updating") or row.maintenance:
-        said = row.reason if stands in row.reason else ": ".join(filter(None, (stands, row.reason)))
-        head, _, rest = said.partition(": ")
+        explanation = row.reason if stands in row.reason else ": ".join(filter(None, (stands, row.reason)))
+        head, _, rest = explanation.partition(": ")
         running = row.daemons[0] if row.daemons else 0
         if running and row.state == "draining" and "daemon" not in rest:
             rest = ", ".join(filter(None, (rest, f"{running} daemon{'s' * (running != 1)} to stop")))
@@ -345,8 +345,8 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
                 if left > 0
                 else f"past its deadline by {formatting.age(-left)}"
             )
-        told = ": ".join(filter(None, (", ".join(filter(None, (head, count))), rest)))
-        parts = (row.planned_text(now), told) if row.flag("overdue") else (told, row.planned_text(now))
+        summary = ": ".join(filter(None, (", ".join(filter(None, (head, count))), rest)))
+        parts = (row.planned_text(now), summary) if row.flag("overdue") else (summary, row.planned_text(now))
         return "; ".join(filter(None, parts))
     cordoned = row.cordon_text(now)
     return "; ".join(part for part in (row.reason if row.state == "alive" else "", cordoned) if part)

@@ -103,8 +103,8 @@ def load_graphs(
         known = [value for value in values if value is not None]
         highest = max((value for value in peaks if value is not None), default=None)
         if known:
-            told = f"{share(known[-1])} last, {share(highest)} at most"
-            drawn.append([(f" {name}", "title"), (f"  {told}", "soft")])
+            caption = f"{share(known[-1])} last, {share(highest)} at most"
+            drawn.append([(f" {name}", "title"), (f"  {caption}", "soft")])
             drawn += load_graph(
                 values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, style=style, role=role
             )

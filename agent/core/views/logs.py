@@ -98,9 +98,9 @@ def item_text(source: LogSource, item: Mapping[str, Any], limit: int = LINE_LIMI
     """Returns the text of a stream's item: a daemon's line, or a node's event as one line. What is longer than `limit`
     characters ends with `…`."""
     if source.daemon and (kind := run_event(item)):
-        said = END_EVENTS.get(kind) or START_EVENTS[kind]
+        phrase = END_EVENTS.get(kind) or START_EVENTS[kind]
         reason = clean(item.get("reason"))
-        return f"-- {said}: {reason} --" if reason else f"-- {said} --"
+        return f"-- {phrase}: {reason} --" if reason else f"-- {phrase} --"
     if source.daemon:
         line = item.get("line")
         raw = line if isinstance(line, str) else ""

@@ -157,8 +157,8 @@ class MeshRow:
 
     def expired_ms(self, now: float) -> float | None:
         """Milliseconds since the mesh expired; None if unknown. Such agents always send 0."""
-        told = self.figure("expires_in_ms")
-        return None if told is None or told >= 0 else (now - self.received) * 1000 - told
+        left_ms = self.figure("expires_in_ms")
+        return None if left_ms is None or left_ms >= 0 else (now - self.received) * 1000 - left_ms
 
     def lease_text(self, now: float) -> str:
         """Returns `4s`, `expired 42s`, `overdue 3s` if the lease should have been renewed, or `none`."""
@@ -196,25 +196,27 @@ class MeshRow:
         if self.expired:
             age = self.age_ms(now)
             heard = "" if age is None else f" for {formatting.age(age)}"
-            said = f"no reports{heard}: its nodes are unreachable, and are removed after 10 min"
-            found.append(MeshMark("EXPIRED", "dead", said))
+            sentence = f"no reports{heard}: its nodes are unreachable, and are removed after 10 min"
+            found.append(MeshMark("EXPIRED", "dead", sentence))
         if self.backbone_problem:
-            said = f"{self.backbone_problem}: nodes connect the meshes directly for now; check its servers"
-            found.append(MeshMark(self.backbone_problem, "hot", said))
+            sentence = (
+                f"{self.backbone_problem}: nodes connect the meshes directly for now; check its servers"
+            )
+            found.append(MeshMark(self.backbone_problem, "hot", sentence))
         if self.has_no_publisher:
-            said = "no node publishes it: other meshes don't see it; start a gateway or console"
-            found.append(MeshMark("no publisher", "hot", said))
+            sentence = "no node publishes it: other meshes don't see it; start a gateway or console"
+            found.append(MeshMark("no publisher", "hot", sentence))
         if self.counts_only:
-            said = "counts only: it must list this mesh's key in its config/authorized_meshes"
-            found.append(MeshMark("counts only", "text", said))
+            sentence = "counts only: it must list this mesh's key in its config/authorized_meshes"
+            found.append(MeshMark("counts only", "text", sentence))
         if mine:
             found.append(MeshMark("you", "accent", "the mesh of the node that this console is connected to"))
         return found
 
     def detail(self, now: float) -> str:
         """Returns the line below the mesh: its worst trouble, else a note of its agent; mostly empty."""
-        told = [mark.advice for mark in self.marks(now)]
-        return told[0] if told else self.text("reason")
+        advice = [mark.advice for mark in self.marks(now)]
+        return advice[0] if advice else self.text("reason")
 
     @property
     def search(self) -> str:

@@ -39,23 +39,27 @@ def row_sentence(keys: Sequence[str], cells: Sequence[str]) -> str:
     """Returns a row as a sentence: the first cell, then its state and the reason, then every known other one with its
     name."""
     first, *rest = (without_signs(cell) for cell in cells)
-    said = []
-    told = sorted(
+    phrases = []
+    labelled = sorted(
         zip(keys[1:], rest, strict=True),
         key=lambda cell: FIRST_COLUMNS.index(cell[0]) if cell[0] in FIRST_COLUMNS else len(FIRST_COLUMNS),
     )
-    for key, cell in told:
+    for key, cell in labelled:
         if cell and cell != UNKNOWN:
             word = "" if key in UNNAMED_COLUMNS else COLUMN_WORDS.get(key, key)
-            said.append(f"{word} {cell}" if word else cell)
-    return f"{first}: {', '.join(said)}" if said else first
+            phrases.append(f"{word} {cell}" if word else cell)
+    return f"{first}: {', '.join(phrases)}" if phrases else first
 
 
 def table_sentence(titles: Sequence[str], cells: Sequence[str]) -> str:
     """Returns a row of a printed table as a sentence. A figure in front is named, too."""
     keys = [title.lower() for title in titles]
-    said = row_sentence(keys, cells)
-    return f"{keys[0]} {said}" if said[:1].isdigit() and keys[0] not in ("at", "when", "time") else said
+    sentence = row_sentence(keys, cells)
+    return (
+        f"{keys[0]} {sentence}"
+        if sentence[:1].isdigit() and keys[0] not in ("at", "when", "time")
+        else sentence
+    )
 
 
 def without_signs(text: str) -> str:
@@ -74,8 +78,8 @@ def spoken_lines(lines: Iterable[str]) -> Iterator[str]:
             continue
         if all(char.isascii() or _spoken(char) or char == UNKNOWN for char in line):
             yield line
-        elif said := without_signs(line):
-            yield said
+        elif spoken_line := without_signs(line):
+            yield spoken_line
 
 
 def _spoken(char: str) -> bool:
@@ -90,6 +94,6 @@ def describe_meshes(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     lines = []
     for mesh, states in sorted(meshes.items()):
         counts = Counter(states)
-        told = ", ".join(f"{counts[state]} {state}" for state in reversed(STATES) if counts[state])
-        lines.append(f"mesh {mesh}: {len(states)} node{'s' * (len(states) != 1)}, {told}")
+        summary = ", ".join(f"{counts[state]} {state}" for state in reversed(STATES) if counts[state])
+        lines.append(f"mesh {mesh}: {len(states)} node{'s' * (len(states) != 1)}, {summary}")
     return lines or ["no nodes"]

@@ -34,9 +34,9 @@ def service_key(row: Row) -> tuple[int, int, str, str]:
 
 def with_services(daemons: Mapping[str, Any], services: Iterable[Any]) -> dict[str, Any]:
     """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host."""
-    told = once_per_host([row for row in services if isinstance(row, Mapping)])
+    distinct = once_per_host([row for row in services if isinstance(row, Mapping)])
     usage: dict[tuple[Any, Any], Row] = {}
-    for row in told:
+    for row in distinct:
         if row.get("kind") == "daemon":
             usage.setdefault((clean(row.get("node_id")), clean(row.get("name"))), row)
         elif row.get("wanted_as"):
@@ -49,7 +49,7 @@ def with_services(daemons: Mapping[str, Any], services: Iterable[Any]) -> dict[s
         rows.append({**row, "cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")} if found else row)
     rows += [
         {**row, "age_ms": row.get("since_ms")}
-        for row in told
+        for row in distinct
         if row.get("kind") in ("unit", "container") and not row.get("wanted_as")
     ]
     return {**daemons, "rows": rows}
@@ -108,8 +108,8 @@ def services_lines(rows: Sequence[Row]) -> list[list[str]]:
 
 def _why(row: Row) -> str:
     wanted = clean(row.get("wanted_as"))
-    said = [clean(row.get("reason")), f"wanted as {wanted}" if wanted else ""]
-    return "; ".join(part for part in said if part)
+    phrases = [clean(row.get("reason")), f"wanted as {wanted}" if wanted else ""]
+    return "; ".join(part for part in phrases if part)
 
 
 def processes_lines(rows: Sequence[Row]) -> list[list[str]]:

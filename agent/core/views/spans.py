@@ -47,17 +47,17 @@ def fit(line: Line, cells: int, role: str = "text") -> Line:
 def merge_spans(line: Iterable[Span]) -> Iterator[Span]:
     """Yields the line in as few pieces as possible: neighbours of one role are joined, and blanks join the
     piece before them."""
-    said, role = "", ""
+    run_text, role = "", ""
     for text, next_role in line:
         if next_role == role or (next_role == "text" and text.isspace()):
-            said += text
+            run_text += text
             role = role or next_role
         else:
-            if said:
-                yield said, role
-            said, role = text, next_role
-    if said:
-        yield said, role
+            if run_text:
+                yield run_text, role
+            run_text, role = text, next_role
+    if run_text:
+        yield run_text, role
 
 
 def changed_part(old: Line, new: Line, cells: int) -> tuple[int, Line]:

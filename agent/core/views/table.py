@@ -95,7 +95,7 @@ def shown_column(column: Column[T]) -> Column[T]:
     """Returns a hidden column in a form that the table can show."""
     figure = column.kind in ("number", "share", "duration", "flag")
 
-    def said(item: T, now: float) -> str:
+    def cell_text(item: T, now: float) -> str:
         value = column.value(item, now)
         if value is None or value == "":
             return formatting.UNKNOWN
@@ -112,9 +112,9 @@ def shown_column(column: Column[T]) -> Column[T]:
         title=column.key.upper(),
         widths=(max(4, len(column.key)),) if figure else (max(8, len(column.key)), 40),
         cell=lambda item, context, cells: [
-            (elide(said(item, context.now), cells, context.glyphs.ellipsis), "text")
+            (elide(cell_text(item, context.now), cells, context.glyphs.ellipsis), "text")
         ],
-        ideal=None if figure else lambda item, context: width(said(item, context.now)),
+        ideal=None if figure else lambda item, context: width(cell_text(item, context.now)),
         right=figure,
     )
 

@@ -129,10 +129,10 @@ class SnapshotRestore:
             self._hold_reasons[name] = reason
             self.holds_changed.publish()
 
-    def _replace(self, name: str, told_by: int) -> None:
+    def _replace(self, name: str, reported_by: int) -> None:
         """Ends a daemon here that was started again elsewhere."""
         if self._own.runs(name) and name not in self._replaced:
-            self._replaced[name] = self._name_of(told_by)
+            self._replaced[name] = self._name_of(reported_by)
             self.elsewhere.add(name)
             self.holds_changed.publish()
 

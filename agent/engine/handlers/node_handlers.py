@@ -111,11 +111,11 @@ class NodeHandlers:
             case "order" | "withdraw_order":
                 return ApplyResult("done", self.state.word, None)  # in force since the chain has it
             case "forget" if isinstance(op.args, Forget):
-                said = (
+                message = (
                     f"{op.args.name} is off the list; it can still come back: `qd rotate-key --retire "
                     f"1s` locks it out"
                 )
-                return ApplyResult("done", self.state.word, said)
+                return ApplyResult("done", self.state.word, message)
             case verb if verb in ADMIN_OPS:
                 return await self._admin(op, by)
             case _ if isinstance(op.args, Service):

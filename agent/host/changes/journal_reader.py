@@ -56,8 +56,8 @@ def _command(at_ms: int, body: dict[str, Any]) -> Change | None:
     verb = VERBS.get(name) if isinstance(name, str) else None
     if verb is None or name is None or name in NO_CHANGE or verb.mesh_wide:
         return None
-    said = body.get("command") if name in ("run", "copy") else _subject(body.get("message"))
-    subject = " ".join(filter(None, ("" if name in ("run", "copy") else name.replace("_", " "), said)))
+    detail = body.get("command") if name in ("run", "copy") else _subject(body.get("message"))
+    subject = " ".join(filter(None, ("" if name in ("run", "copy") else name.replace("_", " "), detail)))
     return Change(
         at_ms,
         "copy" if name == "copy" else "command",

@@ -341,17 +341,17 @@ class OpProcessor:
     ) -> None:
         """Records and emits the result of an op that was begun with `begin_attended`."""
         op, operator = judged.op, judged.operator
-        told = self._result(op.op_id, op.verb, result, reason, code)
-        self._journal.finish_op(op.op_id, told, at_ms=self._wall_ms())
-        self._emit_result(told, operator.comment, carrier, operator.fingerprint)
+        op_result = self._result(op.op_id, op.verb, result, reason, code)
+        self._journal.finish_op(op.op_id, op_result, at_ms=self._wall_ms())
+        self._emit_result(op_result, operator.comment, carrier, operator.fingerprint)
 
     def finish_command(
         self, op_id: str, result: str, reason: str, code: str | None, *, by: str, fingerprint: str
     ) -> None:
         """Records and emits the end of a `run`, which may have begun under an earlier agent."""
-        told = self._result(op_id, "run", result, reason, code)
-        self._journal.finish_op(op_id, told, at_ms=self._wall_ms())
-        self._emit_result(told, by, None, fingerprint)
+        op_result = self._result(op_id, "run", result, reason, code)
+        self._journal.finish_op(op_id, op_result, at_ms=self._wall_ms())
+        self._emit_result(op_result, by, None, fingerprint)
 
     def _judge(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
         state, known = self._applier.state, self._nonces.is_valid

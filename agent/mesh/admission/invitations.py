@@ -290,8 +290,8 @@ class Invitations:
         given = Invitation(token.key().pub, made_ms, made_ms + ttl_ms, by)
         self._store({**self._invitations, given.pub: given})
         self._expires_at[given.pub] = self._monotonic() + ttl_ms / 1000
-        told = {"by": by, "operator": operator, "op_id": op_id, "expires_at_ms": given.expires_ms}
-        self._emit("admission.invited", **told, key=pub_fingerprint(given.pub))
+        event_fields = {"by": by, "operator": operator, "op_id": op_id, "expires_at_ms": given.expires_ms}
+        self._emit("admission.invited", **event_fields, key=pub_fingerprint(given.pub))
         return {
             "token": encode_token(token),
             "mesh": self._mesh,

@@ -342,11 +342,11 @@ class DirectoryServer:
             self._timer.cancel()
 
 
-def _load_changed(vitals: Vitals, told: tuple[Vitals, float] | None, now: float) -> bool:
+def _load_changed(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: float) -> bool:
     """Returns True if this load should be sent, given the one that was sent last."""
-    if told is None or (now - told[1] >= LOAD_REPEAT_S):
+    if last_sent is None or (now - last_sent[1] >= LOAD_REPEAT_S):
         return True
-    old = told[0]
+    old = last_sent[0]
     if (vitals.daemons_running, vitals.daemons_total, vitals.failures) != (
         old.daemons_running,
         old.daemons_total,

@@ -124,8 +124,8 @@ class MissingNodes:
     def _awaited(self) -> Iterator[tuple[RemoteNode, float]]:
         """Yields the nodes that have said goodbye, with the time by which they have to be back."""
         for member in self.all().values():
-            said_goodbye = member.evidence is Evidence.LEFT or member.record.state is State.LEAVING
-            if member.state is State.LEAVING and said_goodbye and member.record.back_within_s:
+            has_left = member.evidence is Evidence.LEFT or member.record.state is State.LEAVING
+            if member.state is State.LEAVING and has_left and member.record.back_within_s:
                 yield member, member.since + member.record.back_within_s
 
     def in_mesh(self, mesh: str) -> list[RemoteNode]:

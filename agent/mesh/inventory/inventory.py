@@ -313,9 +313,9 @@ class Inventory:
 
     def machine(self, node: int) -> HostFacts | None:
         """Returns the current facts about a node's host. For an absent node the uptime is left out."""
-        told = self._machines.get(node)
-        if told is not None:
-            return with_later_uptime(told[0], (time.monotonic() - told[1]) * 1000)
+        reported = self._machines.get(node)
+        if reported is not None:
+            return with_later_uptime(reported[0], (time.monotonic() - reported[1]) * 1000)
         entry = self._entries.get(node)
         if entry is None or entry.card is None:
             return None
@@ -363,8 +363,8 @@ class Inventory:
 
     def card_age_ms(self, node: int) -> int | None:
         """Returns the age of the facts about a present node's host."""
-        told = self._machines.get(node)
-        return None if told is None else round((time.monotonic() - told[1]) * 1000)
+        reported = self._machines.get(node)
+        return None if reported is None else round((time.monotonic() - reported[1]) * 1000)
 
     def set_host_card(self, member: Member, signed: SignedHostCard, age_ms: int) -> None:
         """Stores the facts that a member reports about its host. Raises RemoteError if the signature is not by

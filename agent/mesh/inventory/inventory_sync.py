@@ -122,8 +122,8 @@ class InventorySync:
         age_ms = inventory.card_age_ms(self._swim.local.id) or 0
         return _Greeting(inventory.card, age_ms)
 
-    def _on_greeting(self, member: Member, said: Any) -> None:
-        greeting = _parse(said, _Greeting)
+    def _on_greeting(self, member: Member, payload: Any) -> None:
+        greeting = _parse(payload, _Greeting)
         self._inventory.set_host_card(member, greeting.card, greeting.age_ms)
         if self._ages_asked < AGES_FROM_MEMBERS:
             self._ages_asked += 1
@@ -131,9 +131,9 @@ class InventorySync:
 
     async def _learn_ages(self, elder: Member) -> None:
         with contextlib.suppress(QuarterdeckError):  # includes builds without this method
-            told = _parse(await self._call(elder, "ages", {}, CALL_TIMEOUT_S), _Ages)
+            answer = _parse(await self._call(elder, "ages", {}, CALL_TIMEOUT_S), _Ages)
             now = time.monotonic()
-            for node, state, age_ms in told:
+            for node, state, age_ms in answer:
                 member = self._swim.members.get(node)
                 if member is not None and member.state is state:
                     member.since = min(member.since, now - age_ms / 1000)
@@ -195,12 +195,12 @@ class InventorySync:
 
     async def inventory(self, link: Link, params: Any) -> Any:
         """Takes entries from a member and returns those that it lacks, if it sent its versions."""
-        told = _parse(params, _InventoryMessage)
-        self._merge(told)
-        if told.have is None:
+        message = _parse(params, _InventoryMessage)
+        self._merge(message)
+        if message.have is None:
             return {}
         inventory = self._inventory
-        answer = self._message(inventory.entries_lacking_at(dict(told.have))[:ENTRIES_PER_CALL])
+        answer = self._message(inventory.entries_lacking_at(dict(message.have))[:ENTRIES_PER_CALL])
         answer.have = inventory.stamps()
         return answer
 
@@ -208,20 +208,20 @@ class InventorySync:
         ages = self._inventory.card_age_ms
         return _InventoryMessage(wall_ms(), [(entry.known, ages(entry.id)) for entry in entries])
 
-    def _merge(self, told: _InventoryMessage) -> None:
-        ahead_ms = told.now_ms - wall_ms()
-        for known, card_age_ms in told.entries:
+    def _merge(self, message: _InventoryMessage) -> None:
+        ahead_ms = message.now_ms - wall_ms()
+        for known, card_age_ms in message.entries:
             with contextlib.suppress(RemoteError):
                 self._inventory.merge_entry(known, ahead_ms, card_age_ms)
-        if told.entries:
+        if message.entries:
             self._inventory.prune()
 
     async def close(self) -> None:
         await self._tasks.close()
 
 
-def _parse(said: Any, of: type[Any]) -> Any:
+def _parse(payload: Any, of: type[Any]) -> Any:
     try:
-        return msgspec.convert(said, of)
+        return msgspec.convert(payload, of)
     except msgspec.ValidationError as why:
         raise RemoteError("a member sent an invalid list of machines") from why

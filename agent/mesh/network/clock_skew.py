@@ -29,7 +29,7 @@ class ClockSkew:
         self._on_change = on_change
         self._clocks: dict[int, int] = {}
         """Wall clocks at the boot of this host, so that a change of this host's clock counts at once."""
-        self._told_ms = 0
+        self._reported_ms = 0
 
     def note(self) -> int:
         """Returns the time of this host."""
@@ -49,12 +49,12 @@ class ClockSkew:
         clocks = sorted((own_ms, *self._clocks.values()))
         # the lower one of two middle values: if there are only two nodes, the one ahead is marked
         ahead_ms = own_ms - clocks[(len(clocks) - 1) // 2]
-        if self._told_ms and abs(ahead_ms - self._told_ms) < SAME_MS:
+        if self._reported_ms and abs(ahead_ms - self._reported_ms) < SAME_MS:
             return
-        told_ms = ahead_ms if abs(ahead_ms) >= SKEW_MIN_MS else 0
-        if told_ms != self._told_ms:
-            self._told_ms = told_ms
-            self._on_change(skew_text(told_ms))
+        skew_ms = ahead_ms if abs(ahead_ms) >= SKEW_MIN_MS else 0
+        if skew_ms != self._reported_ms:
+            self._reported_ms = skew_ms
+            self._on_change(skew_text(skew_ms))
 
 
 def skew_text(ahead_ms: int) -> str:

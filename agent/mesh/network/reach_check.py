@@ -95,7 +95,7 @@ async def _check_all(endpoint: Endpoint, addresses: list[str], until: float) -> 
             result, detail = await _check_connected(endpoint, reader, writer, until)
         finally:
             writer.transport.abort()
-        skipped = [f"{other}: {told[1]}" for told, other in failed]
+        skipped = [f"{other}: {outcome[1]}" for outcome, other in failed]
         return (result, "; ".join([*filter(None, [detail]), *skipped]) or None), address
     return failed[0] if failed else (("no_name", "the name has no address"), None)
 

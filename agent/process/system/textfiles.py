@@ -47,8 +47,8 @@ def decode_text(data: bytes, errors: Literal["strict", "replace", "surrogateesca
         text = data.decode(encoding, errors)
     except UnicodeDecodeError as why:
         line = data.count(b"\n", 0, why.start) + 1
-        said = f"a byte that is not {encoding.upper()} ({data[why.start]:#04x})"
-        raise ValueError(f"line {line}: {said}; save the file as UTF-8") from why
+        problem = f"a byte that is not {encoding.upper()} ({data[why.start]:#04x})"
+        raise ValueError(f"line {line}: {problem}; save the file as UTF-8") from why
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

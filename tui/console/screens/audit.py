@@ -36,9 +36,9 @@ class AuditView(FleetAnswersView):
         """Loads the newest records of every mesh and joins them to the ones that are there; loads all if there is a
         gap."""
         names = {row.id: row.name for row in self.app.fleet.rows.values()}
-        told, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
-        held = [record for mesh, record in self._records.items() if mesh in told or mesh in quiet]
-        by = next(iter(told.values())).answered_by if len(told) == 1 else ""
+        answers, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
+        held = [record for mesh, record in self._records.items() if mesh in answers or mesh in quiet]
+        by = next(iter(answers.values())).answered_by if len(answers) == 1 else ""
         return {
             "rows": merge_histories(held),
             "silent": [mesh_source(mesh) for mesh in quiet],

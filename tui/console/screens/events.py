@@ -67,7 +67,7 @@ class EventsView(JumpingTable):
         """The agent that was asked for earlier events."""
         self._request: asyncio.Task[None] | None = None
         self.overheard = RemoteEvents(app.fleet.events)
-        self.poll = FleetPoll(app, self, self.overheard, self.overheard.ask, self._others_told, beats=2)
+        self.poll = FleetPoll(app, self, self.overheard, self.overheard.ask, self._on_remote_events, beats=2)
         self.loads = PastLoads()
         self.rewinding = LoadRewind(app, self.loads, self._loads_came)
 
@@ -184,7 +184,7 @@ class EventsView(JumpingTable):
         self.then.remake()
         self.app.changed()
 
-    def _others_told(self) -> None:
+    def _on_remote_events(self) -> None:
         if self.app.fleet.events.next_key != self._known:
             self._take()
             self.app.changed()
@@ -306,8 +306,8 @@ class EventsView(JumpingTable):
         count = f"{total}" if total == shown else f"{shown} of {total}"
         left.append((f"  {count} event{'s' * (total != 1)}", "text"))
         agent = self.app.session.agent
-        told = "of the whole fleet" if self.overheard.known else f"reported by {agent}"
-        order = self.sort_text() or (f"from events stored by {agent}" if self.scrubbing else told)
+        origin = "of the whole fleet" if self.overheard.known else f"reported by {agent}"
+        order = self.sort_text() or (f"from events stored by {agent}" if self.scrubbing else origin)
         right: Line = [(f"{order} {self.app.glyphs.separator} ", "soft"), *self.following()]
         return justify(left, right, cells)
 

@@ -51,8 +51,8 @@ class FailuresView(FleetAnswersView):
         if known is not None:
             return known
         waits = failure.left_ms(self.app.now()) or 0
-        told = {"name": failure.target, "state": "backing_off" if waits > 0 else "unknown"}
-        return DaemonRow({**failure.data, **told}, failure.received)
+        daemon_fields = {"name": failure.target, "state": "backing_off" if waits > 0 else "unknown"}
+        return DaemonRow({**failure.data, **daemon_fields}, failure.received)
 
     def nothing(self) -> list[Line]:
         key = self.app.key_of

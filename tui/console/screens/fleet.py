@@ -169,13 +169,15 @@ class FleetView(PanedTable):
         locator = self.table.locator
         if self.table.items:
             mesh = app.fleet.directory.rows.get(locator.mesh or "")
-            said: list[Line] = [
+            message: list[Line] = [
                 [("   no node matches ", "text"), (locator.filter_text() or f"@{locator.mesh}", "name")]
             ]
             if mesh is not None and not locator.terms:
                 why = mesh.detail(app.now()) or "its nodes are not known here yet"
-                said = [[(f"   {part}", "text")] for part in wrap(f"{mesh.name}: {why}", app.size.width - 8)]
-            return [*said, [("   Esc", "key"), (" clears the filter", "soft")]]
+                message = [
+                    [(f"   {part}", "text")] for part in wrap(f"{mesh.name}: {why}", app.size.width - 8)
+                ]
+            return [*message, [("   Esc", "key"), (" clears the filter", "soft")]]
         return [[("   this agent has just started and knows no nodes yet", "soft")]]
 
     def row(self) -> NodeRow | None:

@@ -164,9 +164,9 @@ class FleetAnswersView(TableBased):
         # then the end of a long filter.
         now, order = self.app.now(), self.sort_text()
         ordered: Line = [*left, (f"  {order}", "soft")] if order else left
-        for said in (ordered, left):
-            if right := self.model.status_line(now, cells - line_width(said) - 3):
-                return justify(said, [*right, (" ", "text")], cells)
+        for note in (ordered, left):
+            if right := self.model.status_line(now, cells - line_width(note) - 3):
+                return justify(note, [*right, (" ", "text")], cells)
         right = self.model.status_line(now, STANDING_CELLS)
         return [*fit(left, max(0, cells - line_width(right) - 2)), (" ", "text"), *right, (" ", "text")]
 
@@ -191,10 +191,10 @@ class FleetAnswersView(TableBased):
     def _empty(self) -> list[Line]:
         app = self.app
         if self.model.answered_at is None:
-            said = self.model.error or (
+            message = self.model.error or (
                 "asking all nodes…" if app.session.client else "waiting for the first answer of an agent"
             )
-            return [[(f"   {part}", "soft")] for part in wrap(said, app.size.width - 8)]
+            return [[(f"   {part}", "soft")] for part in wrap(message, app.size.width - 8)]
         if self.table.items:
             wanted = self.table.locator.filter_text() or f"@{self.table.locator.mesh}"
             return [

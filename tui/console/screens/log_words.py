@@ -20,19 +20,19 @@ def describe_logs(names: Sequence[str]) -> str:
 def title(names: Sequence[str], locator: Locator, find: str, count: str, right: Line, cells: int) -> Line:
     """Returns the title: the logs, the filter, the text that is searched for, and the number of lines."""
     left: Line = [(" logs", "title")]
-    told: Line = []
+    status: Line = []
     if locator.mesh:
-        told.append((f"  @{locator.mesh}", "accent"))
+        status.append((f"  @{locator.mesh}", "accent"))
     if locator.terms:
-        told.append((f"  {locator.filter_text()}", "accent"))
+        status.append((f"  {locator.filter_text()}", "accent"))
     if find:
-        told.append((f"  find {find}", "accent"))
-    told.append((f"  {count}", "text"))
+        status.append((f"  find {find}", "accent"))
+    status.append((f"  {count}", "text"))
     if names:
-        said = describe_logs(names)
-        room = cells - line_width(told) - line_width(right) - 9
-        left.append((f"  {elide(said, room) if room > 8 else said}", "accent"))
-    return justify([*left, *told], right, cells)
+        description = describe_logs(names)
+        room = cells - line_width(status) - line_width(right) - 9
+        left.append((f"  {elide(description, room) if room > 8 else description}", "accent"))
+    return justify([*left, *status], right, cells)
 
 
 def lines_shown(total: int, shown: int, newest: bool, numbers: tuple[int, int] | None) -> str:

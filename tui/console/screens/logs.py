@@ -464,8 +464,8 @@ class LogsView(JumpingTable):
         lines: list[Line] = [[(" ! ", "hot"), (elide(text, cells - 4), "text")] for text in complaints]
         line: LogLine | None = self.table.current
         if line is not None and not self.wrapped:
-            said = f"{line.source.name}  {line.text}"
-            parts = wrap(said, cells - 2)[: 4 - len(lines)]
+            whole_line = f"{line.source.name}  {line.text}"
+            parts = wrap(whole_line, cells - 2)[: 4 - len(lines)]
             lines += [[(f" {part}", "text")] for part in parts]
         return lines
 

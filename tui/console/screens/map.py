@@ -38,7 +38,7 @@ BELOW = 4
 class ChartView(PageView):
     """The lines of the map, with the selected node highlighted."""
 
-    as_said = False
+    paints_directly = False
 
     def __init__(self, owner: MapView) -> None:
         super().__init__(owner.lines)
@@ -130,9 +130,9 @@ class MapView(ConsoleView):
         if row is None or self.app.size.width >= WIDE or self.app.size.height < 20:
             return []
         cut = self.cuts.get(row.id, ())
-        said = [(f"disconnected from {', '.join(cut)}", "hot")] if cut else []
-        said.append((f"depends on {row.name}: {'; '.join(self._hangs(row)) or 'nothing known'}", "text"))
-        return [[(f" {part}", role)] for text, role in said for part in wrap(text, cells - 2)][:BELOW]
+        warning = [(f"disconnected from {', '.join(cut)}", "hot")] if cut else []
+        warning.append((f"depends on {row.name}: {'; '.join(self._hangs(row)) or 'nothing known'}", "text"))
+        return [[(f" {part}", role)] for text, role in warning for part in wrap(text, cells - 2)][:BELOW]
 
     def moved(self) -> None:
         """Called when another node was selected."""

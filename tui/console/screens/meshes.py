@@ -102,8 +102,8 @@ class MeshesView(PanedTable):
         nodes = sum(int(mesh.total or 0) for mesh in table.items.values())
         left.append((f"  {live} live" if live != total else "", "text"))
         left.append((f"  {nodes} nodes", "text"))
-        said = f"{self.sort_text() or 'trouble first'}, as {self.app.session.agent} sees them "
-        return justify(left, [(said, "soft")], cells)
+        caption = f"{self.sort_text() or 'trouble first'}, as {self.app.session.agent} sees them "
+        return justify(left, [(caption, "soft")], cells)
 
 
 def make(app: QuarterdeckApp) -> ConsoleView:

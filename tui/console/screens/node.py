@@ -56,7 +56,7 @@ class NodeView(ConsoleView):
         self._asked_at = float("-inf")
         self._node = ""
         self._request: asyncio.Task[None] | None = None
-        self._told: dict[str, Any] = {}
+        self._page: dict[str, Any] = {}
         """Services and busiest processes of the host. They are loaded separately, so that the page doesn't wait for
         them."""
         self._looking: asyncio.Task[None] | None = None
@@ -75,7 +75,7 @@ class NodeView(ConsoleView):
         node = self.app.node_id
         if node != self._node:
             self._node, self._doc, self._error, self._asked_at = node, None, "", float("-inf")
-            self._told, self._looked_at = {}, float("-inf")
+            self._page, self._looked_at = {}, float("-inf")
             self._course, self._traced_at = {}, float("-inf")
             for task in (self._looking, self._tracing):
                 if task is not None:
@@ -90,7 +90,7 @@ class NodeView(ConsoleView):
 
     def service(self) -> DaemonRow | None:
         """Returns the daemon, unit or container of the selected row; for a process, the one it belongs to."""
-        return service_sections.service_at({**(self._doc or {}), **self._told}, self.sheet.cursor)
+        return service_sections.service_at({**(self._doc or {}), **self._page}, self.sheet.cursor)
 
     def scope(self) -> str:
         return "node" if self.service() is None else "service"
@@ -148,7 +148,7 @@ class NodeView(ConsoleView):
 
     async def _fetch(self, client: Any, node: str) -> None:
         try:
-            doc = await self._told_of(client, node)
+            doc = await self._ask_page(client, node)
             error = ""
         except QuarterdeckError as why:
             doc, error = None, clean(str(why))
@@ -163,7 +163,7 @@ class NodeView(ConsoleView):
             self._error = error or "invalid answer from the agent"
         self.sheet.remake()
 
-    async def _told_of(self, client: Any, node: str) -> Any:
+    async def _ask_page(self, client: Any, node: str) -> Any:
         """Returns the node's details; those of a missing node come from other nodes."""
         try:
             return await client.node(node)
@@ -188,8 +188,10 @@ class NodeView(ConsoleView):
         )
         if node == self._node:
             keys = ("services", "processes")
-            self._told = {
-                key: told["rows"] for key, told in zip(keys, found, strict=True) if isinstance(told, dict)
+            self._page = {
+                key: answer["rows"]
+                for key, answer in zip(keys, found, strict=True)
+                if isinstance(answer, dict)
             }
             self.sheet.remake()
 
@@ -198,8 +200,8 @@ class NodeView(ConsoleView):
         over, hours = SPANS[self.span]
         now_ms = int(self.app.wall_ms())
         try:
-            told = await client.history(node, now_ms - hours * 3_600_000, now_ms, now_ms, STEPS)
-            course = told.get("course")
+            answer = await client.history(node, now_ms - hours * 3_600_000, now_ms, now_ms, STEPS)
+            course = answer.get("course")
         except Exception:  # an agent of an earlier build, or a node that has recorded nothing yet
             course = None
         if node == self._node:
@@ -231,7 +233,7 @@ class NodeView(ConsoleView):
         app = self.app
         now = app.now()
         age = None if self._doc is None else (now - self._doc_at) * 1000
-        doc = None if self._doc is None else {**self._doc, **self._told, **self._course}
+        doc = None if self._doc is None else {**self._doc, **self._page, **self._course}
         return node_page.node_page(
             self.row(),
             doc,

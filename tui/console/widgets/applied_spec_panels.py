@@ -87,8 +87,8 @@ class AppliedSpecPanel(Dialog):
     def body(self, cells: int) -> list[Line]:
         if self._whole:
             return self._text
-        said: list[Line] = [[(part, "name")] for part in wrap(self._summary, cells)]
-        return [*said, [], *(self._changes or [[("the same text as the spec before", "soft")]])]
+        summary_lines: list[Line] = [[(part, "name")] for part in wrap(self._summary, cells)]
+        return [*summary_lines, [], *(self._changes or [[("the same text as the spec before", "soft")]])]
 
     def foot(self, cells: int) -> list[Line]:
         other = ("t", "what changed" if self._whole else "whole text")

@@ -60,8 +60,8 @@ class ColumnList(Dialog):
             ("Esc", "cancel"),
         ]
         line: Line = []
-        for key, said in keys:
-            line += [(key, "key"), (f" {said}   ", "text")]
+        for key, label in keys:
+            line += [(key, "key"), (f" {label}   ", "text")]
         return [[], line]
 
     def key(self, key: str, character: str | None) -> bool:

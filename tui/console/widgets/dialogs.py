@@ -36,19 +36,21 @@ def _paragraph(text: str, cells: int, role: str = "text", lead: str = "") -> lis
     return [[(lead if not at else " " * width(lead), role), (part, role)] for at, part in enumerate(parts)]
 
 
-def _targets(told: Sequence[tuple[str, str]], cells: int) -> list[Line]:
+def _targets(target_notes: Sequence[tuple[str, str]], cells: int) -> list[Line]:
     """Returns a line for each target, LISTED at most: outcomes that few targets share come first."""
-    if len(told) > MANY:
-        often = Counter(effect for _, effect in told)
-        told = sorted(told, key=lambda line: often[line[1]])
-    longest = max((width(name) for name, _ in told[:LISTED]), default=0)
+    if len(target_notes) > MANY:
+        often = Counter(effect for _, effect in target_notes)
+        target_notes = sorted(target_notes, key=lambda line: often[line[1]])
+    longest = max((width(name) for name, _ in target_notes[:LISTED]), default=0)
     name_cells = min(longest, max(12, cells // 2 - 2))
     lines: list[Line] = []
-    for name, effect in told[:LISTED]:
+    for name, effect in target_notes[:LISTED]:
         parts = wrap(effect, max(10, cells - name_cells - 2))
         lines.append([(pad(elide(name, name_cells), name_cells), "name"), ("  ", "text"), (parts[0], "text")])
         lines += [[(" " * (name_cells + 2), "text"), (part, "text")] for part in parts[1:]]
-    return lines + ([[(f"and {len(told) - LISTED} more", "soft")]] if len(told) > LISTED else [])
+    return lines + (
+        [[(f"and {len(target_notes) - LISTED} more", "soft")]] if len(target_notes) > LISTED else []
+    )
 
 
 class Confirm(Dialog):
@@ -83,24 +85,24 @@ class Confirm(Dialog):
         """Returns warnings, effects, and how old the data is; then each target, those that differ first."""
         if time.monotonic() - self._asked_at >= FORECAST_EVERY_S:
             self.forecast, self._asked_at = self._ask(), time.monotonic()
-        told = self.forecast
-        self.title = told.title
+        blast = self.forecast
+        self.title = blast.title
         lines: list[Line] = []
-        for warning in told.warnings:
+        for warning in blast.warnings:
             lines += _paragraph(warning, cells, "hot", "! ")
         if self._hidden:
             lines += _paragraph(
                 f"{self._hidden} of these are marked but hidden by the filter", cells, "hot", "! "
             )
-        lines += _paragraph(told.summary, cells) if told.summary else []
-        lines += _paragraph(told.order_text, cells) if told.order_text else []
-        said = f"Reached: {told.path_text}. " if told.path_text else ""
-        said += age_text(told.data_age_ms)
+        lines += _paragraph(blast.summary, cells) if blast.summary else []
+        lines += _paragraph(blast.order_text, cells) if blast.order_text else []
+        route = f"Reached: {blast.path_text}. " if blast.path_text else ""
+        route += age_text(blast.data_age_ms)
         if self._signer:
-            said += f" Signed as {self._signer}."
-        sure = _paragraph(said, cells, "soft")
-        each = _targets(told.lines, cells)
-        return [*lines, *each, *sure] if told.count == 1 else [*lines, *sure, [], *each]
+            route += f" Signed as {self._signer}."
+        sure = _paragraph(route, cells, "soft")
+        each = _targets(blast.lines, cells)
+        return [*lines, *each, *sure] if blast.count == 1 else [*lines, *sure, [], *each]
 
     @property
     def _fields(self) -> list[LineEdit]:
@@ -252,7 +254,7 @@ class Help(Dialog):
             return [[], [("/", "key"), *self.typed.spans(cells - 2)]]
         scroll = "Up Down PgDn" if self._ascii else "↑↓ PgDn"
         keys = ((scroll, " scroll  "), ("/", " searches  "), ("Esc", " closes"))
-        return [[part for key, said in keys for part in ((key, "key"), (said, "soft"))]]
+        return [[part for key, label in keys for part in ((key, "key"), (label, "soft"))]]
 
     def key(self, key: str, character: str | None) -> bool:
         """Types into the search that `/` begins. Escape ends the search first, and then closes the panel."""
@@ -399,7 +401,7 @@ class Pick(Dialog):
         keys = (("Space", " select   "), ("*", " all   "), ("Enter", f" continue with {len(self.taken)}   "))
         return [
             *lines,
-            [p for key, said in keys for p in ((key, "key"), (said, "text"))]
+            [p for key, label in keys for p in ((key, "key"), (label, "text"))]
             + [("Esc", "key"), (" cancel", "text")],
         ]
 

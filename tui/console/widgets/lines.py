@@ -24,7 +24,7 @@ def paint(line: Line, cells: int, theme: Theme, ground: str) -> Strip:
 class Themed(Widget):
     """A widget that draws styled text in the application's theme."""
 
-    as_said = True
+    paints_directly = True
     """True if the lines look exactly as their styles say."""
 
     @property
@@ -33,7 +33,7 @@ class Themed(Widget):
 
     def redraw(self, lines: Iterable[tuple[int, Line, Line, str]], cells: int) -> None:
         """Draws changed lines: (y, old content, new content, background)."""
-        pen: DirectPaint | None = getattr(self.app, "pen", None) if self.as_said else None
+        pen: DirectPaint | None = getattr(self.app, "pen", None) if self.paints_directly else None
         place = pen.place(self) if pen is not None else None
         for y, old, new, ground in lines:
             x, part = changed_part(old, new, cells)

@@ -112,7 +112,7 @@ class Panel(Themed, can_focus=False, inherit_bindings=False):
         room = self._room(high)
         if y == 0 or y == high - 1:
             left, right = (top_left, top_right) if y == 0 else (low_left, low_right)
-            said = (
+            position = (
                 f" {head(self.dialog.title, cells - 8)} "
                 if y == 0 and self.dialog and self.dialog.title
                 else ""
@@ -120,10 +120,10 @@ class Panel(Themed, can_focus=False, inherit_bindings=False):
             more = ""
             if y == high - 1 and len(self._body) > room:
                 more = f" {self.scroll + 1}-{min(len(self._body), self.scroll + room)} of {len(self._body)} "
-            fill = max(0, cells - 3 - width(said) - len(more))
+            fill = max(0, cells - 3 - width(position) - len(more))
             parts = [
                 (left + rule, "frame"),
-                (said, "title"),
+                (position, "title"),
                 (rule * fill, "frame"),
                 (more, "soft"),
                 (right, "frame"),

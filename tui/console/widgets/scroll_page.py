@@ -76,7 +76,7 @@ class PageView(Sheet, can_focus=False, inherit_bindings=False):
 class RowsView(PageView):
     """A page with rows that can be selected."""
 
-    as_said = False
+    paints_directly = False
     cursor: str | None = None
     """The key of the selected row."""
 

@@ -82,10 +82,10 @@ class SearchPanel(Dialog):
         if self._search.error:
             return [[(part, "error")] for part in wrap(self._search.error, cells)]
         if self._search.text:
-            said = "searching…" if self._search.results.waiting != 0 else "nothing found"
-            return [[(said, "soft")]]
-        said = "Finds a text in events, failures, commands, alerts, services, logs and specs of all nodes."
-        return [[(part, "soft")] for part in wrap(said, cells)]
+            message = "searching…" if self._search.results.waiting != 0 else "nothing found"
+            return [[(message, "soft")]]
+        message = "Finds a text in events, failures, commands, alerts, services, logs and specs of all nodes."
+        return [[(part, "soft")] for part in wrap(message, cells)]
 
     def foot(self, cells: int) -> list[Line]:
         results = self._search.results
@@ -104,8 +104,8 @@ class SearchPanel(Dialog):
             lines.append([("! ", "hot"), (shorten(clean(notes[0]) + more, cells - 2), "text")])
         lines.append([("> ", "key"), *self.typed.spans(cells - 2)])
         new = self.typed.text.strip() != self._search.text or not results.rows
-        said = " searches   " if new else " goes there   "
-        keys: Line = [("Enter", "key"), (said, "soft"), ("Esc", "key"), (" closes   ", "soft")]
+        label = " searches   " if new else " goes there   "
+        keys: Line = [("Enter", "key"), (label, "soft"), ("Esc", "key"), (" closes   ", "soft")]
         count = f"{len(results.rows)}{' newest' if results.more else ''} found" if self._search.text else ""
         if results.waiting:
             count += f", {results.waiting} answers missing"

@@ -49,8 +49,8 @@ class SpawnDialog(Dialog):
             ("Esc", " cancel"),
         )
         line: Line = []
-        for key, said in keys:
-            line += [(key, "key"), (said, "text")]
+        for key, label in keys:
+            line += [(key, "key"), (label, "text")]
         return [*lines, line]
 
     def key(self, key: str, character: str | None) -> bool:

@@ -56,7 +56,7 @@ class SpecChange(Dialog):
     def __init__(
         self,
         title: str,
-        said: Sequence[str],
+        forecast: Sequence[str],
         text: Sequence[Line],
         ending: StoppedDaemons,
         signer: str,
@@ -65,14 +65,14 @@ class SpecChange(Dialog):
     ) -> None:
         """`edit` returns to the draft that has this text, if there is one."""
         self.title = title
-        self._said, self._text, self._ending, self._signer = said, text, ending, signer
+        self._forecast, self._text, self._ending, self._signer = forecast, text, ending, signer
         self._send, self._edit = send, edit
         self.count = LineEdit()
         self.error = ""
 
     def body(self, cells: int) -> list[Line]:
         lines: list[Line] = [[("! ", "hot"), (self._ending.text, "hot")]] if self._ending.text else []
-        lines += forecast_lines(self._said, cells)
+        lines += forecast_lines(self._forecast, cells)
         return [*lines, [], [("the text", "title")], *self._text]
 
     def foot(self, cells: int) -> list[Line]:

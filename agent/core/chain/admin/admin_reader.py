@@ -109,10 +109,10 @@ class VerifiedRecords:
         self._upto: dict[bytes, int] = {}
         self._unverified: dict[bytes, list[Span]] = {}
         try:
-            told = msgspec.msgpack.decode(kept or b"\x90", type=list[tuple[bytes, int, list[Span]]])
+            writers = msgspec.msgpack.decode(kept or b"\x90", type=list[tuple[bytes, int, list[Span]]])
         except msgspec.MsgspecError:
             return
-        for writer, upto, doubts in told:
+        for writer, upto, doubts in writers:
             self._upto[writer], self._unverified[writer] = upto, doubts
 
     def packed(self) -> bytes:

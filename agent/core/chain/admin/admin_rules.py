@@ -302,12 +302,12 @@ def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     if event.verb == "order":
         return _end_order(state, event)
     node = id_text(event.position.node)
-    said, reason = event.fields.get("state"), event.fields.get("reason")
-    if event.verb != "maintenance" or said not in MAINTENANCE_STATES:
+    outcome, reason = event.fields.get("state"), event.fields.get("reason")
+    if event.verb != "maintenance" or outcome not in MAINTENANCE_STATES:
         raise VoidRecord("malformed: not a valid record of a node about itself")
     state.nodes[node] = msgspec.structs.replace(
         state.nodes.get(node, Desired()),
-        maintenance_state=said,
+        maintenance_state=outcome,
         maintenance_reason=reason[:256] if isinstance(reason, str) else None,
         changed=event.position,
     )

@@ -124,10 +124,10 @@ class AuditReader:
                     await asyncio.sleep(0)
             self._local_read = max(after, last)
             listed = self._local_index.entries()[-most:]
-        answer = await self.page(listed, 0, shown, told=self._local_index.outcome, with_bytes=with_bytes)
+        answer = await self.page(listed, 0, shown, outcomes=self._local_index.outcome, with_bytes=with_bytes)
         return list(answer["rows"])
 
-    def _row(self, entry: AuditEntry, told: OutcomeLookup) -> Row | None:
+    def _row(self, entry: AuditEntry, outcomes: OutcomeLookup) -> Row | None:
         """Returns a row from its record, or None if that was deleted."""
         if entry.chain == ADMIN:
             writer = self._admin.reader.writer_of(entry.node)
@@ -135,7 +135,7 @@ class AuditReader:
             event = self._admin.reader.event(stored) if stored is not None else None
             if event is None:
                 return None
-            row = row_of_event(event, entry.verdict, told)
+            row = row_of_event(event, entry.verdict, outcomes)
             if (
                 entry.verdict is None
                 and (other := self._admin.fold.state.unseen.get(entry.op_id)) is not None
@@ -146,7 +146,7 @@ class AuditReader:
                 )
             return row
         record = next(self._journal_records(entry.chain, entry.node, entry.number, entry.number), None)
-        return row_of_record(entry.node, record, told) if record is not None else None
+        return row_of_record(entry.node, record, outcomes) if record is not None else None
 
     async def page(
         self,
@@ -154,7 +154,7 @@ class AuditReader:
         offset: int,
         shown: Callable[[Row], Row],
         *,
-        told: OutcomeLookup | None = None,
+        outcomes: OutcomeLookup | None = None,
         with_bytes: bool = False,
         most_bytes: int = PAGE_BYTES,
     ) -> dict[str, Any]:
@@ -165,7 +165,7 @@ class AuditReader:
         size, at = 0, max(0, offset)
         while at < len(listed):
             each = listed[at]
-            row = self._row(each, told or self._index.outcome) if isinstance(each, AuditEntry) else each
+            row = self._row(each, outcomes or self._index.outcome) if isinstance(each, AuditEntry) else each
             row = shown(row if with_bytes else without_bytes(row)) if row is not None else None
             size += len(msgspec.msgpack.encode(row))
             if size > most_bytes and found:

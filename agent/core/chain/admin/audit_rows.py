@@ -50,7 +50,7 @@ CACHED_SIGNERS_MAX = 8192
 _signer_cache: dict[bytes, str | None] = {}
 """Fingerprint of the signing key by hash of message and signature; None if the signature is invalid."""
 _SHARED_OUTCOMES: dict[Outcome, Outcome] = {
-    (said, None): (said, None) for said in ("done", "accepted", "refused")
+    (word, None): (word, None) for word in ("done", "accepted", "refused")
 }
 
 
@@ -163,11 +163,11 @@ def position_json(position: Position | None) -> list[Any] | None:
 # --- rows of records
 
 
-def row_of_event(event: AdminEvent, verdict: str | None, told: OutcomeLookup) -> Row:
+def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup) -> Row:
     """Returns the row of an admin chain record."""
     target = event.targets[0] if event.targets else None
     by = int(target, 16) if target is not None else -1
-    result, reason = told(by, event.op_id or "")
+    result, reason = outcomes(by, event.op_id or "")
     if verdict is not None:
         result, reason = "void", verdict
     elif event.kind == OWN:
@@ -193,7 +193,7 @@ def row_of_event(event: AdminEvent, verdict: str | None, told: OutcomeLookup) ->
     }
 
 
-def row_of_record(node: int, record: Record, told: OutcomeLookup) -> Row:
+def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
     """Returns the row of a journal record: an op that the node accepted or refused."""
     body = record.body or {}
     row: Row = {
@@ -216,7 +216,7 @@ def row_of_record(node: int, record: Record, told: OutcomeLookup) -> Row:
             row["reason"] += f"; command: {command}"
         return row
     row["message"], row["signature"] = _signed_bytes(body)
-    row["result"], reason = told(node, row["op_id"] or "")
+    row["result"], reason = outcomes(node, row["op_id"] or "")
     row["reason"] = ": ".join(filter(None, (_text(body.get("command")), reason))) or None
     signer = _signer_fingerprint(row["message"], row["signature"])
     row["verified"] = signer is not None
@@ -255,8 +255,8 @@ def _signer_fingerprint(message: bytes | None, signature: str | None) -> str | N
 
 
 def _outcome(result: Any, reason: Any) -> Outcome:
-    said = (_text(result), _text(reason))
-    return _SHARED_OUTCOMES.get(said, said)
+    result_and_reason = (_text(result), _text(reason))
+    return _SHARED_OUTCOMES.get(result_and_reason, result_and_reason)
 
 
 def _text(value: Any) -> str | None:

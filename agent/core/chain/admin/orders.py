@@ -67,5 +67,5 @@ def with_end(orders: Orders, op_id: str, ended: Ended, reason: Any = None) -> di
     order = orders.get(op_id)
     if order is None or order.ended is not None:
         return None
-    said = reason[:REASON_CHARS] if isinstance(reason, str) else None
-    return {**orders, op_id: replace(order, ended=ended, reason=said)}
+    short_reason = reason[:REASON_CHARS] if isinstance(reason, str) else None
+    return {**orders, op_id: replace(order, ended=ended, reason=short_reason)}

@@ -158,11 +158,11 @@ class JournalLog:
 
     def newest_of(self, kinds: Sequence[str], count: int) -> list[Record]:
         """Returns the newest `count` committed records of these kinds, oldest first, however far back they are."""
-        told = " OR ".join("instr(blob, ?)" for _ in kinds)
+        condition = " OR ".join("instr(blob, ?)" for _ in kinds)
         found = []
         with contextlib.suppress(sqlite3.Error):
             rows = self._db.execute(
-                f"SELECT blob FROM records WHERE {told} ORDER BY id DESC LIMIT ?",
+                f"SELECT blob FROM records WHERE {condition} ORDER BY id DESC LIMIT ?",
                 (*(kind.encode() for kind in kinds), count),
             ).fetchall()
             for (blob,) in reversed(rows):

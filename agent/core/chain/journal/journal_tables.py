@@ -182,8 +182,8 @@ def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
     strays = db.execute("SELECT id FROM records WHERE id <= ? LIMIT 1000", (base.id,)).fetchall()
     damage += [Damage(number, "before the beginning of the chain", number) for (number,) in strays]
     for blob in (blob for _, blob, _ in rows if isinstance(blob, bytes) and blob and not is_readable(blob)):
-        if (said := f"journal: {UnsupportedVersion(blob[0])}") not in notes:
-            notes.append(said)
+        if (note := f"journal: {UnsupportedVersion(blob[0])}") not in notes:
+            notes.append(note)
     bad = {d.seq for d in damage}
     good = [row for row in rows if row[0] not in bad]
     newest = Link(good[-1][0], _row_hash(good[-1][1])) if good else base
@@ -206,15 +206,15 @@ def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: Link
     for number, blob, sig in rows:
         next_one = at is None or number == at + 1
         try:
-            digest, said = _check_row(number, blob, sig, pub, link if next_one else None)
+            digest, problem = _check_row(number, blob, sig, pub, link if next_one else None)
         except RemoteError as why:
             damage.append(Damage(number, str(why), number))
             explained.append((number, number))
             link = None
             at = number if next_one else at
             continue
-        if said is not None:
-            explained.append(said)
+        if problem is not None:
+            explained.append(problem)
         if at is not None and not next_one:
             missing_spans.append((at + 1, number - 1))
         at, link = number, Link(number, digest)

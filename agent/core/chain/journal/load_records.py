@@ -46,14 +46,14 @@ def samples(
 ) -> Iterator[Sample | None]:
     """Yields the samples from `from_ms` to `to_ms`, oldest first, at most `most` of them, from the records
     after `base` up to `head`. It yields None in between, where a caller that must not block for long can pause."""
-    told = 0
+    present = 0
     for record in records(source, chain, writer, base, head, from_ms, to_ms):
         if record is None:
             yield None
         elif record.kind == VITALS_KIND:
-            if told == most:
+            if present == most:
                 return
-            told += 1
+            present += 1
             yield sample_of(record)
 
 

@@ -248,8 +248,8 @@ class LoadSpread:
 
     def course(self, shift_ms: int = 0) -> LoadCurve:
         """Returns the result. `shift_ms` is how far the clock of the requester is behind that of the node."""
-        told = [pile.values() for pile in self._piles]
-        columns = ([values[at] for values in told] for at in range(_VALUES_PER_SLOT))
+        pile_values = [pile.values() for pile in self._piles]
+        columns = ([values[at] for values in pile_values] for at in range(_VALUES_PER_SLOT))
         return LoadCurve(self._from_ms - shift_ms, self._to_ms - shift_ms, *columns)
 
 

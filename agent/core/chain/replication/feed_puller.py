@@ -111,16 +111,16 @@ class FeedPuller:
         cut = [run.start.id for run in runs if run.cut and run.writer == writer]
         if not cut or chain == ADMIN or chain.startswith(NODE_CHAIN):
             return
-        told = self._cut_at_members.setdefault((chain, writer), {})
-        told[member.id] = max(cut)
+        cuts = self._cut_at_members.setdefault((chain, writer), {})
+        cuts[member.id] = max(cut)
         keepers = [keeper.id for keeper in self._holders(chain)]
-        if chain in (ALERTS, JOBS) or all(keeper in told for keeper in keepers):
+        if chain in (ALERTS, JOBS) or all(keeper in cuts for keeper in keepers):
             heard = [member.id] if chain in (ALERTS, JOBS) else [*keepers, member.id]
-            self._store.give_up(chain, writer, min(told[keeper] for keeper in heard))
+            self._store.give_up(chain, writer, min(cuts[keeper] for keeper in heard))
 
     def forget(self, chain: str) -> None:
         """Forgets what members have deleted of a chain that this node gives up."""
-        self._cut_at_members = {key: told for key, told in self._cut_at_members.items() if key[0] != chain}
+        self._cut_at_members = {key: cuts for key, cuts in self._cut_at_members.items() if key[0] != chain}
 
 
 def parse_answer(chain: str, answer: Any, key: str, kind: type[T]) -> T:

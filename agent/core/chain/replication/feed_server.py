@@ -204,7 +204,9 @@ class FeedServer:
             "records": sum(each["records"] for each in listed),
             "bytes": sum(feed.bytes for feed in feeds) if not self._is_own(chain) else None,
             "missing": sum(each["missing"] for each in listed),
-            "unsupported": [said for (name, _), said in self.store.unsupported.items() if name == chain],
+            "unsupported": [
+                problem for (name, _), problem in self.store.unsupported.items() if name == chain
+            ],
             "feeds": listed,
         }
 

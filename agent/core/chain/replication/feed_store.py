@@ -405,8 +405,8 @@ class FeedStore(FeedReader):
         who = f"chain {chain}, records of {id_text(feed.node)}"
         if weighed.unsupported is not None:
             taken.trouble.append(self._note_unsupported(feed, weighed.unsupported))
-        elif weighed.rows and (said := self.unsupported.pop((chain, feed.writer), None)) in self.problems:
-            self.problems.remove(said or "")
+        elif weighed.rows and (problem := self.unsupported.pop((chain, feed.writer), None)) in self.problems:
+            self.problems.remove(problem or "")
         if weighed.error is not None:
             taken.trouble.append(f"{who}: {weighed.error}")
             self.counters["record_refused"] += 1
@@ -427,12 +427,12 @@ class FeedStore(FeedReader):
                 self._quarantine(feed.chain, feed.writer, number, str(why))
 
     def _note_unsupported(self, feed: Feed, why: UnsupportedVersion) -> str:
-        said = f"chain {feed.chain}, records of {id_text(feed.node)}: {why}"
-        if self.unsupported.get((feed.chain, feed.writer)) != said:
-            self.unsupported[(feed.chain, feed.writer)] = said
-            self.problems.append(said)
+        problem = f"chain {feed.chain}, records of {id_text(feed.node)}: {why}"
+        if self.unsupported.get((feed.chain, feed.writer)) != problem:
+            self.unsupported[(feed.chain, feed.writer)] = problem
+            self.problems.append(problem)
         self.counters["unsupported_version"] += 1
-        return said
+        return problem
 
     def _quarantine(self, chain: str, writer: bytes, number: int, reason: str) -> None:
         feed = self._feed(chain, writer)
@@ -479,7 +479,7 @@ class FeedStore(FeedReader):
             self._put_feed(msgspec.structs.replace(feed, base=after, head=after))
 
     def _scrub(self, records: int, share: float) -> list[str]:
-        said = len(self.problems)
+        known_problems = len(self.problems)
         records = max(
             records, ceil(share * sum(feed.head.id - feed.base.id for feed in self._feeds.values()))
         )
@@ -497,7 +497,7 @@ class FeedStore(FeedReader):
             pages = [row[0] for row in self._file.db.execute("PRAGMA quick_check(5)").fetchall()]
             if pages != ["ok"]:
                 raise _FileDamaged(f"SQLite: {'; '.join(str(p).strip() for p in pages)}"[:500])
-        return self.problems[said:]
+        return self.problems[known_problems:]
 
     # -- opening and damage
 

@@ -31,9 +31,9 @@ class JournalFeed:
     def missing(self) -> list[Span]:
         """Returns the numbers that the journal lost. They are searched again only after new damage, or while
         some are missing."""
-        said = len(self._journal.problems)
-        if self._missing or self._problems_seen != said:
-            self._problems_seen = said
+        known_problems = len(self._journal.problems)
+        if self._missing or self._problems_seen != known_problems:
+            self._problems_seen = known_problems
             self._missing = self._journal.missing()
         return self._missing
 

@@ -103,7 +103,7 @@ class Replicator(FeedServer):
         self._pushing: dict[tuple[int, str], asyncio.Task[None]] = {}
         self._syncing: dict[tuple[int, str], asyncio.Task[Any]] = {}
         self._present: set[int] = set()
-        self._journal_told: tuple[Link, list[int]] | None = None
+        self._last_announced: tuple[Link, list[int]] | None = None
         self._journal_holders: list[Peer] | None = None
         """Holders of the journal. None: members came or left, so they must be computed again."""
         self._was_away = False
@@ -146,11 +146,11 @@ class Replicator(FeedServer):
             async with asyncio.timeout(timeout_s):
                 await confirmed
         except TimeoutError:
-            said = (
+            problem = (
                 f"none of {len(others)} other node{'s' * (len(others) != 1)} confirmed it within "
                 f"{timeout_s:g} s"
             )
-            return Committed(link, stamp, "local", (), said)
+            return Committed(link, stamp, "local", (), problem)
         finally:
             self._waiting = [each for each in self._waiting if each[2] is not confirmed]
         return Committed(link, stamp, "replicated", tuple(sorted(self.confirmed_by(chain, link.id))))
@@ -455,9 +455,9 @@ class Replicator(FeedServer):
         if self._journal_holders is None:
             self._journal_holders = self.holders(self._journal.chain)
         holders = self._journal_holders
-        told = (self._journal.head_of("", self.store.pub), [holder.id for holder in holders])
-        if holders and told != self._journal_told:
-            self._journal_told = told
+        announcement = (self._journal.head_of("", self.store.pub), [holder.id for holder in holders])
+        if holders and announcement != self._last_announced:
+            self._last_announced = announcement
             for holder in holders:
                 self._push_soon(holder, self._journal.chain)
 
