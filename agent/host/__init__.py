@@ -1,1 +1,1 @@
-"""What the agent reads from its host: load, disks, services, containers and changes."""
+"""Readers of this host: load, disks, services, containers and changes."""

@@ -50,7 +50,7 @@ async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
 
 
 def _look_after_disk(parts: Parts) -> None:
-    """Fills the reserve up. A node that started read-only starts anew once it can write; its daemons run on."""
+    """Fills the reserve up. A node that started read-only restarts once it can write; its daemons run on."""
     place = parts.base.context.place
     if place.is_writable_again():
         parts.base.life.request_stop("update")

@@ -22,7 +22,7 @@ P = ParamSpec("P")
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 300.0
 HEALTHY_S = 900.0
-"""Time without a failure after which the pauses begin anew. It is longer than the round of any part."""
+"""Time without a failure after which the pause is the shortest again. It is longer than the round of any part."""
 CAUSE_MAX = 500
 PEER_ERRORS = (QuarterdeckError, ConnectionError, TimeoutError)
 """Errors of an exchange with a node that is gone or says no. They are no failure of this node."""

@@ -95,7 +95,7 @@ class ChangeTracker:
                 await asyncio.to_thread(self._watch.save)
 
     async def _look(self, work: Callable[[], T]) -> T:
-        """Returns the result of a look at the host's files. PathHangs; the next check begins anew then."""
+        """Returns the result of a look at the host's files. PathHangs; the next check then starts over."""
         try:
             return await call_on_path("a watched folder", work, limit_s=LOOK_LIMIT_S)
         except PathHangs:
