@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import socket
@@ -54,11 +55,12 @@ def is_stopped(entry: RunEntry) -> bool:
 
 def hanging_text(entry: RunEntry) -> str:
     """Returns the error text for a node that hangs, with the command that helps."""
-    command = f"qd spawn --mesh {entry.mesh} --name {entry.name}"
-    return (
-        f"{entry.name}: its process {entry.pid} hangs: it runs, but doesn't answer; "
-        f"`{command}` ends it and starts it again"
-    )
+    cure = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` ends it and starts it again"
+    with contextlib.suppress(psutil.Error):
+        process = psutil.Process(entry.pid)
+        if _is_managed(process, process.environ()):
+            cure = f"`kill -9 {entry.pid}` ends it, and its service starts it again"
+    return f"{entry.name}: its process {entry.pid} hangs: it runs, but doesn't answer; {cure}"
 
 
 def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:

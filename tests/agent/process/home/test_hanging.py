@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from agent.process.home import RunEntry
-from agent.process.home.hanging import end_and_start, hangs
+from agent.process.home.hanging import end_and_start, hanging_text, hangs
 from discovery.errors import LocalError
 
 
@@ -52,3 +52,12 @@ def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
             assert stopped.poll() is None
         finally:
             stopped.kill()
+
+
+@pytest.mark.parametrize(("env", "cure"), [({"NOTIFY_SOCKET": "/run/x"}, "`kill -9 "), ({}, "`qd spawn ")])
+def test_cure_for_an_agent_depends_on_who_starts_it(env: dict[str, str], cure: str) -> None:
+    with subprocess.Popen(["/bin/cat"], env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cat:
+        cat.stdin.write(b"started\n")
+        cat.stdin.flush()
+        cat.stdout.readline()
+        assert cure in hanging_text(entry(psutil.Process(cat.pid), 1))
