@@ -163,3 +163,17 @@ def test_mount_that_hangs_fails_only_what_uses_it(tmp_path: Path) -> None:
 
         agent.signal(signal.SIGTERM)
         assert agent.wait_exit() == 0
+
+
+@needs(root=True)
+def test_mount_that_hangs_in_a_watched_folder_holds_up_no_other_change(tmp_path: Path) -> None:
+    units = tmp_path / "user/.config/systemd/user"
+    (units / "share").mkdir(parents=True)
+    with Fleet(tmp_path / "home", HOME=str(tmp_path / "user")) as fleet:
+        start_watched(fleet, tmp_path / "notes", "--hang", str(units / "share"))
+        (units / "backup.service").write_text("[Service]\n")
+        wait_for(
+            lambda: any("backup.service" in row["subject"] for row in fleet.qd_json("changes")),
+            "the new unit is listed",
+            60,
+        )

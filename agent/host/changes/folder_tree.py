@@ -9,7 +9,7 @@ import os
 import pwd
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -20,6 +20,7 @@ from agent.host.changes.files import FileState, compare_folder, is_listed
 from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
+from agent.process.system.mounts import read_mounts
 from agent.process.system.path_calls import visit
 
 FOLDERS_MAX = 5_000
@@ -85,16 +86,19 @@ class FolderTree:
         )
         if changed is None:
             self._listed_at, self._is_watched = time.monotonic(), True
-        seen = set[str]()
+        seen, shares = set[str](), self._shares()
         while waiting:
             folder = waiting.pop()
             key = stored_path(folder)
             if folder in seen or (key not in known and len(known) >= FOLDERS_MAX):
                 continue
             seen.add(folder)
+            if any(f"{folder}/".startswith(f"{share}/") for share in shares):
+                known.pop(key, None)
+                continue
             visit(folder)
             watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
-            listing = _list_folder(folder)
+            listing = _list_folder(folder, shares)
             if changed is not None:
                 waiting += [each for each in _folders_in(folder, known) if each not in listing.folders]
             if not listing.exists:
@@ -107,6 +111,12 @@ class FolderTree:
             if before != known[key]:
                 yield from _compare(folder, before, listing)
         self._missing = [root for root in self._roots if stored_path(root) not in known]
+
+    def _shares(self) -> set[str]:
+        """Returns the network and FUSE mounts below the roots. They are left out, because one that hangs would hold up all
+        other changes."""
+        inside = tuple(f"{root}/" for root in self._roots)
+        return {mount.path for mount in read_mounts() if mount.has_server and mount.path.startswith(inside)}
 
 
 def _visited(folder: str) -> str:
@@ -139,8 +149,8 @@ def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
     )
 
 
-def _list_folder(folder: str) -> Listing:
-    """Returns the content of a folder. It doesn't exist if it can't be read."""
+def _list_folder(folder: str, left_out: Container[str]) -> Listing:
+    """Returns the content of a folder, without the paths `left_out`. It doesn't exist if it can't be read."""
     files: dict[str, FileState] = {}
     changed: dict[str, int] = {}
     folders = []
@@ -150,6 +160,8 @@ def _list_folder(folder: str) -> Listing:
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
     for entry in entries:
+        if entry.path in left_out:
+            continue
         with contextlib.suppress(OSError):
             status = entry.stat(follow_symlinks=False)
             if stat.S_ISDIR(status.st_mode):

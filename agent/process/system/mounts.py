@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 MOUNTS = Path("/proc/self/mountinfo")
 FILE_SYSTEMS = Path("/proc/filesystems")
+SERVED_KINDS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "9p", "fuse", "autofs")
 _ESCAPED = re.compile(rb"\\([0-3][0-7]{2})")
 
 
@@ -19,6 +20,11 @@ class Mount(NamedTuple):
     path: str
     kind: str
     source: str
+
+    @property
+    def has_server(self) -> bool:
+        """True if another machine or process serves it. It hangs as a whole when that server does."""
+        return self.kind.startswith(SERVED_KINDS)
 
 
 def read_mounts(table: Path = MOUNTS) -> list[Mount]:

@@ -27,8 +27,6 @@ T = TypeVar("T")
 
 ANSWER_LIMIT_S = 5.0
 """Time after which a path counts as hanging, unless the call may take longer."""
-SERVED_TYPES = ("nfs", "cifs", "smb", "ceph", "glusterfs", "9p", "fuse", "autofs")
-"""Beginnings of the types of file systems that hang as a whole when their server does."""
 
 
 class PathHangs(OSError):
@@ -153,11 +151,11 @@ def _refuse_hanging(path: str) -> None:
     hanging = [call.path for thread, call in _calls.copy().items() if call.hangs_from <= now and thread != me]
     if not hanging:
         return
-    types = {Path(each.path): each.kind for each in read_mounts()}
+    mounts = {Path(each.path): each for each in read_mounts()}
 
     def place_of(path: Path) -> Path:
-        mount = next((place for place in (path, *path.parents[:-1]) if place in types), None)
-        return mount if mount is not None and types[mount].startswith(SERVED_TYPES) else path
+        mount = next((place for place in (path, *path.parents[:-1]) if place in mounts), None)
+        return mount if mount is not None and mounts[mount].has_server else path
 
     if place_of(Path(path)) in {place_of(Path(each)) for each in hanging}:
         raise PathHangs(path)
