@@ -451,6 +451,9 @@ class Here:
             return self.config_file.read_text(encoding="utf-8")
         except FileNotFoundError:
             return ""
+        except UnicodeDecodeError as why:
+            line = why.object.count(b"\n", 0, why.start) + 1
+            raise Trouble(f"{self.config_file}, line {line}: not UTF-8; save the file as UTF-8") from why
 
     def wanted_config(self) -> str:
         """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is

@@ -386,6 +386,14 @@ def test_ssh_port_of_a_login_is_written_unless_the_host_has_its_own() -> None:
         assert with_ssh_port(own, 2222) == own and with_ssh_port(ours + own, 2222) == f'name = "a"\n{own}'
 
 
+def test_config_that_is_not_utf_8_is_named_with_its_line(tmp_path: Path) -> None:
+    here = LocalHost(tmp_path)
+    config = here.code / "home" / "config" / "config.toml"
+    config.parent.mkdir(parents=True)
+    config.write_bytes(b"port = 7420\n# caf\xe9\n")
+    assert here.order("stand", ssh_port=22)["failed"].startswith(f"{config}, line 2: not UTF-8")
+
+
 def test_port_of_an_earlier_login_stays_while_it_is_open(tmp_path: Path) -> None:
     here = LocalHost(tmp_path)
     config = here.code / "home" / "config" / "config.toml"
