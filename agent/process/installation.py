@@ -49,7 +49,7 @@ def _copies() -> list[Path]:
         visit(environment)
         for packages in environment.glob("lib/python3*/site-packages"):
             folders += [packages, *_linked(packages)]
-    found = (folder.resolve() for folder in folders if (folder / "agent" / "build_id.py").is_file())
+    found = (folder.resolve() for folder in folders if (folder / "discovery" / "lifecycle.py").is_file())
     return list(dict.fromkeys(found))
 
 

@@ -13,8 +13,9 @@ from agent.process.installation import running_code
 
 
 def copy_in(folder: Path) -> Path:
-    (folder / "agent").mkdir(parents=True)
-    (folder / "agent" / "build_id.py").touch()
+    folder.mkdir(parents=True, exist_ok=True)
+    for package in ("agent", "discovery"):
+        (folder / package).symlink_to(Path(agent.__file__).parents[1] / package)
     return folder
 
 
