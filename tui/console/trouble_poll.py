@@ -53,7 +53,7 @@ class ServicePoll:
     def __init__(self, app: QuarterdeckApp, came: Callable[[], None]) -> None:
         self._app = app
         self._came = came
-        self._mesh_answers: list[tuple[float, dict[str, Any]]] | None = None
+        self._rows: list[tuple[float, dict[str, Any]]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
         self._request: asyncio.Task[None] | None = None
         self._asked_at = float("-inf")
@@ -65,16 +65,14 @@ class ServicePoll:
         if self._request is None and self._app.now() - self._asked_at >= every_s:
             self._request = asyncio.create_task(self._ask(client, mesh))
         daemons, now = await client.daemons(mesh, absent=True), self._app.now()
-        return with_services(
-            daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._mesh_answers or ()]
-        )
+        return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()])
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
-        first, every = self._mesh_answers is None, self.every
-        daemon_rows, silent = list[dict[str, Any]](), None
+        first, every = self._rows is None, self.every
+        rows, silent = list[dict[str, Any]](), None
         try:
             answers, quiet = await self._answers(client, mesh, every)
-            daemon_rows = [row for answer in answers for row in answer["rows"]]
+            rows = [row for answer in answers for row in answer["rows"]]
             silent = {name for answer in answers for name in answer["silent"]}
             silent |= {row.name for row in self._app.fleet.rows.values() if row.mesh in quiet}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
@@ -84,10 +82,10 @@ class ServicePoll:
         now = self._asked_at
         before = [
             (at, row)
-            for at, row in self._mesh_answers or ()
+            for at, row in self._rows or ()
             if now - at <= SILENT_KEPT_S and (silent is None or row.get("node") in silent)
         ]
-        self._mesh_answers = [*((now, row) for row in daemon_rows), *before]
+        self._rows = [*((now, row) for row in rows), *before]
         if every is not self.every:
             self._asked_at = float("-inf")
         if first or every is not self.every:
@@ -109,7 +107,7 @@ class ServicePoll:
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
-        self._mesh_answers, self._asked_at = None, float("-inf")
+        self._rows, self._asked_at = None, float("-inf")
 
     def stop(self) -> None:
         if self._request is not None:

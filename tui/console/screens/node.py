@@ -56,7 +56,7 @@ class NodeView(ConsoleView):
         self._asked_at = float("-inf")
         self._node = ""
         self._request: asyncio.Task[None] | None = None
-        self._page: dict[str, Any] = {}
+        self._host_rows: dict[str, Any] = {}
         """Services and busiest processes of the host. They are loaded separately, so that the page doesn't wait for
         them."""
         self._looking: asyncio.Task[None] | None = None
@@ -75,7 +75,7 @@ class NodeView(ConsoleView):
         node = self.app.node_id
         if node != self._node:
             self._node, self._doc, self._error, self._asked_at = node, None, "", float("-inf")
-            self._page, self._looked_at = {}, float("-inf")
+            self._host_rows, self._looked_at = {}, float("-inf")
             self._course, self._traced_at = {}, float("-inf")
             for task in (self._looking, self._tracing):
                 if task is not None:
@@ -90,7 +90,7 @@ class NodeView(ConsoleView):
 
     def service(self) -> DaemonRow | None:
         """Returns the daemon, unit or container of the selected row; for a process, the one it belongs to."""
-        return service_sections.service_at({**(self._doc or {}), **self._page}, self.sheet.cursor)
+        return service_sections.service_at({**(self._doc or {}), **self._host_rows}, self.sheet.cursor)
 
     def scope(self) -> str:
         return "node" if self.service() is None else "service"
@@ -188,7 +188,7 @@ class NodeView(ConsoleView):
         )
         if node == self._node:
             keys = ("services", "processes")
-            self._page = {
+            self._host_rows = {
                 key: answer["rows"]
                 for key, answer in zip(keys, found, strict=True)
                 if isinstance(answer, dict)
@@ -233,7 +233,7 @@ class NodeView(ConsoleView):
         app = self.app
         now = app.now()
         age = None if self._doc is None else (now - self._doc_at) * 1000
-        doc = None if self._doc is None else {**self._doc, **self._page, **self._course}
+        doc = None if self._doc is None else {**self._doc, **self._host_rows, **self._course}
         return node_page.node_page(
             self.row(),
             doc,
