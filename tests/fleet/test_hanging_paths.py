@@ -20,7 +20,8 @@ IN_MEMORY = ("/proc", "/sys", "/dev", "/run", "/var/run")
 """Folders that are on no disk."""
 ALLOWED_CALLERS = (
     "agent.process.system.os_info:",  # reads /etc/os-release once
-    "agent.host.services.systemd_dbus:",  # these two look for sockets, which are in /run except in tests
+    "agent.host.services.systemd_dbus:",  # these three look in /run, except in tests
+    "agent.exec.running_commands:spare_folder",
     "agent.host.services.engine_sockets:_configured_socket",
 )
 

@@ -210,7 +210,7 @@ def test_agent_that_does_not_know_the_question_is_not_asked_over_and_over(
         async with console() as here:
             here.client.chain_rows = Refused("unknown_method", "no method 'chains' here")
             await here.press("5")
-            await here.shows("runs an older version")
+            await here.shows("runs an older version that can't")
             asked = len(here.client.polled)
             for _ in range(3):
                 here.app._tick()

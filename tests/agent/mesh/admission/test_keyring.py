@@ -455,7 +455,7 @@ def test_old_key_retires_from_ring_and_file(tmp_path: Path) -> None:
 def test_next_key_that_cannot_be_written_is_not_acknowledged(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         mesh.nodes[1].rotate()
-        (mesh.files[2].path.parent / f".mesh.key.{os.getpid()}").mkdir()
+        (mesh.files[2].path.parent / f".mesh.key.{os.getpid()}.tmp").mkdir()
         with pytest.raises(Refused) as caught:
             mesh.nodes[2].answer(1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()})
         assert caught.value.code == "not_kept"
