@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -158,3 +159,12 @@ def test_home_without_a_running_node_finds_one_on_the_lan(tmp_path: Path) -> Non
             return done.returncode == 0 and json.loads(done.stdout)[0]["name"] == "outside"
 
         wait_for(found, "the announcement of it")
+
+
+def test_doctor_names_a_dead_node(tmp_path: Path) -> None:
+    with Fleet(tmp_path / "home") as fleet:
+        fleet.init()
+        one, two = fleet.boot("one", "two")
+        two.signal(signal.SIGKILL)
+        one.wait("node.changed", node="two", to="dead")
+        assert "two: state: dead; `qd node two` says why" in fleet.qd("doctor").stdout

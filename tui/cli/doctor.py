@@ -348,10 +348,20 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
             for c in await client.checks()
             if c.get("what") != "clock"
         ]
+        checks += await _of_dead(client)
         checks += await _of_hosts(client)
     except QuarterdeckError as why:
         checks.append(_check("its own checks", None, f"not available: {why}", name))
     return checks
+
+
+async def _of_dead(client: Client) -> list[Check]:
+    """Returns a warning for each dead node of the node's mesh. No other check sees them."""
+    from tui.client.all_nodes import all_nodes
+
+    rows = (await all_nodes(client, client.mesh))["rows"]
+    names = sorted(str(row["name"]) for row in rows if row.get("state") == "dead")
+    return [_check("state", None, f"dead; `qd node {name}` says why", name) for name in names]
 
 
 async def _of_hosts(client: Client) -> list[Check]:
