@@ -22,7 +22,7 @@ UNITS = {
     "flap.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 3; echo ERROR no database; exit 3"\n',
     "worker.service": "[Service]\nRestart=always\nExecStart=sleep 3\n",
     "typo.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 0.4; echo ERROR bad setting; exit 2"\n',
-    "save.service": '[Service]\nType=oneshot\nExecStart=sh -c "test ! -e /full"\n',
+    "save.service": '[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=sh -c "test ! -e /full"\n',
     "save.timer": "[Timer]\nOnCalendar=*:*:0/2\nAccuracySec=1ms\n[Install]\nWantedBy=timers.target\n",
 }
 SPEC = """\
