@@ -63,7 +63,7 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fl
         "all run the spec that the new one took",
     )
     searched = fleet.qd("search", "everywhere", "--via", "new")
-    (note,) = [line for line in searched.stderr.splitlines() if "not searched" in line]
+    (note,) = [line for line in searched.stderr.splitlines() if "older version" in line]
     assert [version for version in old if version in note] == [
         "0.1.0",
         "0.2.0",
