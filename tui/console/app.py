@@ -21,6 +21,7 @@ from typing import Any, cast
 
 from rich.console import RenderableType
 from textual import events
+from textual._compositor import ChopsUpdate
 from textual.app import App, ComposeResult
 from textual.containers import Container
 from textual.driver import Driver
@@ -54,7 +55,7 @@ from tui.console.start_node import NodeStart
 from tui.console.terminal import BlindKey, TerminalDriver, shows_unicode
 from tui.console.theme import choose
 from tui.console.trouble_poll import LastSeen
-from tui.console.widgets.direct_paint import DirectPaint, Strokes
+from tui.console.widgets.direct_paint import DirectPaint, Strokes, keep_characters_whole
 from tui.console.widgets.panel import Dialog, Panel
 from tui.console.widgets.scrollbar import choose_bar
 from tui.console.widgets.table_view import TableView
@@ -168,6 +169,8 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
 
     def _display(self, screen: Screen[Any], renderable: RenderableType | None) -> None:
         self.pen.flush()
+        if isinstance(renderable, ChopsUpdate):
+            keep_characters_whole(renderable)
         super()._display(screen, renderable)
 
     def draw(self, strokes: Strokes) -> None:

@@ -11,7 +11,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from rich.console import Console
-from textual._compositor import CompositorUpdate
+from textual._compositor import ChopsUpdate, CompositorUpdate
 from textual.errors import NoWidget
 from textual.geometry import Region
 from textual.strip import Strip
@@ -31,6 +31,17 @@ class Strokes(CompositorUpdate):
 
     def render_segments(self, console: Console) -> str:
         return self._text
+
+
+def keep_characters_whole(update: ChopsUpdate) -> None:
+    """Extends each span of a partial update to the end of its widget's piece of the line.
+
+    Textual stops at the last column that changed, such as the former edge of a panel that shrank. If a wide character
+    stands across that edge, it writes a blank for it."""
+    update.spans = [
+        (y, start, next((edge for edge in update.chop_ends[y] if edge >= end), end))
+        for y, start, end in update.spans
+    ]
 
 
 class DirectPaint:
