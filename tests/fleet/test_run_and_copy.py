@@ -100,13 +100,14 @@ def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
 ) -> None:
     """Without a signal the agent is updated: the same process runs the code anew."""
     go, out = tmp_path / "go", tmp_path / "out"
-    script = f"echo one; touch {tmp_path}/begun; until test -e {go}; do sleep 0.05; done; echo two; exit 3"
+    script = f"echo one; until test -e {go}; do sleep 0.05; done; echo two; exit 3"
     with out.open("wb") as to:
-        argv = [str(BIN / "qd"), "run", "--home", str(three.home), "--via", via, "--json", "b"]
+        argv = [str(BIN / "qd"), "run", "--home", str(three.home), "--via", via, "b"]
         asking = subprocess.Popen(
             [*argv, "--", "sh", "-c", script], env=three.env, stdin=subprocess.DEVNULL, stdout=to
         )
-    wait_for((tmp_path / "begun").exists, "it runs")
+    # The command starts before `qd` hears of it, and only from then on can `qd` find it again.
+    wait_for(lambda: "one" in out.read_text(), "`qd` has its first line")
     agent = three.agents[restarted]
     if how is None:
         assert three.qd("update", restarted, "--wait", "alive").returncode == 0
@@ -116,8 +117,13 @@ def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
         agent.start()
     go.touch()
     assert asking.wait(60) == 1
-    (row,) = json.loads(out.read_text())
-    assert (row["result"], row["status"], row["stdout"]) == ("done", 3, "one\ntwo\n")
+    assert out.read_text() == "b:\n  one\n  two\nb: exit 3\n"
+    agent.wait("node.ready")
+    for one in three.agents.values():
+        wait_for(
+            lambda one=one: {row["state"] for row in three.rows(one).values()} == {"alive"},
+            f"{one.name} shows all alive, for the next test",
+        )
     wait_for(
         lambda: any(
             str(tmp_path) in row["reason"] and row["reason"].endswith(": exit 3") and row["result"] == "done"

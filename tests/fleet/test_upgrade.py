@@ -10,6 +10,7 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.fleet.harness import Agent, Fleet, copy_code, wait_for
@@ -36,6 +37,18 @@ def run_released_qd(code: Path, fleet: Fleet, *words: str) -> subprocess.Complet
         text=True,
         timeout=60,
     )
+
+
+def replace_code(code: Path, agent: Agent) -> None:
+    """Puts today's code in place of the one that an agent runs. The agent is stopped meanwhile: if it imported a module
+    between two steps, Python would create the deleted folders again for the compiled file."""
+    agent.signal(signal.SIGSTOP)
+    process = psutil.Process(agent.pid)
+    wait_for(lambda: process.status() == psutil.STATUS_STOPPED, "it is stopped")
+    for package in ("agent", "discovery", "tui"):
+        shutil.rmtree(code / package)
+    copy_code(code)
+    agent.signal(signal.SIGCONT)
 
 
 def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fleet, tmp_path: Path) -> None:
@@ -135,9 +148,7 @@ def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(fleet: Fleet, t
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
     build = fleet.rows(agent)["n1"]["build"]
-    for package in ("agent", "discovery", "tui"):
-        shutil.rmtree(code / package)
-    copy_code(code)
+    replace_code(code, agent)
 
     refused = fleet.qd("run", "n1", "--", "true")
     assert refused.returncode == 1 and "ModuleNotFoundError" in refused.stdout
@@ -156,9 +167,7 @@ def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
     agent.wait("node.ready")
     wait_for(lambda: list(code.glob("agent/__pycache__/modules.*[0-9]")), "it has archived its modules")
     build = fleet.rows(agent)["n1"]["build"]
-    for package in ("agent", "discovery", "tui"):
-        shutil.rmtree(code / package)
-    copy_code(code)
+    replace_code(code, agent)
 
     assert fleet.qd("run", "n1", "--", "echo", "before").stdout == "n1:\n  before\n"
     assert fleet.qd("update", "n1").returncode == 0
