@@ -62,7 +62,7 @@ hosts: setup
 	$(BIN)/python -m pytest tests/hosts -n 3 --dist loadfile
 
 soak: setup
-	$(BIN)/python -m pytest -m 'soak or hypothesis' --hypothesis-profile=soak --timeout=3600
+	$(BIN)/python -m pytest -m 'soak or hypothesis or seeded' --hypothesis-profile=soak --timeout=3600
 
 format: setup
 	$(BIN)/ruff format .

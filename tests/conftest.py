@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import signal
 import tempfile
 from collections import Counter
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from tests import needs
 
@@ -21,7 +23,7 @@ os.environ.setdefault("TEXTUAL_FPS", "20")
 # No deadline: the time of one example depends only on how busy the machine is. The examples are the same in every run, so
 # that a run fails only for what changed. `make soak` looks for new ones, 16 times as many.
 settings.register_profile("quarterdeck", deadline=None, max_examples=25, derandomize=True)
-settings.register_profile("soak", deadline=None, max_examples=400)
+settings.register_profile("soak", deadline=None, max_examples=400, derandomize=False)
 settings.load_profile("quarterdeck")
 
 # Same settings as an agent: loaded modules stay in memory, and few other objects outlive a test. So collect rarely.
@@ -42,6 +44,30 @@ if len(tempfile.gettempdir()) > 25 or " " in tempfile.gettempdir():
 # A program that a shell starts in the background ignores Ctrl+C, and so do its children. Some tests interrupt theirs.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_sessionstart() -> None:
+    """Keeps the constants of our source out of fixed examples. Hypothesis draws from those of all loaded modules, so any
+    new number anywhere would change the examples of every test. `make soak` uses them."""
+    if settings().derandomize:
+        none = providers.Constants()
+        pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: none)
+
+
+@pytest.fixture
+def rng(request: pytest.FixtureRequest) -> random.Random:
+    """Returns a random generator whose seed is chosen like that of Hypothesis: the same in every run, a new one in `make
+    soak`, or the one that `--hypothesis-seed` names."""
+    seed = request.config.getoption("--hypothesis-seed")
+    if seed is None:
+        seed = 0 if settings().derandomize else random.SystemRandom().randrange(2**32)
+    print(f"repeat with --hypothesis-seed={seed}")
+    return random.Random(int(seed))
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "rng" in getattr(item, "fixturenames", ()):
+        item.add_marker("seeded")
 
 
 @pytest.fixture

@@ -35,10 +35,7 @@ def wait_until_all_alive(fleet: Fleet, agents: list[Agent]) -> None:
         )
 
 
-def test_every_death_is_notified_once_despite_kills_and_restarts(fleet: Fleet) -> None:
-    seed = random.randrange(1 << 30)
-    rng = random.Random(seed)
-    print("seed", seed)
+def test_every_death_is_notified_once_despite_kills_and_restarts(fleet: Fleet, rng: random.Random) -> None:
     took: list[float] = []
     with AlertReceiver() as receiver:
         agents = fleet.boot("a", "b", "c", "d", "e")

@@ -164,7 +164,7 @@ def test_refusal_is_in_the_audit_of_every_node_with_its_reason(
 
 
 def test_export_is_verified_by_stock_ssh_keygen_and_an_altered_byte_is_not(
-    trio: Fleet, tmp_path: Path
+    trio: Fleet, tmp_path: Path, rng: random.Random
 ) -> None:
     for agent in three(trio):
         send_op(trio, agent, "uncordon")
@@ -183,7 +183,7 @@ def test_export_is_verified_by_stock_ssh_keygen_and_an_altered_byte_is_not(
     for path in files:
         message = path.read_bytes()
         assert verify(path, message) == 0, path
-    at = random.randrange(len(message))
+    at = rng.randrange(len(message))
     assert verify(path, message[:at] + bytes([message[at] ^ 1]) + message[at + 1 :]) != 0
 
 
@@ -263,12 +263,11 @@ def test_history_of_a_dead_node_is_read_from_a_holder(fleet: Fleet) -> None:
         assert past["c"]["samples"][0][0] <= wall_ms
 
 
-def test_every_acknowledged_op_outlives_kills_at_random_moments(fleet: Fleet) -> None:
+def test_every_acknowledged_op_outlives_kills_at_random_moments(fleet: Fleet, rng: random.Random) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
-    dice = random.Random(os.urandom(8))
     acknowledged: list[str] = []
     for _ in range(4):
-        end = time.monotonic() + dice.uniform(0.3, 0.8)
+        end = time.monotonic() + rng.uniform(0.3, 0.8)
         enough = len(acknowledged) + 2
         killed = False
         while not killed:
@@ -276,7 +275,7 @@ def test_every_acknowledged_op_outlives_kills_at_random_moments(fleet: Fleet) ->
                 os.kill(b.pid, signal.SIGKILL)
                 killed = True
             with contextlib.suppress(QuarterdeckError, OSError):
-                answer = send_op(fleet, b, dice.choice(["cordon", "uncordon"]))
+                answer = send_op(fleet, b, rng.choice(["cordon", "uncordon"]))
                 if answer["result"] == "done":
                     acknowledged.append(answer["op_id"])
         b.wait_exit()
@@ -326,7 +325,7 @@ def test_node_that_lost_its_chains_has_them_again_and_goes_on(fleet: Fleet, how:
     elif how == "truncated":
         os.truncate(path, path.stat().st_size // 2)
     else:
-        path.write_bytes(os.urandom(path.stat().st_size))
+        path.write_bytes(random.Random(5).randbytes(path.stat().st_size))
     for extra in ("-wal", "-shm"):
         path.with_name(path.name + extra).unlink(missing_ok=True)
     b.start()

@@ -50,14 +50,6 @@ def fleet(fleet: Fleet) -> Iterator[Fleet]:
         end_orphans(fleet.home / "state")
 
 
-@pytest.fixture
-def dice() -> random.Random:
-    """Returns a random generator. Its seed is printed, so that a failure can be repeated."""
-    seed = int.from_bytes(os.urandom(4), "big")
-    print(f"seed {seed}")
-    return random.Random(seed)
-
-
 # --- ops under kills
 
 
@@ -138,7 +130,7 @@ def check_integrity(place: Path, scratch: Path) -> dict[str, str]:
 
 
 def test_two_thousand_ops_under_twenty_kills_lose_no_answer_and_run_no_command_twice(
-    fleet: Fleet, tmp_path: Path, dice: random.Random
+    fleet: Fleet, tmp_path: Path, rng: random.Random
 ) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     starts = tmp_path / "starts"
@@ -159,10 +151,10 @@ def test_two_thousand_ops_under_twenty_kills_lose_no_answer_and_run_no_command_t
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     for run in range(20):
-        last = dice.choice(("restart_daemons", "uncordon"))
+        last = rng.choice(("restart_daemons", "uncordon"))
         known, before = set(letters.sent), started()
         asyncio.run(
-            send_ops_until_killed(fleet, b, letters, dice.randint(85, 125), last, dice.uniform(0, 0.03))
+            send_ops_until_killed(fleet, b, letters, rng.randint(85, 125), last, rng.uniform(0, 0.03))
         )
         b.wait_exit()
         assert check_integrity(node_folder(fleet, b), scratch) == {"journal.db": "ok", "chains.db": "ok"}, run
@@ -173,7 +165,7 @@ def test_two_thousand_ops_under_twenty_kills_lose_no_answer_and_run_no_command_t
         b.wait("node.ready")
         b.wait("node.joined", node="a")
         of_this_life = [op_id for op_id in letters.sent if op_id not in known]
-        again = dice.sample(of_this_life, 5)
+        again = rng.sample(of_this_life, 5)
         again += [op_id for op_id in letters.doubtful if op_id not in {*known, *again}]
         for op_id, answer in resend(fleet, b, letters, again).items():
             if op_id in letters.recorded:
@@ -309,7 +301,7 @@ def test_records_of_another_version_are_refused_by_name_and_nothing_is_lost(
 
 
 def test_thousand_ops_are_exported_and_verified_by_stock_ssh_keygen(
-    fleet: Fleet, tmp_path: Path, dice: random.Random
+    fleet: Fleet, tmp_path: Path, rng: random.Random
 ) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     letters = SentOps()
@@ -337,16 +329,16 @@ def test_thousand_ops_are_exported_and_verified_by_stock_ssh_keygen(
     assert exported == {op_id: letter["message"] for op_id, letter in letters.sent.items()}
     with ThreadPoolExecutor(2) as pool:
         assert all(pool.map(verified, exported, exported.values()))
-        some = dice.sample(list(exported), 50)
-        altered = [flip_bit(exported[op_id], dice) for op_id in some]
+        some = rng.sample(list(exported), 50)
+        altered = [flip_bit(exported[op_id], rng) for op_id in some]
         assert not any(pool.map(verified, some, altered)), "one altered byte fails"
         swapped = [exported[other] for other in [*some[1:], some[0]]]
         assert not any(pool.map(verified, some, swapped)), "a signature is of one op alone"
 
 
-def flip_bit(data: bytes, dice: random.Random) -> bytes:
-    at = dice.randrange(len(data))
-    return data[:at] + bytes([data[at] ^ 1 << dice.randrange(8)]) + data[at + 1 :]
+def flip_bit(data: bytes, rng: random.Random) -> bytes:
+    at = rng.randrange(len(data))
+    return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
 
 
 CRASHER = b'[[daemon]]\nname = "job"\ncommand = ["sh", "-c", "exit 7"]\non = "node=c"\nall = true\n'

@@ -13,12 +13,15 @@ from textual._compositor import CompositorUpdate
 from textual.app import App
 
 from agent.core.views.safe_text import char_width
+from agent.core.views.spans import Line
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console, console
 from tests.tui.console.fake_client import delta, event, first_frame, fleet
 from tui.console.widgets.direct_paint import Strokes
+from tui.console.widgets.panel import Dialog
 
 SEQUENCE = re.compile(r"\x1b\[([0-9;]*)([a-zA-Z])|([^\x1b]+)")
 GROUND = re.compile(r"48;2;\d+;\d+;\d+")
+BLANK, SECOND_HALF = (" ", ""), ""
 KEYS = (
     *"1234567890",
     "down",
@@ -40,7 +43,8 @@ KEYS = (
 
 
 class CellTerminal:
-    """A fake terminal that keeps the character and style of each cell. For a blank only the background counts."""
+    """A fake terminal that keeps the character and style of each cell. For a blank only the background counts. Like a
+    real one it blanks a wide character of which one half is overwritten."""
 
     def __init__(self) -> None:
         self.cells: dict[tuple[int, int], tuple[str, str]] = {}
@@ -56,9 +60,25 @@ class CellTerminal:
                 if sign == "\n":
                     x, y = 0, y + 1
                     continue
-                ground = GROUND.search(look)
-                self.cells[x, y] = sign, look if sign != " " else ground[0] if ground else ""
-                x += char_width(sign)
+                end = x + char_width(sign)
+                if self.cells.get((x, y), BLANK)[0] == SECOND_HALF:
+                    self._put(x - 1, y, " ", self.cells[x, y][1])
+                if self.cells.get((end, y), BLANK)[0] == SECOND_HALF:
+                    self._put(end, y, " ", self.cells[end, y][1])
+                self._put(x, y, sign, look)
+                if end == x + 2:
+                    self._put(x + 1, y, SECOND_HALF, look)
+                x = end
+
+    def _put(self, x: int, y: int, sign: str, look: str) -> None:
+        ground = GROUND.search(look)
+        self.cells[x, y] = sign, look if sign != " " else ground[0] if ground else ""
+
+    def differences(self, here: Console) -> dict[tuple[int, int], object]:
+        """Returns (shown, wanted) for the first cells that Textual would draw differently now."""
+        wanted = drawn_by_textual(here).cells
+        wrong = [at for at, cell in wanted.items() if self.cells.get(at) != cell]
+        return {at: (self.cells.get(at), wanted[at]) for at in wrong[:20]}
 
 
 def drawn_by_textual(here: Console) -> CellTerminal:
@@ -80,9 +100,8 @@ def random_changes(rng: random.Random, rows: list[dict[str, Any]]) -> dict[str, 
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
-def test_terminal_shows_what_textual_would_have_drawn(size: tuple[int, int]) -> None:
-    seed = random.randrange(10**6)
-    rng, terminal, written = random.Random(seed), CellTerminal(), 0
+def test_terminal_shows_what_textual_would_have_drawn(size: tuple[int, int], rng: random.Random) -> None:
+    terminal, written = CellTerminal(), 0
 
     def displayed(app: App[Any], _screen: object, update: object) -> None:
         nonlocal written
@@ -104,14 +123,42 @@ def test_terminal_shows_what_textual_would_have_drawn(size: tuple[int, int]) -> 
                 here.app._tick()
                 await here.pilot.pause()
                 here.app.pen.flush()
-                wanted = drawn_by_textual(here).cells
-                wrong = {
-                    at: (terminal.cells.get(at), cell)
-                    for at, cell in wanted.items()
-                    if terminal.cells.get(at) != cell
-                }
-                assert not wrong, f"seed {seed}, step {step}: {dict(list(wrong.items())[:20])}\n{here.text}"
+                assert not terminal.differences(here), f"step {step}\n{here.text}"
 
     with patch.object(App, "_display", displayed):
         asyncio.run(main())
-    assert written, f"seed {seed}: all was drawn by Textual"
+    assert written, "all was drawn by Textual"
+
+
+def test_wide_character_across_the_edge_of_a_panel_is_whole_again_when_that_shrinks() -> None:
+    terminal = CellTerminal()
+
+    def displayed(app: App[Any], _screen: object, update: object) -> None:
+        if isinstance(update, CompositorUpdate) and not app._batch_count:
+            terminal.feed(update.render_segments(app.console))
+
+    class Narrow(Dialog):
+        wish = 50
+
+        def __init__(self, *lines: str) -> None:
+            self._lines = lines
+
+        def body(self, cells: int) -> list[Line]:
+            return [[(line, "base")] for line in self._lines]
+
+    async def main() -> None:
+        rows = fleet()
+        for number, each in enumerate(rows):
+            each["name"] = f"日本語のノードがここに{number}"
+        async with console(first_frame(rows), drawn=True) as here:
+            await here.press("2")
+            await here.shows("round trips")
+            here.app.panel.open(Narrow(*["long"] * 20))
+            await here.shows("long")
+            here.app.panel.open(Narrow("short"))
+            await here.shows("short")
+            here.app.pen.flush()
+            assert not terminal.differences(here), here.text
+
+    with patch.object(App, "_display", displayed):
+        asyncio.run(main())

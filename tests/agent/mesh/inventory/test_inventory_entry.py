@@ -92,10 +92,7 @@ def test_host_set_up_anew_is_back_under_its_new_id_but_a_neighbour_on_it_is_not(
     assert away_entries([old, neighbour], {neighbour.id}, {}) == [old]
 
 
-def test_any_number_of_nodes_come_to_the_same_in_any_order() -> None:
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+def test_any_number_of_nodes_come_to_the_same_in_any_order(rng: random.Random) -> None:
     ends = [
         None,
         DepartedNode(Evidence.SILENT, NOW_MS),
