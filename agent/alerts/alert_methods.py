@@ -13,23 +13,12 @@ from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
 from agent.core.chain.admin.admin_state import AdminState, Silence
 from agent.core.node_context import NodeContext
+from agent.core.rights import MEMBER
 from agent.core.spec.alert_rules import needs_of
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.core.unanswered import Unanswered
-from agent.mesh.network.call_params import (
-    CARRIERS,
-    MEMBER,
-    OPERATE,
-    READERS,
-    ROWS_A_FRAME,
-    calls,
-    chunked,
-    mapping,
-    octets,
-    streams,
-    text_of,
-)
+from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping, octets, text_of
 from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Answers, Fanout
 from discovery.errors import LocalError, Refused
@@ -239,10 +228,10 @@ class AlertMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            "unsendable": calls(READERS, self.unsendable),
-            "own_unsendable": calls({MEMBER}, self.own_unsendable),
-            "watch": streams(READERS, self.watch),
-            "alerts": streams(READERS, self.alerts),
-            "own_alerts": calls(CARRIERS, self.own_alerts, OPERATE),
-            "test_alert": calls({*READERS, MEMBER}, self.test, OPERATE),
+            "unsendable": self.unsendable,
+            "own_unsendable": self.own_unsendable,
+            "watch": self.watch,
+            "alerts": self.alerts,
+            "own_alerts": self.own_alerts,
+            "test_alert": self.test,
         }

@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
-from agent.mesh.network.call_params import HOME, MEMBER, OPERATE, READERS, calls
+from agent.core.rights import HOME, OPERATE
 from agent.rpc.fanout import Fanout, node_fields
 from discovery.identity import id_text
 from discovery.links import Handler, Link
@@ -26,8 +26,8 @@ class ConfirmMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            "unconfirmed": calls(READERS, self.unconfirmed),
-            "own_unconfirmed": calls({MEMBER}, self.own_unconfirmed),
+            "unconfirmed": self.unconfirmed,
+            "own_unconfirmed": self.own_unconfirmed,
         }
 
     async def own_unconfirmed(self, link: Link, params: Any) -> Any:

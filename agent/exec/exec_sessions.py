@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
+from agent.core.rights import MESH, OPERATE, require_role
 from agent.engine.copies.blob_fetch import LinkSource
 from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
-from agent.mesh.network.call_params import ANYBODY, MESH, OPERATE, octets, permit, streams, text_of
+from agent.mesh.network.call_params import octets, text_of
 from agent.process.host_text import host_text
 from agent.process.shutdown import Shutdown
 from agent.process.system.path_calls import call_on_path, release_later
@@ -111,10 +112,10 @@ class ExecSessions:
 
     def methods(self) -> Mapping[str, Handler]:
         return {
-            "run": streams(ANYBODY, self.run),
-            "run_resume": streams(ANYBODY, self.resume),
-            "copy": streams(ANYBODY, self.copy),
-            "confirm_change": streams(ANYBODY, self.confirm),
+            "run": self.run,
+            "run_resume": self.resume,
+            "copy": self.copy,
+            "confirm_change": self.confirm,
         }
 
     async def close(self) -> None:
@@ -279,7 +280,7 @@ class ExecSessions:
         message, signature = octets(params, "message"), text_of(params, "signature")
         if link.login.kind == MESH:
             try:
-                permit({MESH}, link, OPERATE)
+                require_role(link.login, OPERATE)
             except Refused as why:
                 self._processor.record_refused_op(why, message, signature)
                 raise

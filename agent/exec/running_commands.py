@@ -18,10 +18,10 @@ from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.exec_args import RunArgs
+from agent.core.rights import CARRIERS
 from agent.daemons.failed_commands import BYTES_MAX, keep_lines
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
-from agent.mesh.network.call_params import CARRIERS
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks, contained
 from discovery.errors import Refused

@@ -1,4 +1,4 @@
-"""The table of all methods that a node serves over its SSH links, each with the logins that may call it."""
+"""Makes all methods that a node serves over its SSH links. `agent.core.rights` says who may call each."""
 
 from __future__ import annotations
 
@@ -13,19 +13,7 @@ from agent.exec.confirm_methods import ConfirmMethods
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.jobs.job_methods import JobMethods
 from agent.exec.self_test import SelfTest
-from agent.mesh.network.call_params import (
-    ANY_ROLE,
-    ANYBODY,
-    CARRIERS,
-    HOME,
-    JOIN,
-    KNOCK,
-    MEMBER,
-    MESH,
-    READERS,
-    calls,
-    streams,
-)
+from agent.mesh.access.guard import Guard
 from agent.mesh.network.relay import Relay
 from agent.mesh.network.ssh_join import answer_join
 from agent.node.base import Base
@@ -62,7 +50,8 @@ from agent.rpc.spec_methods import SpecMethods
 from agent.rpc.sshd_methods import SshdMethods
 from agent.rpc.trouble_changes import TroubleChanges
 from agent.rpc.watch_methods import Watchers, WatchMethods
-from discovery.links import Handler
+from discovery.errors import Refused
+from discovery.links import Handler, Link
 
 if TYPE_CHECKING:
     from agent.alerts.metrics.exporter import Exporter
@@ -84,64 +73,99 @@ class NodeMethods:
         relay: Relay,
         counters: RejectCounters,
     ) -> None:
-        context, pool, swim, name_of = base.context, gossip.pool, gossip.swim, gossip.names.name_of
-        connections, router, federation = network.connections, network.router, network.federation
-        engine, chains, assignments = workload.engine, workload.chains, workload.assignments
-        ops, data, inventory = workload.ops, workload.data, federation.inventory
-        self._context, self._federation, self._relay, self._chains, self._data = (
-            context,
-            federation,
-            relay,
-            chains,
-            data,
+        self._base, self._gossip, self._network, self._workload = base, gossip, network, workload
+        context = self._context = base.context
+        swim, federation = gossip.swim, network.federation
+        self._relay = relay
+        self._name_of = gossip.names.name_of
+        self._resolver = NodeResolver(context, swim, federation, federation.inventory)
+        self._forwarder = Forwarder(context, self._resolver, federation.directory_client, network.router)
+        self._fanout = self._new_fanout()
+        self._table = NodeTable(context.home, swim, federation, member_rows, federation.inventory)
+        self._local_node = LocalNode(context, workload.engine, workload.assignments, self._name_of)
+        self._missing_daemons = MissingDaemons(
+            federation.inventory, swim, workload.chains, workload.assignments
         )
-        self._last_copies, self._snapshots = workload.last_copies, workload.snapshots
-        self._keys, self._invitations = network.keys, network.invitations
-        self._answer_join = partial(answer_join, pool)
-        self.watchers = Watchers()
+        self._remote_logs = RemoteLogs(context, swim, self._resolver, self._forwarder, workload.last_copies)
+        self._make_pages(member_rows, counters)
+        self._make_commands()
+        self._make_lists()
+        self._make_alerts(member_rows)
+        self._make_search()
+        self._make_doctor(code_watch)
 
-        resolver = NodeResolver(context, swim, federation, inventory)
-        table = self._table = NodeTable(context.home, swim, federation, member_rows, inventory)
-        local_node = self._local_node = LocalNode(context, engine, assignments, name_of)
+    def _new_fanout(self) -> Fanout:
+        return Fanout(self._gossip.swim, self._network.federation, self._network.router)
+
+    def _make_pages(self, member_rows: MemberRows, counters: RejectCounters) -> None:
+        """Makes the methods that read nodes, their pages, logs, events and chains."""
+        context, swim, workload = self._context, self._gossip.swim, self._workload
+        federation, chains = self._network.federation, workload.chains
         pages = NodePages(
             context,
             swim,
-            resolver=resolver,
-            table=table,
-            local_node=local_node,
+            resolver=self._resolver,
+            table=self._table,
+            local_node=self._local_node,
             chains=chains,
             last_copies=workload.last_copies,
-            name_of=name_of,
+            name_of=self._name_of,
             counters=counters.counted,
         )
-        forwarder = Forwarder(context, resolver, federation.directory_client, router)
-        fanout = self._fanout = Fanout(swim, federation, router)
-        self._missing_daemons = MissingDaemons(inventory, swim, chains, assignments)
-        self._member_methods = MemberMethods(pool, federation, connections, router)
-        self._op_methods = OpMethods(
-            context,
-            swim,
-            forwarder,
-            processor=ops,
-            authority=chains.authority,
-            invitations=network.invitations,
-        )
-        remote_logs = RemoteLogs(context, swim, resolver, forwarder, workload.last_copies)
         self._read_methods = ReadMethods(
             context,
             federation,
-            forwarder,
-            remote_logs,
-            resolver=resolver,
-            table=table,
+            self._forwarder,
+            self._remote_logs,
+            resolver=self._resolver,
+            table=self._table,
             pages=pages,
-            local_node=local_node,
-            engine=engine,
+            local_node=self._local_node,
+            engine=workload.engine,
         )
+        self.watchers = Watchers()
+        inventory = federation.inventory
         self._watch_methods = WatchMethods(
-            context, swim, federation, table, member_rows, inventory, self.watchers, counters.counted
+            context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.counted
         )
-        trouble = NodeTrouble(local_node, workload.failed_services)
+        self._load_history = LoadHistory(context, swim, chains, self._fanout, self._resolver)
+        self._event_collector = EventCollector(context, self._fanout)
+        self._chain_methods = ChainMethods(
+            context,
+            swim,
+            self._forwarder,
+            chains=chains,
+            assignments=workload.assignments,
+            name_of=self._name_of,
+        )
+
+    def _make_commands(self) -> None:
+        """Makes the methods that act on a host."""
+        context, forwarder, workload = self._context, self._forwarder, self._workload
+        engine, ops = workload.engine, workload.ops
+        self._op_methods = OpMethods(
+            context,
+            self._gossip.swim,
+            forwarder,
+            processor=ops,
+            authority=workload.chains.authority,
+            invitations=self._network.invitations,
+        )
+        self._job_methods = JobMethods(workload.jobs, forwarder, self._name_of)
+        self._sshd_methods = SshdMethods(context, forwarder, ops, self._name_of, context.settings.ssh_port)
+        self.exec_sessions = ExecSessions(
+            context,
+            forwarder,
+            ops,
+            self._base.life,
+            report_failure=lambda what, why: engine.publish_nowait(LocalFailure("unconfirmed", what, why)),
+        )
+
+    def _make_lists(self) -> None:
+        """Makes the methods that gather rows from all nodes."""
+        context, swim, workload = self._context, self._gossip.swim, self._workload
+        fanout, chains, name_of = self._fanout, workload.chains, self._name_of
+        trouble = NodeTrouble(self._local_node, workload.failed_services)
         self.changes = ChangeMethods(
             context,
             swim,
@@ -156,74 +180,74 @@ class NodeMethods:
         self._fleet_methods = FleetMethods(
             context,
             fanout,
-            local_node=local_node,
+            local_node=self._local_node,
             missing_daemons=self._missing_daemons,
             past_loads=PastLoads(context, swim, chains, name_of),
             chains=chains,
             failed_services=workload.failed_services,
             changes=self._trouble_changes.own_soon,
         )
-        self._load_history = LoadHistory(context, swim, chains, fanout, resolver)
-        self._event_collector = EventCollector(context, fanout)
-        self._chain_methods = ChainMethods(
-            context, swim, forwarder, chains=chains, assignments=assignments, name_of=name_of
-        )
         self._spec_methods = SpecMethods(context, chains)
-        self._audit_methods = AuditMethods(context, fanout, chains=chains, data=data, name_of=name_of)
+        self._audit_methods = AuditMethods(
+            context, fanout, chains=chains, data=workload.data, name_of=name_of
+        )
         self._service_methods = ServiceMethods(
-            context, fanout, forwarder, remote_logs, workload.host_services, workload.engine.daemons
-        )
-        self._job_methods = JobMethods(workload.jobs, forwarder, name_of)
-        self._sshd_methods = SshdMethods(context, forwarder, ops, name_of, context.settings.ssh_port)
-        self._reach_methods = ReachMethods(
-            context, Fanout(swim, federation, router), self._sshd_methods.caller_name
-        )
-        self.exec_sessions = ExecSessions(
             context,
-            forwarder,
-            ops,
-            base.life,
-            report_failure=lambda what, why: engine.publish_nowait(LocalFailure("unconfirmed", what, why)),
+            fanout,
+            self._forwarder,
+            self._remote_logs,
+            workload.host_services,
+            workload.engine.daemons,
         )
-        self._self_test = SelfTest(context)
+        self._reach_methods = ReachMethods(context, self._new_fanout(), self._sshd_methods.caller_name)
         self._confirm_methods = ConfirmMethods(
             context, fanout, [self.exec_sessions.unconfirmed_rows, chains.trial.rows]
         )
+
+    def _make_alerts(self, member_rows: MemberRows) -> None:
         self.alerts = make_alerts(
-            context,
-            pool,
-            base.life,
-            engine,
-            chains,
+            self._context,
+            self._gossip.pool,
+            self._base.life,
+            self._workload.engine,
+            self._workload.chains,
             member_rows,
-            inventory,
+            self._network.federation.inventory,
             others=self._remote_rows,
             daemons_by_spec=self._missing_daemons.belonging_to,
         )
-        self._alert_methods = AlertMethods(context, self.alerts, fanout, self._watch_methods.watch)
+        self._alert_methods = AlertMethods(
+            self._context, self.alerts, self._fanout, self._watch_methods.watch
+        )
+
+    def _make_search(self) -> None:
+        workload = self._workload
         host_search = HostSearch(
-            context,
-            engine,
-            chains,
-            local_node=local_node,
+            self._context,
+            workload.engine,
+            workload.chains,
+            local_node=self._local_node,
             host_services=workload.host_services,
             failures=self._fleet_methods.own_failures,
         )
         self._search_methods = SearchMethods(
-            context,
-            Fanout(swim, federation, router),
+            self._context,
+            self._new_fanout(),
             host_search,
             self._alert_methods.alerts,
-            name_of,
+            self._name_of,
             self.changes.known_rows,
-            lambda found: remote_logs.search(found, self._missing_daemons.rows()),
+            lambda found: self._remote_logs.search(found, self._missing_daemons.rows()),
         )
+
+    def _make_doctor(self, code_watch: CodeWatch) -> None:
+        network, chains = self._network, self._workload.chains
         self._doctor_methods = DoctorMethods(
-            SelfChecks(context, federation, chains, code_watch),
-            swim,
-            connections,
-            local_node=local_node,
-            fanout=fanout,
+            SelfChecks(self._context, network.federation, chains, code_watch),
+            self._gossip.swim,
+            network.connections,
+            local_node=self._local_node,
+            fanout=self._fanout,
             chains=chains,
             name_conflicts=network.name_conflicts,
             alert_checks=self.alerts.doctor_checks,
@@ -238,7 +262,7 @@ class NodeMethods:
 
         return RemoteRows(
             self._context.mesh,
-            self._federation,
+            self._network.federation,
             daemons=self._fleet_methods.daemons,
             services=self._service_methods.services,
             failures=self._fleet_methods.failures,
@@ -260,81 +284,87 @@ class NodeMethods:
         )
 
     def table(self) -> dict[str, Handler]:
-        """Returns every method of the node: those of `methods`, and of parts that check their callers themselves."""
+        """Returns every method of the node, each behind the check of its rights."""
+        me = self._context
+        guard = Guard(me.id, me.name, me.settings.max_role, self._record_refusal)
+        return guard.protect({**self._for_nodes(), **self._for_people()})
+
+    def _record_refusal(self, why: Refused, what: str, link: Link, target: str) -> None:
+        by = self._sshd_methods.caller_name(link.login)
+        self._workload.ops.record_refused_login(why, what, target, link.login, by)
+
+    def _for_nodes(self) -> dict[str, Handler]:
+        """Returns the methods by which nodes keep the mesh and its copies."""
+        network, workload, pool = self._network, self._workload, self._gossip.pool
+        members = MemberMethods(pool, network.federation, network.connections, network.router)
         return {
-            **self.methods(),
+            "push_pull": members.push_pull,
+            "gossip": members.gossip,
+            "by_relay": members.by_relay,
+            "backbone_push_pull": members.backbone_push_pull,
+            "knock": partial(answer_join, pool),
+            "directory": network.federation.directory_server.directory,
+            "keyring": network.keys.serve,
+            "admission": network.invitations.serve_preview,
+            "join": network.invitations.serve_join,
+            build_support.METHOD: build_support.reads_spec,
+            **network.federation.inventory_sync.methods(),
+            **self._relay.methods(),
+            **workload.chains.replicas.methods(),
+            **workload.data.methods(),
+            **workload.last_copies.methods(),
+            **workload.snapshots.methods(),
+        }
+
+    def _for_people(self) -> dict[str, Handler]:
+        """Returns the methods behind commands and views, and those by which each node contributes to them."""
+        ops, reads, fleet = self._op_methods, self._read_methods, self._fleet_methods
+        chains, audit = self._chain_methods, self._audit_methods
+        return {
+            "hello": ops.hello,
+            "challenge": ops.challenge,
+            "op": ops.op,
+            "known_keys": ops.known_keys,
+            "invite": ops.invite,
+            "nodes": reads.nodes,
+            "node": self._trouble_changes.added_to(reads.node),
+            "last": self._trouble_changes.added_to(reads.last),
+            "meshes": reads.meshes,
+            "events": reads.events,
+            "follow": reads.follow,
+            "daemon_log": reads.daemon_log,
+            "resolve": reads.resolve,
+            "own_events": self._event_collector.own_events,
+            "others_events": self._event_collector.others_events,
+            "daemons": fleet.daemons,
+            "own_daemons": fleet.own_daemons,
+            "failures": fleet.failures,
+            "own_failures": fleet.own_failures,
+            "dead_failures": fleet.dead_failures,
+            "past": fleet.past,
+            "own_past": fleet.own_past,
+            "spec": chains.spec,
+            "operators": chains.roster,
+            "orders": chains.orders,
+            "holders": chains.holders,
+            "tail": chains.tail,
+            "specs": self._spec_methods.specs,
+            "spec_text": self._spec_methods.spec_text,
+            "audit": audit.audit,
+            "own_refusals": audit.own_refusals,
+            "chains": audit.chains,
+            "own_chains": audit.own_chains,
+            "doctor": self._doctor_methods.doctor,
+            "self_test": SelfTest(self._context).run,
+            "keys": self._network.keys.serve_status,
+            **self._load_history.methods(),
+            **self.changes.methods(),
+            **self._job_methods.methods(),
+            **self._reach_methods.methods(),
+            **self._confirm_methods.methods(),
             **self._service_methods.methods(),
             **self._sshd_methods.methods(),
             **self.exec_sessions.methods(),
             **self._alert_methods.methods(),
             **self._search_methods.methods(),
-        }
-
-    def methods(self) -> dict[str, Handler]:
-        between, ops, looking, every = (
-            self._member_methods,
-            self._op_methods,
-            self._read_methods,
-            self._fleet_methods,
-        )
-        reading, recorded = self._chain_methods, self._audit_methods
-        return {
-            "hello": calls(ANYBODY, ops.hello, ANY_ROLE),
-            "push_pull": calls({MEMBER}, between.push_pull),
-            "gossip": calls({MEMBER}, between.gossip),
-            "knock": calls({KNOCK}, self._answer_join),
-            **self._federation.inventory_sync.methods(),
-            "challenge": calls(ANYBODY, ops.challenge, ANY_ROLE),
-            "op": calls(ANYBODY, ops.op, ANY_ROLE),
-            "known_keys": calls(ANYBODY, ops.known_keys, ANY_ROLE),
-            "nodes": streams(READERS, looking.nodes),
-            "node": calls({*READERS, MEMBER, MESH}, self._trouble_changes.added_to(looking.node)),
-            "last": calls({*READERS, MEMBER}, self._trouble_changes.added_to(looking.last)),
-            "directory": streams({MEMBER, MESH}, self._federation.directory_server.directory),
-            "by_relay": calls({MEMBER}, between.by_relay),
-            "backbone_push_pull": calls({"backbone"}, between.backbone_push_pull),
-            "meshes": calls(READERS, looking.meshes),
-            "events": streams({*READERS, MEMBER, MESH}, looking.events),
-            "follow": streams({*READERS, MEMBER, MESH}, looking.follow),
-            "watch": streams(READERS, self._watch_methods.watch),
-            **self._relay.methods(),
-            "daemons": streams(READERS, every.daemons),
-            "failures": streams(READERS, every.failures),
-            "own_daemons": calls(CARRIERS, every.own_daemons),
-            "own_events": calls(CARRIERS, self._event_collector.own_events),
-            "others_events": calls(READERS, self._event_collector.others_events),
-            "own_failures": calls(CARRIERS, every.own_failures),
-            "dead_failures": calls(CARRIERS, every.dead_failures),
-            "past": streams(READERS, every.past),
-            "own_past": calls(CARRIERS, every.own_past),
-            **self._load_history.methods(),
-            "daemon_log": streams({*READERS, MEMBER, MESH}, looking.daemon_log),
-            "spec": calls(ANYBODY, reading.spec),
-            **self.changes.methods(),
-            **self._job_methods.methods(),
-            "specs": calls(READERS, self._spec_methods.specs),
-            "spec_text": calls(READERS, self._spec_methods.spec_text),
-            build_support.METHOD: calls({MEMBER}, build_support.reads_spec),
-            "audit": calls(READERS, recorded.audit),
-            "operators": calls(READERS, reading.roster),
-            "orders": calls(READERS, reading.orders),
-            "own_refusals": calls({MEMBER}, recorded.own_refusals),
-            **{name: calls({MEMBER}, method) for name, method in self._chains.replicas.methods().items()},
-            **self._reach_methods.methods(),
-            **self._confirm_methods.methods(),
-            "resolve": calls(READERS, looking.resolve),
-            "doctor": calls(READERS, self._doctor_methods.doctor),
-            "self_test": calls({HOME}, self._self_test.run),
-            "keyring": calls({MEMBER}, self._keys.serve),
-            "keys": calls(READERS, self._keys.serve_status),
-            "invite": calls(READERS, ops.invite),
-            "admission": calls({JOIN}, self._invitations.serve_preview),
-            "join": calls({JOIN}, self._invitations.serve_join),
-            **self._data.methods(),
-            **self._last_copies.methods(),
-            **self._snapshots.methods(),
-            "chains": calls(READERS, recorded.chains),
-            "own_chains": calls({MEMBER}, recorded.own_chains),
-            "holders": calls(READERS, reading.holders, ANY_ROLE),
-            "tail": streams({*READERS, MEMBER}, reading.tail),
         }

@@ -7,9 +7,10 @@ from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
+from agent.core.rights import MEMBER, MESH
 from agent.engine.assignments import Assignments
 from agent.engine.node_chains import NodeChains
-from agent.mesh.network.call_params import MEMBER, MESH, limit_of, mapping, text_of
+from agent.mesh.network.call_params import limit_of, mapping, text_of
 from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import QuarterdeckError

@@ -15,7 +15,7 @@ from agent.host.changes.change import Change, row_of
 from agent.host.changes.journal_reader import READ_KINDS, JournalChanges
 from agent.host.changes.tracker import ChangeTracker
 from agent.host.services.host_services import HostServices
-from agent.mesh.network.call_params import MEMBER, READERS, ROWS_A_FRAME, calls, chunked, mapping, streams
+from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms
 from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout
 from agent.rpc.load_history import copied_feeds, departed_feeds
@@ -67,7 +67,7 @@ class ChangeMethods:
         self._check: asyncio.Task[None] | None = None
 
     def methods(self) -> dict[str, Handler]:
-        return {"changes": streams(READERS, self.changes), OWN_METHOD: calls({MEMBER}, self.own_changes)}
+        return {"changes": self.changes, OWN_METHOD: self.own_changes}
 
     async def own_changes(self, link: Link, params: Any) -> Any:
         """Returns `{"rows", "well"}`: the changes since `since_ms` that this node knows, of itself and of departed nodes, or

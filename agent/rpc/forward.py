@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from agent.core.node_context import NodeContext
+from agent.core.rights import CARRIERS
 from agent.mesh.federation.directory_client import DirectoryClient
-from agent.mesh.network.call_params import CARRIERS, text_of
+from agent.mesh.network.call_params import text_of
 from agent.mesh.network.router import Router
 from agent.rpc.resolve import NodeResolver
 from discovery.errors import Refused, Unreachable

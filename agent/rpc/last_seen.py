@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from agent.core.ops.message import role_suffices
+from agent.core.rights import HOME, OPERATE
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.host_report import PART, HostReport
-from agent.mesh.network.call_params import HOME, OPERATE
 from agent.process.event_log import wall_ms
 from discovery.links import Link
 

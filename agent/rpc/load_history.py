@@ -17,7 +17,6 @@ from agent.core.chain.replication.rendezvous import holders, node_chain
 from agent.core.chain.verify import NODE_CHAIN, Feed
 from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
-from agent.mesh.network.call_params import CARRIERS, READERS, calls
 from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Fanout
 from agent.rpc.member_rows import Row
@@ -168,7 +167,7 @@ class LoadHistory:
         self._resolver = resolver
 
     def methods(self) -> dict[str, Handler]:
-        return {"history": calls(READERS, self.history), OWN_METHOD: calls(CARRIERS, self.own)}
+        return {"history": self.history, OWN_METHOD: self.own}
 
     async def own(self, link: Link, params: Any) -> History:
         """Returns the history that this node has: its own, or that of a node whose chain it holds. Raises Refused

@@ -11,10 +11,11 @@ from typing import Any
 from agent.core.node_context import NodeContext
 from agent.core.ops.exec_args import CONFIRMING, KEEPING_COPY
 from agent.core.ops.message import VERBS, peek_op
+from agent.core.rights import CARRIERS, HOME
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.admission.invitations import Invitations
-from agent.mesh.network.call_params import CARRIERS, HOME, mapping, octets, text_of
+from agent.mesh.network.call_params import mapping, octets, text_of
 from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable

@@ -11,7 +11,7 @@ from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.endpoint import Endpoint, parse_endpoint
-from agent.mesh.network.call_params import MEMBER, OPERATE, READERS, calls, mapping, streams, text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.fanout import Fanout, node_fields
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import id_text
@@ -36,10 +36,9 @@ class ReachMethods:
         self._running = 0
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the handlers. A node that asks for somebody else has checked the role; other meshes may not ask."""
         return {
-            "reach": streams(READERS, self.reach, OPERATE),
-            "own_reach": calls({MEMBER}, self.own_reach),
+            "reach": self.reach,
+            "own_reach": self.own_reach,
         }
 
     async def own_reach(self, link: Link, params: Any) -> Any:

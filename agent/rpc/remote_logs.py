@@ -11,13 +11,14 @@ import msgspec
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
+from agent.core.rights import CARRIERS, HOME, OPERATE
 from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
 from agent.daemons.former_daemons import DAEMON_NAME
 from agent.daemons.log_query import LogQuery, messages, select_lines
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.copies.log_copies import decode_lines, log_part
-from agent.mesh.network.call_params import CARRIERS, HOME, OPERATE, text_of
+from agent.mesh.network.call_params import text_of
 from agent.process.ticker import tick
 from agent.rpc.forward import Forwarder
 from agent.rpc.member_rows import Row

@@ -10,19 +10,9 @@ import msgspec
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
+from agent.core.rights import HOME, MEMBER, OPERATE
 from agent.daemons.log_query import LogQuery
-from agent.mesh.network.call_params import (
-    CARRIERS,
-    HOME,
-    MEMBER,
-    OPERATE,
-    READERS,
-    ROWS_A_FRAME,
-    calls,
-    chunked,
-    mapping,
-    streams,
-)
+from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.rpc.fanout import Fanout, rows_of
@@ -171,8 +161,8 @@ class SearchMethods:
     def methods(self) -> dict[str, Handler]:
         """Returns the handlers of both methods."""
         return {
-            "search": streams(READERS, self.search),
-            "own_search": calls(CARRIERS, self.own_search),
+            "search": self.search,
+            "own_search": self.own_search,
         }
 
 

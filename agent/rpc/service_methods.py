@@ -10,6 +10,7 @@ from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import Service
+from agent.core.rights import ADMIN, require_max_role, require_role
 from agent.daemons import failed_commands
 from agent.daemons.log_files import read_log
 from agent.daemons.log_query import LogQuery, messages, select_lines
@@ -17,19 +18,7 @@ from agent.daemons.supervisor import Supervisor
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
 from agent.host.services.host_services import HostRows, HostServices
-from agent.mesh.network.call_params import (
-    CARRIERS,
-    OPERATE,
-    READERS,
-    ROWS_A_FRAME,
-    calls,
-    chunked,
-    limit_of,
-    mapping,
-    permit,
-    streams,
-    text_of,
-)
+from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, limit_of, mapping, text_of
 from agent.rpc.fanout import ROWS_PER_NODE, Fanout
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
@@ -140,12 +129,14 @@ class ServiceMethods:
         finds the log of a daemon that has left the spec."""
         name, query = text_of(params, "name"), LogQuery.of(params)
         if name.startswith(failed_commands.LOG_PREFIX):
-            permit({*READERS, *CARRIERS}, link, "admin")
+            require_role(link.login, ADMIN, "the output of a command")
         if self._remote_logs.is_remote(params):
             async for item in self._remote_logs.stream(link, params, "service_log", {"name": name}, query):
                 yield item
             return
         if name.startswith(failed_commands.LOG_PREFIX):
+            me = self._context
+            require_max_role(me.name, me.settings.max_role, ADMIN, "the output of a command")
             async for message in messages(select_lines(self._command_lines(name), query), query):
                 yield message
             if query.follow:
@@ -182,14 +173,13 @@ class ServiceMethods:
             yield {"at_ms": None, "line": line}
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the handlers. A node that forwards a call has already checked the caller's role."""
         return {
-            "services": streams(READERS, self.services),
-            "own_services": calls(CARRIERS, self.own_services, OPERATE),
-            "processes": streams(READERS, self.processes, OPERATE),
-            "own_processes": calls(CARRIERS, self.own_processes, OPERATE),
-            "service_named": calls({*READERS, *CARRIERS}, self.named, OPERATE),
-            "service_log": streams({*READERS, *CARRIERS}, self.log, OPERATE),
+            "services": self.services,
+            "own_services": self.own_services,
+            "processes": self.processes,
+            "own_processes": self.own_processes,
+            "service_named": self.named,
+            "service_log": self.log,
         }
 
 

@@ -14,8 +14,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from agent.core.node_context import NodeContext
+from agent.core.rights import HOME
 from agent.mesh.access.processor import OpProcessor
-from agent.mesh.network.call_params import ANYBODY, HOME, OPERATE, mapping, permit, text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
@@ -60,7 +61,7 @@ class SshdMethods:
 
     async def connect(self, link: Link, params: Any, tunnel: Tunnel) -> None:
         """Opens a byte stream to the sshd of a node's host, for `{"target": id}`."""
-        target = await self._authorize(link, params)
+        target = await self._target(link, params)
         if self._open_streams >= STREAMS_MAX:
             why = Refused(
                 "busy", f"{self._context.name} already carries {self._open_streams} connections to sshd"
@@ -81,7 +82,7 @@ class SshdMethods:
 
     async def sshd(self, link: Link, params: Any) -> Any:
         """Returns `{"port", "key"}` for `{"target": id}`: the port and the host key of that node's sshd."""
-        target = await self._authorize(link, params)
+        target = await self._target(link, params)
         if target is None:
             return {"port": self._port, "key": await self._local_host_key(link)}
         try:
@@ -92,10 +93,9 @@ class SshdMethods:
             raise self._remote_refusal(why, link, target) from why
         return {key: mapping(answer).get(key) for key in ("port", "key")}
 
-    async def _authorize(self, link: Link, params: Any) -> Member | None:
-        """Returns the requested node, or None for this one, if this login may reach it."""
+    async def _target(self, link: Link, params: Any) -> Member | None:
+        """Returns the requested node, or None for this one."""
         try:
-            permit(ANYBODY, link, OPERATE)
             return await self._forwarder.resolve_target(link, text_of(params, "target"))
         except Refused as why:
             raise self._record_refusal(why, link, str(mapping(params).get("target"))[:16]) from why

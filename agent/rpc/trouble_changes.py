@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from agent.core.node_context import NodeContext
-from agent.mesh.network.call_params import MESH
+from agent.core.rights import MESH
 from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import BY_OPERATOR, ChangeMethods, identity, is_change
 from agent.rpc.fanout import Fanout, rows_of

@@ -122,10 +122,12 @@ def _first(*names: str) -> Any:
     raise ModuleNotFoundError(names[0])
 
 
-def _methods(package: Path) -> dict[str, str]:
-    """Returns the methods that an agent serves over SSH. They are found in the tables of its source: `"nodes":
-    streams(…)`."""
-    found = {}
+def _methods(package: Path) -> dict[str, str | None]:
+    """Returns the methods that an agent serves over SSH. Up to 0.3.0 they are found in the tables of its source, with their
+    kind: `"nodes": streams(…)`."""
+    if (package / "core" / "rights.py").exists():
+        return dict.fromkeys(importlib.import_module("agent.core.rights").RIGHTS)
+    found: dict[str, str | None] = {}
     for path in package.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             for key, value in zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ():

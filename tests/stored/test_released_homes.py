@@ -189,6 +189,7 @@ def test_commands_settings_spec_sdk_and_methods_of_a_released_build_are_still_th
     done = subprocess.run([sys.executable, HERE / "surface.py"], capture_output=True, text=True, check=True)
     offered = json.loads(done.stdout)
     released = {key: each for key, each in RELEASED[version].items() if key != "answers"}
+    released["methods"] = dict.fromkeys(released["methods"])  # test_permissions.py compares their kinds
     assert missing_paths(released, offered) == []
     assert missing_paths(released, {**offered, "ops": {}})
 

@@ -46,6 +46,7 @@ NOT_AUTHORISED_CODES = frozenset(
     {
         "unknown_key",
         "role",
+        "max_role",
         "revoked",
         "key_expired",
         "from_address",

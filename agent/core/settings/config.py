@@ -56,6 +56,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     back_within: int | None = 180_000
     """Milliseconds; None for `never`."""
     workstation: bool = False
+    max_role: str = "admin"
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

@@ -13,6 +13,7 @@ import msgspec
 
 from agent.core.quantities import YEAR_MS, duration_ms, duration_text
 from agent.core.reconciler.maintenance_state import MaintenanceState
+from agent.core.rights import ADMIN, MAX_ROLES
 from agent.core.settings import option_parsers as parse
 from discovery.identity import check_kind, check_mesh, check_node_name
 from discovery.lifecycle import State
@@ -210,6 +211,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "This is an operator's own machine, not a server: filters and specs leave it out, and it never counts as dead.",
         False,
         flag=True,
+    ),
+    Option(
+        "max_role",
+        parse.choice(*MAX_ROLES),
+        "The most that anybody may do to this host and read from it, whatever role their key has: observe, operate or "
+        "admin. Below admin nothing of the spec acts here.",
+        ADMIN,
+        metavar="ROLE",
     ),
     Option(
         "metrics",

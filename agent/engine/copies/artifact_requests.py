@@ -13,14 +13,13 @@ import msgspec
 from agent.core.reconciler.inputs import LocalReplicaIntent
 from agent.engine.copies.artifact_copies import ArtifactCopies
 from agent.engine.copies.blob_fetch import LinkSource
-from agent.engine.copies.blob_server import ARTIFACT_READERS, BlobServer
+from agent.engine.copies.blob_server import BlobServer
 from agent.engine.copies.blobs import ArtifactEntry
 from agent.engine.copies.data_context import DataContext
 from agent.engine.copies.holder_score import HolderCandidate, placement_obstacle
 from agent.engine.copies.holdings import Key
 from agent.engine.copies.put_op import AuthorizedPut
 from agent.engine.copies.replica_actions import ReplicaActions
-from agent.mesh.network.call_params import READERS, permit
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
 
@@ -108,7 +107,6 @@ class ArtifactRequests:
 
         The node reads the file from the client, who serves it as `offer` over the same link.
         """
-        permit(READERS, link)
         message = params.get("message") if isinstance(params, dict) else None
         signature = params.get("signature") if isinstance(params, dict) else None
         if not isinstance(message, bytes) or not isinstance(signature, str):
@@ -181,7 +179,6 @@ class ArtifactRequests:
 
         Members get only artifacts that this node holds; people get those of any node.
         """
-        permit(ARTIFACT_READERS, link)
         name = params.get("name") if isinstance(params, dict) else None
         if not isinstance(name, str):
             raise RemoteError("name: text expected")
@@ -274,7 +271,6 @@ class ArtifactRequests:
 
     def _holders_of_blob(self, link: Link, params: Any) -> list[int]:
         """Live members that hold a blob, found by its hash."""
-        permit(READERS, link)
         hash = params.get("hash") if isinstance(params, dict) else None
         found: list[int] = []
         for key in self._context.holdings.sorted_keys():
@@ -293,7 +289,6 @@ class ArtifactRequests:
 
         Every live member is asked for its `pulls`, for one second at most.
         """
-        permit(ARTIFACT_READERS, link)
         members = self._context.members()
         others = [node for node, member in members.items() if node != self._context.node_id and member.live][
             :MEMBERS_ASKED_MAX
@@ -366,7 +361,6 @@ class ArtifactRequests:
         """→ `{"pulls": [{"kind", "name", "done", "total"}], "settling": {NAME: ms}, "refused": {NAME: why}}`: the
         fields of `CopyStatus`.
         """
-        permit(ARTIFACT_READERS, link)
         return msgspec.to_builtins(self._own_status())
 
     def _own_status(self) -> CopyStatus:

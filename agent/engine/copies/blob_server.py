@@ -18,15 +18,12 @@ import msgspec
 from agent.core.ops.exec_args import SIZE_MAX_BYTES
 from agent.engine.copies.blobs import BlobStore
 from agent.engine.copies.chunks import CHUNK_BYTES, HASH_BYTES, is_hash
-from agent.mesh.network.call_params import MEMBER, READERS, permit
 from discovery.errors import Refused, RemoteError
 from discovery.links import Handler, Link, Login
 
 PIECE_BYTES = 32 * 2**10
 """Bytes per frame. Another call on the same link waits for one frame at most."""
 LIST_PAGE_BYTES = 8192 * HASH_BYTES
-ARTIFACT_READERS = frozenset({*READERS, MEMBER})
-"""Kinds of logins that may read artifacts."""
 
 
 class ServingLimits(msgspec.Struct, frozen=True):
@@ -62,7 +59,7 @@ class BlobServer:
         """`{"hash", "from": chunk}` → `{"size", "list": bytes}`: the chunks' hashes from there on, as many as fit into
         one answer.
         """
-        hash = self._requested_hash(link, params)
+        hash = self._requested_hash(params)
         first = self._number(params, "from", 0)
         hashes = await asyncio.to_thread(self._store.chunk_list, hash)
         at = first * HASH_BYTES
@@ -70,7 +67,7 @@ class BlobServer:
 
     async def blob(self, link: Link, params: Any) -> AsyncIterator[bytes]:
         """`{"hash", "offset", "length"}` → that range of bytes, in pieces."""
-        hash = self._requested_hash(link, params)
+        hash = self._requested_hash(params)
         offset = self._number(params, "offset", 0)
         end = offset + self._number(params, "length", SIZE_MAX_BYTES)
         with self._reader_slot(link.login):
@@ -86,15 +83,11 @@ class BlobServer:
 
     async def blob_suspect(self, link: Link, params: Any) -> Any:
         """`{"hash", "chunk"}` reports that a reader got this chunk damaged; this node then checks its copy."""
-        hash = self._requested_hash(link, params)
+        hash = self._requested_hash(params)
         self._suspect(hash, self._number(params, "chunk", 0))
         return {}
 
-    def _requested_hash(self, link: Link, params: Any) -> str:
-        try:
-            permit(ARTIFACT_READERS, link)
-        except Refused as why:
-            raise self._refused(why.code, why.sentence) from None
+    def _requested_hash(self, params: Any) -> str:
         hash = params.get("hash") if isinstance(params, dict) else None
         if not isinstance(hash, str) or not is_hash(hash) or not self._store.is_published(hash):
             raise self._refused("unknown", "this node doesn't have this blob")

@@ -141,7 +141,7 @@ class DataService:
         )
 
     def methods(self) -> Mapping[str, Handler]:
-        """Handlers of all link methods of this package. Each handler checks itself whether its caller is allowed."""
+        """Handlers of all link methods of this package."""
         servers = (self.holdings_sync, self.replica_actions, self.blob_server, self.requests)
         return {name: method for server in servers for name, method in server.methods().items()}
 

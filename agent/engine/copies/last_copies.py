@@ -14,7 +14,7 @@ from agent.core.chain.replication import rendezvous
 from agent.core.chain.replication.rendezvous import ReplicaPlacement, node_chain
 from agent.engine.copies.copy_files import CopyFiles
 from agent.engine.copies.member_fitness import copy_keepers
-from agent.mesh.network.call_params import MEMBER, calls, mapping, text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.mesh.network.router import Router
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.links import Handler, Link
@@ -147,5 +147,4 @@ class LastCopies:
         return {"data": data, "age_ms": age_ms}
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the handlers. Only members of the mesh call them."""
-        return {"keep_copies": calls({MEMBER}, self._keep), "kept_copy": calls({MEMBER}, self._kept)}
+        return {"keep_copies": self._keep, "kept_copy": self._kept}

@@ -18,7 +18,7 @@ from agent.engine.copies.local_snapshots import LocalSnapshots
 from agent.engine.copies.member_fitness import copy_keepers
 from agent.engine.copies.snapshot_files import SnapshotFiles
 from agent.engine.copies.snapshot_version import SnapshotReport, SnapshotVersion
-from agent.mesh.network.call_params import MEMBER, calls, mapping, streams, text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.mesh.network.router import Router
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
@@ -275,11 +275,10 @@ class SnapshotCopies:
             yield data[at : at + CHUNK_BYTES]
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the handlers. Only members of the mesh call them."""
         return {
-            "newest_snapshot": calls({MEMBER}, self._serve_newest),
-            "offer_snapshot": calls({MEMBER}, self._serve_offer),
-            "snapshot": streams({MEMBER}, self._serve_snapshot),
+            "newest_snapshot": self._serve_newest,
+            "offer_snapshot": self._serve_offer,
+            "snapshot": self._serve_snapshot,
         }
 
 

@@ -8,12 +8,10 @@ from typing import Any
 
 from agent.core.ops.message import is_op_id
 from agent.exec.jobs.job_manager import JobManager
-from agent.mesh.network.call_params import MEMBER, READERS, calls, streams, text_of
+from agent.mesh.network.call_params import text_of
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused
 from discovery.links import Handler, Link
-
-ADMIN = "admin"
 
 
 class JobMethods:
@@ -60,9 +58,9 @@ class JobMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            "jobs": calls(READERS, self.jobs),
-            "job_begin": calls({MEMBER}, self.begin),
-            "job_output": streams({*READERS, MEMBER}, self.output, ADMIN),
+            "jobs": self.jobs,
+            "job_begin": self.begin,
+            "job_output": self.output,
         }
 
 

@@ -20,7 +20,6 @@ from msgspec import Meta
 
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import EntryVersion, KnownNode, SignedHostCard
-from agent.mesh.network.call_params import MEMBER, calls
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
@@ -81,9 +80,7 @@ class InventorySync:
         self._tasks = Tasks("inventory", PEER_ERRORS)
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the methods that only members may call."""
-        mine = {"machine": self.machine, "inventory": self.inventory, "ages": self.ages}
-        return {name: calls({MEMBER}, method) for name, method in mine.items()}
+        return {"machine": self.machine, "inventory": self.inventory, "ages": self.ages}
 
     def update_members(self) -> None:
         """Handles members that came or left."""

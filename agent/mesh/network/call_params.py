@@ -1,62 +1,15 @@
-"""Parameters of a node's methods, strictly checked, and the kinds of login that may call each method."""
+"""Parameters of a node's methods, strictly checked."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-from agent.core.ops.message import role_suffices
-from discovery.errors import Refused, RemoteError
-from discovery.links import Handler, Link
+from discovery.errors import RemoteError
 
-MEMBER, HOME, OP, JOIN, MESH, KNOCK = "member", "home", "op", "join", "mesh", "knock"
-READERS = frozenset({HOME, OP})
-ANYBODY = frozenset({MEMBER, HOME, OP, MESH})
-CARRIERS = frozenset({MEMBER, MESH})
-"""Nodes that forward the op of somebody else. They may forward it to its target only."""
-OPERATE = "operate"
-ANY_ROLE = None
-"""For methods that an operator with any role may call, also one who may only append."""
 LIMIT_MAX = 10_000
 ROWS_A_FRAME = 400
 """Number of rows in one frame of a link. A frame may not exceed 1 MiB."""
-
-
-def calls(
-    kinds: frozenset[str] | set[str], method: Callable[[Link, Any], Any], role: str | None = "observe"
-) -> Handler:
-    """Returns a handler that lets these kinds of login call a method. `role` is what an operator or another mesh needs
-    for it."""
-
-    async def guarded(link: Link, params: Any) -> Any:
-        permit(kinds, link, role)
-        return await method(link, params)
-
-    return guarded
-
-
-def streams(
-    kinds: frozenset[str] | set[str],
-    method: Callable[[Link, Any], AsyncIterator[Any]],
-    role: str | None = "observe",
-) -> Handler:
-    """Returns the same as `calls` for a method that streams its answer."""
-
-    async def guarded(link: Link, params: Any) -> AsyncIterator[Any]:
-        permit(kinds, link, role)
-        async for item in method(link, params):
-            yield item
-
-    return guarded
-
-
-def permit(kinds: frozenset[str] | set[str], link: Link, role: str | None = "observe") -> None:
-    """Raises Refused unless the login is of one of these kinds and has the role."""
-    login = link.login
-    if login.kind not in kinds:
-        raise Refused("login", f"a {login.kind} login may not call this")
-    if login.kind in (OP, MESH) and role is not None and not role_suffices(login.role, role):
-        raise Refused("role", f"this needs role {role}, and the login has {login.role}")
 
 
 def mapping(value: Any) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from typing import Any
 
 import msgspec
 
-from agent.mesh.network.call_params import ANYBODY, permit
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Handler, IdleTimeout, Link, SocketStream, Tunnel, TunnelMethod, splice
@@ -111,10 +110,6 @@ class Relay:
         login, name = link.login, self._name
         if not self._may_relay():
             raise self._refusal("not_a_gateway", f"{name} is not a gateway and relays no connections")
-        try:
-            permit(ANYBODY, link)
-        except Refused as why:
-            raise self._refusal("login", why.sentence) from None
         text = params.get("target") if isinstance(params, dict) else None
         if not isinstance(text, str) or not _NODE_ID.fullmatch(text):
             raise self._refusal("unknown", "not a node id: a relay connects only to members")

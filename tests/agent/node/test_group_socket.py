@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.mesh.network.call_params import ANYBODY, calls
+from agent.mesh.access.guard import Guard
 from agent.node.group_socket import GroupSocket
 from discovery.errors import Refused
 from discovery.links import Link
@@ -26,7 +26,7 @@ def test_user_of_the_host_may_look_without_a_key_and_nothing_else(socket_folder:
         folder = socket_folder / "run"
         serving = GroupSocket(context, folder)
         assert await attach_to_host(folder) is None
-        methods = {"hello": calls(ANYBODY, hello), "restart": calls(ANYBODY, hello, "operate")}
+        methods = Guard(1, "web-1").protect({"hello": hello, "daemon_log": hello})
         serving.open(methods, os.getgid())
         (path,) = folder.iterdir()
         assert (folder.stat().st_mode & 0o777, path.stat().st_mode & 0o777) == (0o750, 0o660)
@@ -35,7 +35,7 @@ def test_user_of_the_host_may_look_without_a_key_and_nothing_else(socket_folder:
         assert client is not None and client.hello["role"] == "observe"
         assert client.hello["user"].startswith("user ")
         with pytest.raises(Refused, match="needs role operate"):
-            await client.call("restart")
+            await client.call("daemon_log")
         await serving.close()
         await asyncio.wait_for(client.link.wait_closed(), 60)
         assert not path.exists() and not may_look(folder) and await attach_to_host(folder) is None

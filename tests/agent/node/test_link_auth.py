@@ -15,8 +15,8 @@ import pytest
 from agent.core.chain.admin.admin_state import AdminState, Cut, parse_grant
 from agent.core.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators
+from agent.core.rights import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority
-from agent.mesh.network.call_params import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
 from agent.mesh.network.ssh_join import SshJoin, derive_login_key
 from agent.node.link_auth import LinkAuth
 from agent.process.home import Home

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import inspect
+import json
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -21,14 +23,16 @@ from agent.core.chain.admin.admin_fold import AdminFold
 from agent.core.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
 from agent.core.ops.operators_file import Operators
+from agent.core.rights import RIGHTS as RIGHTS_OF_METHODS
 from agent.core.settings.config import Settings
 from agent.mesh.access.authority import Authority
+from agent.mesh.access.guard import Guard
 from agent.mesh.access.processor import AuthorizationContext, authorize
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.node.node import Node
 from agent.process.home import Home
 from discovery import sshsig
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import Identity, id_text
 from discovery.lifecycle import State
 from discovery.links import Login, TunnelMethod
@@ -65,12 +69,22 @@ LOGINS: list[tuple[str, LoginKind, Role | None]] = [
 ]
 MEMBER, PEOPLE, MESHES = {"member"}, {"home", "observer", "operator", "admin"}, {"mesh", "mesh that operates"}
 ANYBODY = MEMBER | PEOPLE | MESHES
+OPERATING, NODES_THAT_OPERATE = PEOPLE - {"observer"}, {"member", "mesh that operates"}
 METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("hello", "challenge", "op", "known_keys", "spec", "relay"), ANYBODY),
-    **dict.fromkeys(("node", "events", "follow", "daemon_log"), ANYBODY),
+    **dict.fromkeys(("node", "events", "follow", "run", "run_resume", "copy", "confirm_change"), ANYBODY),
+    **dict.fromkeys(
+        ("daemon_log", "service_log", "service_named", "connect", "sshd"), OPERATING | NODES_THAT_OPERATE
+    ),
+    **dict.fromkeys(("own_services", "own_processes", "own_alerts"), NODES_THAT_OPERATE),
+    **dict.fromkeys(("processes", "reach"), OPERATING),
+    **dict.fromkeys(("services", "alerts", "unsendable", "search"), PEOPLE),
+    "own_unsendable": MEMBER,
+    "own_search": MEMBER | MESHES,
+    "test_alert": OPERATING | MEMBER,
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(("daemons", "failures", "others_events", "past", "history", "chains", "holders"), PEOPLE),
-    **dict.fromkeys(("specs", "spec_text", "reach", "changes", "jobs"), PEOPLE),
+    **dict.fromkeys(("specs", "spec_text", "changes", "jobs"), PEOPLE),
     **dict.fromkeys(("own_reach", "own_changes", "own_unconfirmed"), MEMBER),
     **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
     **dict.fromkeys(
@@ -93,7 +107,7 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("holdings", "holdings_changed", "place", "evict", "confirm", "migrate"), MEMBER),
     "reads_spec": MEMBER,
     "job_begin": MEMBER,
-    "job_output": PEOPLE | MEMBER,
+    "job_output": {"home", "admin"} | MEMBER,
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),
     **dict.fromkeys(("machine", "inventory", "ages"), MEMBER),
@@ -131,7 +145,7 @@ async def may_call(handler: Any, login: Login) -> bool:
             else:
                 await answer
     except Refused as why:
-        return why.code != "login" and (why.code, login.role) != ("role", "append")
+        return why.code not in ("login", "role")
     except (QuarterdeckError, TimeoutError, StopAsyncIteration, AttributeError):
         return True
     return True
@@ -157,7 +171,7 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         while node.parts is None:
             assert not life.done(), life.exception()
             await asyncio.sleep(0.01)
-        methods, me = node.parts.api.methods.methods(), node.parts.base.context.identity
+        methods, me = node.parts.api.methods.table(), node.parts.base.context.identity
         found: dict[str, set[str]] = {name: set() for name in methods}
         for name, handler in methods.items():
             for who, kind, role in LOGINS:
@@ -165,13 +179,25 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
                 if await may_call(handler, Login(kind, known, me.pub, "SHA256:x", role, "ssh-ed25519 AAAA")):
                     found[name].add(who)
         program = Login("op", None, me.pub, "SHA256:x", "append", me.pub_openssh())
-        table = node.parts.api.methods.table()
-        appender = {name for name, handler in table.items() if await may_call(handler, program)}
+        appender = {name for name, handler in methods.items() if await may_call(handler, program)}
         node.life.request_stop("signal")
         await life
+        for stored in (Path(__file__).parents[2] / "stored").glob("*/surface.json"):
+            for name, was in json.loads(stored.read_text())["methods"].items():
+                handler = methods[name]
+                streams = callable(handler) and inspect.isasyncgenfunction(inspect.unwrap(handler))
+                assert was in (None, "streams" if streams else "calls"), name
         return found, appender
 
     assert asyncio.run(run()) == (METHODS, APPENDER)
+    assert METHODS.keys() == RIGHTS_OF_METHODS.keys()
+
+
+def test_method_without_a_row_in_the_table_is_an_error_at_the_start() -> None:
+    async def toy(link: Any, params: Any) -> None: ...
+
+    with pytest.raises(LocalError, match="toy: no row"):
+        Guard(1, "web-1").protect({"hello": toy, "toy": toy})
 
 
 # --- ops

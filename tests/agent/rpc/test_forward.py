@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from agent.mesh.network.call_params import CARRIERS, READERS
+from agent.core.rights import CARRIERS, READERS
 from agent.rpc.forward import Forwarder
 from agent.rpc.op_methods import OpMethods
 from discovery.errors import QuarterdeckError, Refused, Unreachable

@@ -1,4 +1,4 @@
-"""Tests who may have a host connect somewhere, and how many checks one host makes."""
+"""Tests how many checks one host makes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ import pytest
 from agent.mesh.network import reach_check
 from agent.rpc import reach_methods
 from agent.rpc.reach_methods import CHECKS_MAX, ReachMethods
-from discovery.errors import Refused, RemoteError
-from tests.agent.node.test_permissions import LOGINS
 
 
 def methods_of_node() -> ReachMethods:
@@ -31,23 +29,6 @@ async def ask(methods: ReachMethods, method: str, kind: str, role: str | None, e
     link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
     answer: Any = methods.methods()[method](link, {"endpoint": endpoint})  # type: ignore[operator]
     return await (anext(answer) if method == "reach" else answer)
-
-
-@pytest.mark.parametrize(
-    ("method", "allowed"), [("reach", {"home", "operator", "admin"}), ("own_reach", {"member"})]
-)
-def test_only_role_operate_of_the_own_mesh_may_ask(method: str, allowed: set[str]) -> None:
-    async def may(kind: str, role: str | None) -> bool:
-        try:
-            await ask(methods_of_node(), method, kind, role, "no address")
-        except Refused as why:
-            assert why.code in ("login", "role")
-            return False
-        except RemoteError:
-            return True
-        return True
-
-    assert {who for who, kind, role in LOGINS if asyncio.run(may(kind, role))} == allowed
 
 
 def test_more_checks_than_allowed_are_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import pytest
 
 from agent.exec.exec_sessions import ExecSessions
+from agent.mesh.access.guard import Guard
 from agent.rpc.sshd_methods import SshdMethods
 from discovery.errors import Refused
 from discovery.identity import id_text
@@ -40,10 +41,10 @@ def test_sshd_needs_role_operate_and_records_refusals(method: str) -> None:
         login = SimpleNamespace(kind=kind, role=role, node=None, key_line="", fingerprint="SHA256:x")
         link: Any = SimpleNamespace(login=login)
         params = {"target": id_text(2)}
-        nobody: Any = None
-        work = methods.connect(link, params, nobody) if method == "connect" else methods.sshd(link, params)
+        guard = Guard(1, "web-1", record=lambda why, what, _, to: record.refused.append((why.code, what, to)))
+        handler: Any = guard.protect(methods.methods())[method]
         with pytest.raises(Refused) as refused:
-            asyncio.run(work)  # type: ignore[arg-type]
+            asyncio.run(handler.serve(link, params, None) if method == "connect" else handler(link, params))
         assert record.refused == [(refused.value.code, "connect", id_text(2))]
         return refused.value.code
 
@@ -77,7 +78,7 @@ def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:
         link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role), addr=("127.0.0.1", 1))
         asked = {"target": id_text(1), "message": b"", "signature": ""}
         with pytest.raises(Refused) as refused:
-            await anext(methods.methods()[method](link, asked))  # type: ignore[operator,arg-type]
+            await anext(Guard(1, "web-1").protect(methods.methods())[method](link, asked))  # type: ignore[operator,arg-type]
         return refused.value.code
 
     for method in ("run", "copy"):

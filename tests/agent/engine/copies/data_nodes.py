@@ -26,6 +26,7 @@ from agent.engine.copies.holdings import Holdings, OwnHoldings
 from agent.engine.copies.put_auth import PutAuthorizer
 from agent.engine.copies.put_op import decode_put
 from agent.engine.engine_runtime import EngineRuntime
+from agent.mesh.access.guard import Guard
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.identity import Identity, id_text, node_id, raw_ed25519
@@ -171,7 +172,9 @@ class DataNode:
             sock,
             host_key=self.identity,
             authorise=self.world.authorise,
-            methods={**self.data.methods(), "hello": self.hello, "challenge": self.challenge},
+            methods=Guard(self.id, "station").protect(
+                {**self.data.methods(), "hello": self.hello, "challenge": self.challenge}
+            ),
             on_link=self.adopt,
         )
         self.data.start()

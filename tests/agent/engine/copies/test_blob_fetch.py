@@ -23,10 +23,10 @@ from agent.engine.copies.chunks import CHUNK_BYTES, hash_chunks, list_digest
 from agent.engine.copies.partial_file import PartialFile
 from agent.engine.copies.scrub import Scrub
 from discovery.errors import Refused, RemoteError, Unreachable
-from discovery.links import Link, Login
+from discovery.links import Link
 from tests.agent.engine.copies.data_nodes import random_bytes, running_nodes, split_chunks, wait_for_holders
 from tests.agent.engine.copies.test_blobs import filled, opened
-from tests.discovery.links.loopback_links import CLIENT, dial_as_client, linked, listening, until
+from tests.discovery.links.loopback_links import linked, listening, until
 
 DATA = random_bytes(3 * CHUNK_BYTES + 77)
 SUMS = hash_chunks(split_chunks(DATA))
@@ -291,22 +291,6 @@ def test_invalid_ranges_are_refused_and_counted(tmp_path: Path) -> None:
             beyond = {"hash": entry.hash, "offset": len(DATA) + 5, "length": 10}
             assert [piece async for piece in link.stream("blob", beyond)] == []
         assert serving.counters["blob_malformed"] == 6
-
-    asyncio.run(run())
-
-
-def test_blobs_are_refused_to_other_logins_than_members_and_people(tmp_path: Path) -> None:
-    def mesh(key_line: str, username: str, addr: Any) -> Login:
-        return Login("mesh", None, CLIENT.pub, "of beta", "observe", key_line)
-
-    async def run() -> None:
-        store = opened(tmp_path)
-        entry = filled(store, data=DATA)
-        async with listening(BlobServer(store).methods(), authorise=mesh) as (_, addr):
-            link = await dial_as_client(addr, {})
-            assert await refusal(anext(aiter(link.stream("blob", {"hash": entry.hash})))) == "login"
-            assert await refusal(link.call("blob_list", {"hash": entry.hash})) == "login"
-            await link.close()
 
     asyncio.run(run())
 

@@ -24,8 +24,6 @@ async def ask(gateway: NetworkNode, caller: Identity, username: str, params: Any
 @pytest.mark.parametrize(
     ("username", "params", "code"),
     [
-        ("backbone", {"target": "TARGET"}, "login"),
-        ("join", {"target": "TARGET"}, "login"),
         ("home", {"target": "0123456789abcdef"}, "unknown"),
         ("home", {"target": "10.0.0.1:22"}, "unknown"),
         ("home", {"host": "127.0.0.1", "port": 22}, "unknown"),
@@ -34,7 +32,7 @@ async def ask(gateway: NetworkNode, caller: Identity, username: str, params: Any
         ("home", {"target": 7}, "unknown"),
     ],
 )
-def test_relay_with_bad_target_or_login_refuses(username: str, params: Any, code: str) -> None:
+def test_relay_with_bad_target_refuses(username: str, params: Any, code: str) -> None:
     async def run() -> None:
         async with network("alpha-node", "alpha-gateway", "alpha-far") as (_, _, gateway, target):
             known = {"TARGET": id_text(target.member.id), "SELF": id_text(gateway.member.id)}

@@ -1,0 +1,128 @@
+"""Who may call which method of a node, and what a host's `max_role` takes away from that.
+
+`agent.mesh.access.guard` applies the table to every method that a node serves. A signed op has a role of its own, which
+stands in its `Verb`. Pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Protocol
+
+import msgspec
+
+from agent.core.ops.message import ROLES, role_suffices
+from discovery.errors import Refused
+
+OBSERVE, OPERATE, ADMIN = "observe", "operate", "admin"
+MAX_ROLES = (OBSERVE, OPERATE, ADMIN)
+"""Values of the setting `max_role`."""
+
+MEMBER, HOME, OP, JOIN, MESH, KNOCK, BACKBONE = "member", "home", "op", "join", "mesh", "knock", "backbone"
+MEMBERS = frozenset({MEMBER})
+READERS = frozenset({HOME, OP})
+"""Logins of people."""
+OWN_MESH = READERS | MEMBERS
+CARRIERS = frozenset({MEMBER, MESH})
+"""Nodes that forward the call of somebody else. They may forward it to its target only."""
+ANYBODY = READERS | CARRIERS
+
+
+class Caller(Protocol):
+    """The login of a link."""
+
+    @property
+    def kind(self) -> str: ...
+    @property
+    def role(self) -> str | None: ...
+
+
+class Right(msgspec.Struct, frozen=True):
+    """The condition for calling one method."""
+
+    logins: Set[str]
+    role: str | None = OBSERVE
+    """Role that an operator or another mesh needs; None if any will do, also `append`."""
+    max_role: str = OBSERVE
+    """Lowest `max_role` with which a host serves the method about itself."""
+    node_key: str | None = None
+    """Parameter that can name another node. A host passes such a call on, whatever its own `max_role` is."""
+    audited_as: str | None = None
+    """Name under which the audit lists a refusal."""
+
+
+def _each(right: Right, *methods: str) -> dict[str, Right]:
+    return dict.fromkeys(methods, right)
+
+
+RIGHTS: dict[str, Right] = {
+    # Signed ops. The signature decides, not the login that brings it.
+    **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
+    **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
+    **_each(Right(READERS), "invite", "artifact_put"),
+    "holders": Right(READERS, None),
+    # Lists, and each node's share of them.
+    **_each(Right(READERS), "daemons", "failures", "past", "history", "others_events", "search"),
+    **_each(Right(CARRIERS), "own_daemons", "own_failures", "dead_failures", "own_past", "own_history"),
+    **_each(Right(CARRIERS), "own_events", "own_search"),
+    **_each(Right(READERS), "services", "alerts"),
+    **_each(Right(CARRIERS, OPERATE), "own_services", "own_alerts"),
+    **_each(Right(READERS), "changes", "unconfirmed", "chains", "audit", "unsendable"),
+    **_each(Right(MEMBERS), "own_changes", "own_unconfirmed", "own_chains", "own_refusals", "own_unsendable"),
+    **_each(Right(READERS), "jobs", "orders", "specs", "operators"),
+    "processes": Right(READERS, OPERATE),
+    "own_processes": Right(CARRIERS, OPERATE, max_role=OPERATE),
+    "reach": Right(READERS, OPERATE, audited_as="reach"),
+    "own_reach": Right(MEMBERS, max_role=OPERATE),
+    # Nodes, events, the spec and stored data.
+    **_each(Right(READERS), "nodes", "meshes", "watch", "resolve", "doctor", "keys", "spec_text"),
+    **_each(Right(ANYBODY), "node", "events", "follow", "spec"),
+    **_each(Right(OWN_MESH), "last", "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
+    **_each(Right(READERS), "fetch", "fetch_list", "fetch_suspect"),
+    # Logs, output and shells of one host.
+    **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_log", "service_named"),
+    **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
+    "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
+    "test_alert": Right(OWN_MESH, OPERATE),
+    "self_test": Right({HOME}),
+    # Between nodes.
+    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "arrive", "keyring"),
+    **_each(Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin"),
+    **_each(Right(MEMBERS), "chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"),
+    **_each(Right(MEMBERS), "holdings", "holdings_changed", "place", "evict", "confirm", "migrate"),
+    **_each(Right(MEMBERS), "keep_copies", "kept_copy", "snapshot", "newest_snapshot", "offer_snapshot"),
+    "relay": Right(ANYBODY),
+    "directory": Right(CARRIERS),
+    "backbone_push_pull": Right({BACKBONE}),
+    "knock": Right({KNOCK}),
+    **_each(Right({JOIN}), "admission", "join"),
+}
+
+
+def role_of(caller: Caller) -> str | None:
+    """Returns the role of a login. The home's own client has every right, and so has a member: it has checked the role of
+    the person for whom it asks."""
+    return ADMIN if caller.kind in (HOME, MEMBER) else caller.role
+
+
+def role_here(caller: Caller, max_role: str) -> str | None:
+    """Returns the role that a login has on a host: the lower of its own role and the host's `max_role`."""
+    role = role_of(caller)
+    return None if role is None else min(role, max_role, key=ROLES.index)
+
+
+def has_role(caller: Caller, needed: str, max_role: str = ADMIN) -> bool:
+    """Returns True if a login has the role `needed`, on a host with this `max_role`."""
+    return role_suffices(role_here(caller, max_role), needed)
+
+
+def require_role(caller: Caller, needed: str, what: str = "this") -> None:
+    """Raises Refused `role` unless the login has the role `needed`."""
+    if not has_role(caller, needed):
+        raise Refused("role", f"{what} needs role {needed}, and the login has {caller.role}")
+
+
+def require_max_role(host: str, max_role: str, needed: str, what: str = "this") -> None:
+    """Raises Refused `max_role` unless the host of that name allows what needs the role `needed`."""
+    if not role_suffices(max_role, needed):
+        raise Refused("max_role", f'{what} needs role {needed}, and {host} has max_role = "{max_role}"')

@@ -1,0 +1,67 @@
+"""Puts the check of `agent.core.rights` in front of every method that a node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any
+
+from agent.core.rights import ADMIN, MESH, OP, RIGHTS, Right, require_max_role, require_role
+from discovery.errors import LocalError, Refused
+from discovery.identity import id_text
+from discovery.links import Handler, Link, TunnelMethod
+
+RecordRefusal = Callable[[Refused, str, Link, str], None]
+"""`(why, what, link, target)`: writes a refusal into the audit."""
+
+
+class Guard:
+    """Refuses the calls that the table of rights, or the `max_role` of the node `name`, doesn't allow."""
+
+    def __init__(
+        self, node: int, name: str, max_role: str = ADMIN, record: RecordRefusal | None = None
+    ) -> None:
+        self._node = node
+        self._name = name
+        self._max_role = max_role
+        self._record = record
+
+    def protect(
+        self, methods: Mapping[str, Handler], rights: Mapping[str, Right] = RIGHTS
+    ) -> dict[str, Handler]:
+        """Returns the methods, each behind its check. Raises LocalError for a method without a row in `rights`."""
+        if unlisted := sorted(methods.keys() - rights.keys()):
+            raise LocalError(f"{', '.join(unlisted)}: no row in the table of rights (agent/core/rights.py)")
+        return {name: self._protected(handler, rights[name]) for name, handler in methods.items()}
+
+    def _protected(self, handler: Handler, right: Right) -> Handler:
+        serve: Callable[..., Any] = handler.serve if isinstance(handler, TunnelMethod) else handler
+
+        @wraps(serve)
+        def checked(link: Link, params: Any, *tunnel: Any) -> Any:
+            self._check(right, link, params)
+            return serve(link, params, *tunnel)
+
+        return TunnelMethod(checked) if isinstance(handler, TunnelMethod) else checked
+
+    def _check(self, right: Right, link: Link, params: Any) -> None:
+        login = link.login
+        named = params.get(right.node_key) if right.node_key and isinstance(params, dict) else None
+        try:
+            if login.kind not in right.logins:
+                raise Refused("login", f"a {login.kind} login may not call this")
+            if login.kind in (OP, MESH) and right.role is not None:
+                require_role(login, right.role)
+            if not self._is_other(named):
+                require_max_role(self._name, self._max_role, right.max_role)
+        except Refused as why:
+            if right.audited_as is not None and self._record is not None:
+                self._record(why, right.audited_as, link, str(named or id_text(self._node))[:16])
+            raise
+
+    def _is_other(self, node: object) -> bool:
+        """Returns True for the id of another node, however it is spelled."""
+        try:
+            return isinstance(node, str) and int(node, 16) != self._node
+        except ValueError:
+            return False
