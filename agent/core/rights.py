@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from agent.core import redaction
 from agent.core.ops.message import ROLES, role_suffices
 from discovery.errors import Refused
 
@@ -49,6 +50,8 @@ class Right(msgspec.Struct, frozen=True):
     """Parameter that can name another node. A host passes such a call on, whatever its own `max_role` is."""
     audited_as: str | None = None
     """Name under which the audit lists a refusal."""
+    redact: redaction.Redact | None = None
+    """Takes out of each answer what needs the role `operate`, for logins below it."""
 
 
 def _each(right: Right, *methods: str) -> dict[str, Right]:
@@ -62,12 +65,12 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(READERS), "invite", "artifact_put"),
     "holders": Right(READERS, None),
     # Lists, and each node's share of them.
-    **_each(Right(READERS), "daemons", "failures", "past", "history", "others_events", "search"),
+    **_each(Right(READERS), "daemons", "failures", "past", "history", "search"),
     **_each(Right(CARRIERS), "own_daemons", "own_failures", "dead_failures", "own_past", "own_history"),
-    **_each(Right(CARRIERS), "own_events", "own_search"),
+    "own_search": Right(CARRIERS),
     **_each(Right(READERS), "services", "alerts"),
     **_each(Right(CARRIERS, OPERATE), "own_services", "own_alerts"),
-    **_each(Right(READERS), "changes", "unconfirmed", "chains", "audit", "unsendable"),
+    **_each(Right(READERS), "changes", "unconfirmed", "chains", "unsendable"),
     **_each(Right(MEMBERS), "own_changes", "own_unconfirmed", "own_chains", "own_refusals", "own_unsendable"),
     **_each(Right(READERS), "jobs", "orders", "specs", "operators"),
     "processes": Right(READERS, OPERATE),
@@ -75,9 +78,16 @@ RIGHTS: dict[str, Right] = {
     "reach": Right(READERS, OPERATE, audited_as="reach"),
     "own_reach": Right(MEMBERS, max_role=OPERATE),
     # Nodes, events, the spec and stored data.
-    **_each(Right(READERS), "nodes", "meshes", "watch", "resolve", "doctor", "keys", "spec_text"),
-    **_each(Right(ANYBODY), "node", "events", "follow", "spec"),
-    **_each(Right(OWN_MESH), "last", "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
+    **_each(Right(READERS), "nodes", "meshes", "resolve", "doctor", "keys", "spec_text"),
+    "spec": Right(ANYBODY),
+    "node": Right(ANYBODY, redact=redaction.node_page),
+    "last": Right(OWN_MESH, redact=redaction.node_page),
+    "events": Right(ANYBODY, redact=redaction.events),
+    "follow": Right(ANYBODY, redact=redaction.event),
+    "own_events": Right(CARRIERS, redact=redaction.events),
+    **_each(Right(READERS, redact=redaction.events), "watch", "others_events"),
+    "audit": Right(READERS, redact=redaction.audit),
+    **_each(Right(OWN_MESH), "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
     **_each(Right(READERS), "fetch", "fetch_list", "fetch_suspect"),
     # Logs, output and shells of one host.
     **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_log", "service_named"),

@@ -10,6 +10,7 @@ import msgspec
 
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.node_context import NodeContext
+from agent.core.rights import OPERATE, require_role
 from agent.engine.copies.data_service import DataService
 from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import limit_of, mapping
@@ -49,6 +50,8 @@ class AuditMethods:
         open_audit = self._open_audits.get(link)
         if offset == 0 or open_audit is None:
             with_bytes = mapping(params).get("bytes") is True
+            if with_bytes:
+                require_role(link.login, OPERATE, "an export")
             own_rows = await audit.entries()
             remote_rows = await self._remote_refusals(own_rows, with_bytes)
             open_audit = (sorted([*own_rows, *remote_rows], key=_by_time), with_bytes)

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from agent.core.node_context import NodeContext
-from agent.core.ops.message import role_suffices
-from agent.core.rights import MEMBER, MESH
+from agent.core.rights import MEMBER, MESH, OPERATE, has_role, require_role
 from agent.engine.assignments import Assignments
+from agent.engine.copies.user_chains import is_user_chain
 from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import limit_of, mapping, text_of
 from agent.process.event_log import wall_ms
@@ -55,7 +55,7 @@ class ChainMethods:
             answer, _ = await passing.call(target, "spec", {"target": id_text(target.id)}, SPEC_TIMEOUT_S)
             return answer
         spec = chains.spec_record
-        withheld = link.login.kind == MESH and not role_suffices(link.login.role, "operate")
+        withheld = link.login.kind == MESH and not has_role(link.login, OPERATE)
         content = None if spec is None or withheld else chains.admin.spec_bytes(spec)
         return {
             "op_id": spec and spec.op_id,
@@ -93,6 +93,8 @@ class ChainMethods:
         """Yields the newest `limit` records of a user's chain, and with `follow` each new one. A holder is asked where
         this node is none. Raises Refused `not_held` where there is no holder."""
         users, chain = self._chains.users, text_of(params, "chain")
+        if not is_user_chain(chain):
+            require_role(link.login, OPERATE, "a chain of the mesh itself")
         limit, follow = limit_of(params, RECORDS_DEFAULT), mapping(params).get("follow") is True
         await users.wait_for_holder(chain)
         if users.holds(chain):

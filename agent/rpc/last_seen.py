@@ -7,15 +7,9 @@ from typing import Any
 
 import msgspec
 
-from agent.core.ops.message import role_suffices
-from agent.core.rights import HOME, OPERATE
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.host_report import PART, HostReport
 from agent.process.event_log import wall_ms
-from discovery.links import Link
-
-SENSITIVE_KEYS = ("processes", "commands", "lines")
-"""Keys that are null for logins without the role `operate`."""
 
 
 async def last_seen(
@@ -42,11 +36,3 @@ async def last_seen(
             found["age_ms"] = copy.age_ms
             found["processes"] = [{**row, **node_fields} for row in report.processes]
     return found | {"commands": post_mortem.get("commands") or []}
-
-
-def for_login(page: dict[str, Any], link: Link) -> dict[str, Any]:
-    """Returns a node's page without what this login may not read."""
-    login, last = link.login, page.get("last_seen")
-    if last is None or login.kind == HOME or role_suffices(login.role, OPERATE):
-        return page
-    return {**page, "last_seen": {**last, **dict.fromkeys(SENSITIVE_KEYS)}}

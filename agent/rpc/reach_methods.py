@@ -1,6 +1,6 @@
 """Methods `reach` and `own_reach`: does a host get through to an address? Each node checks for itself.
 
-Whoever may ask can make every host connect somewhere, so it needs role operate, and is an event on each host.
+Whoever may ask can make every host connect somewhere, so it needs role operate, and each host puts it into the audit.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.core.chain.admin.audit_rows import REACH
 from agent.core.node_context import NodeContext
 from agent.core.ops.endpoint import Endpoint, parse_endpoint
+from agent.core.rights import OPERATE, require_max_role
+from agent.mesh.access.unsigned import record_unsigned
 from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.fanout import Fanout, node_fields
-from discovery.errors import LocalError, RemoteError
+from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import too_old
 from discovery.links import Handler, Link, Login
@@ -97,6 +100,11 @@ class ReachMethods:
         return {**node_fields(member), **{key: answer.get(key) for key in ROW_KEYS}}
 
     async def _check(self, endpoint: Endpoint, by: str) -> dict[str, Any]:
+        me, address = self._context, f"{endpoint.host}:{endpoint.port}"
+        try:
+            require_max_role(me.name, me.settings.max_role, OPERATE, "reach")
+        except Refused as why:
+            return dict.fromkeys(ROW_KEYS) | {"code": why.code, "detail": why.sentence}
         if self._running >= CHECKS_MAX:
             busy = f"this node already makes {self._running} checks; try again"
             return dict.fromkeys(ROW_KEYS) | {"code": "busy", "detail": busy}
@@ -104,9 +112,8 @@ class ReachMethods:
 
         self._running += 1
         try:
-            self._context.events.emit(
-                "reach.checked", by=by, target=f"{endpoint.host}:{endpoint.port}", scheme=endpoint.scheme
-            )
+            me.events.emit("reach.checked", by=by, target=address, scheme=endpoint.scheme)
+            record_unsigned(me, REACH, by, address)
             return {"code": None, **await check_endpoint(endpoint)}
         finally:
             self._running -= 1

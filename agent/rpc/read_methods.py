@@ -18,7 +18,6 @@ from agent.engine.engine import Engine
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import LIMIT_MAX, ROWS_A_FRAME, chunked, limit_of, mapping, text_of
 from agent.rpc.forward import Forwarder
-from agent.rpc.last_seen import for_login
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_page import NodePages
 from agent.rpc.node_table import NodeTable
@@ -92,7 +91,7 @@ class ReadMethods:
         me, pages = self._context, self._pages
         target = await self._forwarder.resolve_target(link, text_of(params, "id"))
         if target is not None and target.state is State.DEAD and target.record.mesh == me.mesh:
-            return for_login(await pages.page_of_dead(target), link)
+            return await pages.page_of_dead(target)
         page = await pages.page_with_code(pages.member(text_of(params, "id")))
         if target is not None and target.present:
             request = {"id": id_text(target.id)}
@@ -108,7 +107,7 @@ class ReadMethods:
 
     async def last(self, link: Link, params: Any) -> Any:
         """Returns the page of a dead node whose row is gone, from the replicas of its chain."""
-        return for_login(await self._pages.page_of_gone(text_of(params, "name")), link)
+        return await self._pages.page_of_gone(text_of(params, "name"))
 
     async def daemon_log(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the lines of a daemon's output that a `LogQuery` selects, and with `follow` each new one. Raises Refused

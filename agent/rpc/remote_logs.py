@@ -10,8 +10,7 @@ from typing import Any
 import msgspec
 
 from agent.core.node_context import NodeContext
-from agent.core.ops.message import role_suffices
-from agent.core.rights import CARRIERS, HOME, OPERATE
+from agent.core.rights import CARRIERS
 from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
 from agent.daemons.former_daemons import DAEMON_NAME
@@ -91,8 +90,7 @@ class RemoteLogs:
                     raise
                 unreachable = why
         (program,) = name.values()
-        may_read_services = link.login.kind == HOME or role_suffices(link.login.role, OPERATE)
-        lines = await self._copied_lines(int(node, 16), program, services=may_read_services)
+        lines = await self._copied_lines(int(node, 16), program)
         if not lines:
             raise unreachable or self._no_copy(node, program)
         async with contextlib.aclosing(_each(lines)) as copied:
@@ -127,7 +125,7 @@ class RemoteLogs:
             gone = Refused("gone", f"{text if member is None else member.record.name}: dead")
         return Refused("gone", f"{gone.sentence}; no other node has lines of {program[:64]}")
 
-    async def _copied_lines(self, node: int, program: str, *, services: bool) -> list[dict[str, Any]]:
+    async def _copied_lines(self, node: int, program: str) -> list[dict[str, Any]]:
         """Returns the lines that others kept of a program. Of systemd services and containers there are only the last
         lines before a failure."""
         kind, _, plain = program.rpartition(":")
@@ -135,7 +133,7 @@ class RemoteLogs:
             copy = await self._copies.find(node, log_part(plain))
             if copy is not None:
                 return [line.data() | {"kept_by": copy.kept_by} for line in decode_lines(copy.data)]
-        if not services or (seen := await self._copies.find(node, LAST_SEEN)) is None:
+        if (seen := await self._copies.find(node, LAST_SEEN)) is None:
             return []
         names = {plain, unit_name(plain)}
         return [

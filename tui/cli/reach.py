@@ -12,7 +12,7 @@ import click
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.fleet import with_promised_keys
 from tui.cli.targets import select_targets
-from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
+from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -113,7 +113,13 @@ def _trouble_first(row: Mapping[str, Any]) -> tuple[bool, str, str]:
 def _status(row: Mapping[str, Any]) -> int:
     if row["result"] == "open":
         return OK
-    return UNREACHABLE if row.get("code") in NO_ANSWER else FAILED
+    return (
+        UNREACHABLE
+        if row.get("code") in NO_ANSWER
+        else NOT_AUTHORISED
+        if row.get("code") == "max_role"
+        else FAILED
+    )
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> str:

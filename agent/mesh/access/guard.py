@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import wraps
 from typing import Any
 
-from agent.core.rights import ADMIN, MESH, OP, RIGHTS, Right, require_max_role, require_role
+from agent.core.redaction import Answer, Redact
+from agent.core.rights import (
+    ADMIN,
+    MESH,
+    OP,
+    OPERATE,
+    RIGHTS,
+    Right,
+    has_role,
+    require_max_role,
+    require_role,
+)
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link, TunnelMethod
@@ -40,7 +52,10 @@ class Guard:
         @wraps(serve)
         def checked(link: Link, params: Any, *tunnel: Any) -> Any:
             self._check(right, link, params)
-            return serve(link, params, *tunnel)
+            answer = serve(link, params, *tunnel)
+            if right.redact is None or has_role(link.login, OPERATE):
+                return answer
+            return (_redacted if isinstance(answer, Awaitable) else _each_redacted)(answer, right.redact)
 
         return TunnelMethod(checked) if isinstance(handler, TunnelMethod) else checked
 
@@ -65,3 +80,13 @@ class Guard:
             return isinstance(node, str) and int(node, 16) != self._node
         except ValueError:
             return False
+
+
+async def _redacted(answer: Any, redact: Redact) -> Answer:
+    return redact(await answer)
+
+
+async def _each_redacted(items: Any, redact: Redact) -> AsyncIterator[Answer]:
+    async with contextlib.aclosing(items):
+        async for item in items:
+            yield redact(item)

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 
 from agent.engine.host_report import is_due, may_have_grown
-from agent.rpc.last_seen import for_login
 from discovery.member import Vitals
 
 
@@ -45,25 +41,3 @@ def test_largest_processes_are_read_again_when_the_load_has_changed(
     now: Vitals, before: Vitals, grown: bool
 ) -> None:
     assert may_have_grown(now, before) is grown
-
-
-@pytest.mark.parametrize(
-    ("kind", "role", "reads_all"),
-    [
-        ("home", None, True),
-        ("op", "observe", False),
-        ("op", "operate", True),
-        ("mesh", "observe", False),
-        ("member", None, False),
-    ],
-)
-def test_processes_commands_and_lines_need_the_role_operate(
-    kind: str, role: str | None, reads_all: bool
-) -> None:
-    link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
-    seen = {"mem": 0.5, "processes": [1], "commands": [2], "lines": [3]}
-    page = for_login({"last_seen": seen}, link)
-    assert page["last_seen"] == (
-        seen if reads_all else {"mem": 0.5, "processes": None, "commands": None, "lines": None}
-    )
-    assert for_login({"node": {}}, link) == {"node": {}}

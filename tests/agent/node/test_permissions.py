@@ -176,7 +176,7 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         for name, handler in methods.items():
             for who, kind, role in LOGINS:
                 known = me.id + 1 if kind in ("member", "backbone") else None
-                if await may_call(handler, Login(kind, known, me.pub, "SHA256:x", role, "ssh-ed25519 AAAA")):
+                if await may_call(handler, Login(kind, known, me.pub, "SHA256:x", role, me.pub_openssh())):
                     found[name].add(who)
         program = Login("op", None, me.pub, "SHA256:x", "append", me.pub_openssh())
         appender = {name for name, handler in methods.items() if await may_call(handler, program)}
@@ -189,7 +189,9 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
                 assert was in (None, "streams" if streams else "calls"), name
         return found, appender
 
-    assert asyncio.run(run()) == (METHODS, APPENDER)
+    found, appender = asyncio.run(run())
+    assert found == METHODS
+    assert appender == APPENDER
     assert METHODS.keys() == RIGHTS_OF_METHODS.keys()
 
 

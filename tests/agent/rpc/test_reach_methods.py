@@ -19,7 +19,8 @@ def methods_of_node() -> ReachMethods:
         id=1,
         name="a",
         mesh="alpha",
-        settings=SimpleNamespace(kind="gateway"),
+        settings=SimpleNamespace(kind="gateway", max_role="admin"),
+        journal=SimpleNamespace(append=lambda *_, **__: None),
         events=SimpleNamespace(emit=lambda *_, **__: None),
     )
     return ReachMethods(context, fanout, lambda login: "ops1")

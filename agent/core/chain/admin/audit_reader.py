@@ -19,6 +19,7 @@ from agent.core.chain.admin.admin_reader import RECORDS_PER_STEP, ReadMark, Sort
 from agent.core.chain.admin.admin_record import ADMIN, RESULT
 from agent.core.chain.admin.audit_rows import (
     ACCEPTED_KIND,
+    REACH,
     AuditEntry,
     AuditIndex,
     OutcomeLookup,
@@ -39,7 +40,7 @@ from discovery.identity import node_id
 PAGE_BYTES = 200_000
 FORGET_AFTER_S = 60.0
 JOURNAL_ROWS = 512
-OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_admin_chain)
+OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_admin_chain) | {REACH}
 """Verbs whose ops a node accepts without a record on the admin chain."""
 
 

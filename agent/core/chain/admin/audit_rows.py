@@ -44,6 +44,8 @@ OutcomeLookup = Callable[[int, str], Outcome]
 """Returns the outcome of an op at a node. Only the op's target reports it."""
 PUT_OP = "put"
 """Name of the op that stores an artifact."""
+REACH = "reach"
+"""Name under which the audit lists `qd reach`, which nobody signs."""
 ACCEPTED_KIND = "control.op"
 REFUSED_KIND = "control.refused"
 CACHED_SIGNERS_MAX = 8192
@@ -219,7 +221,7 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
     row["result"], reason = outcomes(node, row["op_id"] or "")
     row["reason"] = ": ".join(filter(None, (_text(body.get("command")), reason))) or None
     signer = _signer_fingerprint(row["message"], row["signature"])
-    row["verified"] = signer is not None
+    row["verified"] = None if row["op"] == REACH else signer is not None
     row["fingerprint"] = row["fingerprint"] or signer  # the record of a put has no fingerprint
     return row
 

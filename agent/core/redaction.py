@@ -1,0 +1,62 @@
+"""Takes log lines and the command lines of operators out of answers, for logins below the role `operate`.
+
+Each function returns a copy of one kind of answer. `agent.core.rights` says which method has which. Pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+Answer = Mapping[str, object]
+Redact = Callable[[Answer], Answer]
+
+OPS_WITH_COMMAND = ("run", "confirm")
+"""Ops whose result quotes a command line."""
+KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
+"""Prefixes of the kinds of events whose reason can quote a command line or a log."""
+LAST_SEEN_KEYS = ("processes", "commands", "lines")
+
+
+def event(found: Answer) -> Answer:
+    """Redacts one event."""
+    quotes = str(found.get("kind")).startswith(KINDS_WITH_QUOTE) or found.get("op") in OPS_WITH_COMMAND
+    return {**found, "reason": None} if quotes else found
+
+
+def events(answer: Answer) -> Answer:
+    """Redacts an answer with `events`."""
+    return _each(answer, "events", event)
+
+
+def audit(answer: Answer) -> Answer:
+    """Redacts a page of the audit."""
+    return _each(
+        answer, "rows", lambda row: {**row, "reason": None} if row.get("op") in OPS_WITH_COMMAND else row
+    )
+
+
+def node_page(page: Answer) -> Answer:
+    """Redacts the page of a node. Commands are left out of its `changes`, which are only hints at a cause."""
+    for key, redact in (("why", event), ("did", event), ("daemons", _daemon), ("recent_failures", _failure)):
+        page = _each(page, key, redact)
+    if isinstance(changes := page.get("changes"), list):
+        page = {**page, "changes": [row for row in changes if row.get("kind") != "command"]}
+    if isinstance(last := page.get("last_seen"), dict):
+        page = {**page, "last_seen": {**last, **dict.fromkeys(LAST_SEEN_KEYS)}}
+    return page
+
+
+def _daemon(row: Answer) -> Answer:
+    return {**row, "last_error": None}
+
+
+def _failure(row: Answer) -> Answer:
+    """The target of a change that couldn't be undone is its command line, and the reason may quote the undo's."""
+    return {**row, "target": None, "reason": None} if row.get("source") == "unconfirmed" else row
+
+
+def _each(answer: Answer, key: str, redact: Redact) -> Answer:
+    rows = answer.get(key)
+    if not isinstance(rows, list):
+        return answer
+    return {**answer, key: [redact(row) for row in rows if isinstance(row, dict)]}
