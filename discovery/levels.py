@@ -6,23 +6,27 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from discovery.errors import Refused
+from discovery.wording import some_names
 
 if TYPE_CHECKING:
     from discovery.member import Record
 
 LEVEL = 4
 """Level of this version. Raise it with a release that can do something which others have to know of."""
-JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = 3
+JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
-MAX_NAMED = 8
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:
-    """Returns the level of a node, by its record or its row. Up to 0.3.0 nodes report none: there it follows from the
-    fields that each version added. The row from such an agent shows no more than that agent's own level."""
+    """Returns the level of a node, by its record, row or challenge. Up to 0.3.0 nodes report none: there it follows from
+    the fields that each version added. The row from such an agent shows no more than that agent's own level."""
     if isinstance(node, Mapping):
-        level, since_3, since_2 = node.get("level"), node.get("workstation"), node.get("fresh")
+        level, since_3, since_2 = (
+            node.get("level"),
+            node.get("workstation", node.get("features")),
+            node.get("fresh"),
+        )
     else:
         level, since_3, since_2 = node.level, node.back_within_s, node.fresh
     if isinstance(level, int) and level > 0:
@@ -36,9 +40,8 @@ def supports(node: Record | Mapping[str, object], feature: int) -> bool:
 
 def too_old(*names: str, to: str = "do this") -> str:
     """Returns the sentence for nodes whose version lacks something. Without names it begins with its verb."""
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     runs, hosts = ("run", "their hosts") if len(names) > 1 else ("runs", "its host")
-    who = ", ".join(sorted(names)[:MAX_NAMED]) + more
+    who = some_names(sorted(names))
     return f"{who} {runs} an older version that can't {to}; upgrade {hosts} with `qd deploy`".lstrip()
 
 

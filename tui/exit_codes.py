@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from agent.core.ops import message as opmessage
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
@@ -100,18 +99,6 @@ def error_line(text: str, status: int, command: str | None) -> str:
             cure = f"see `qd {command} --help`"
         sentence = f"{sentence}; {cure}"
     return f"qd: {sentence}"
-
-
-def op_failure(what: str, result: Mapping[str, Any], command: str) -> tuple[int, str] | None:
-    """Returns the exit status and the error line of a command that failed; None if it was done or accepted."""
-    if result["result"] in ("done", "accepted"):
-        return None
-    refused = result["result"] == "refused"
-    status = refusal_status(str(result["code"])) if refused else UNREACHABLE
-    word = "outcome unknown: " if result["result"] == "unknown" else ""
-    code = f" ({result['code']})" if result["code"] else ""
-    why = result["reason"] or result["result"]
-    return status, error_line(f"{command} {what}: {word}{why}{code}", status, command)
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:

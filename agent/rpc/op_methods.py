@@ -9,7 +9,6 @@ import time
 from typing import Any
 
 from agent.core.node_context import NodeContext
-from agent.core.ops.exec_args import CONFIRMING, KEEPING_COPY
 from agent.core.ops.message import VERBS, peek_op
 from agent.core.rights import CARRIERS, HOME
 from agent.mesh.access.authority import Authority
@@ -20,6 +19,7 @@ from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
+from discovery.levels import LEVEL
 from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -67,7 +67,7 @@ class OpMethods:
         }
 
     async def challenge(self, link: Link, params: Any) -> Any:
-        """Returns a new nonce and the wall time of the target, and what it knows beyond 0.2.0. Another node is asked for its
+        """Returns a new nonce and the wall time of the target, and its level. Another node is asked for its
         own."""
         target = await self._forwarder.resolve_target(link, text_of(params, "target"))
         me = self._swim.local.record
@@ -77,7 +77,8 @@ class OpMethods:
                 "mesh": me.mesh,
                 "name": me.name,
                 "route": "local",
-                "features": [KEEPING_COPY, CONFIRMING],
+                "level": LEVEL,
+                "features": ["copy_keep", "confirm"],
             }
         name, request, started_at = target.record.name, {"target": id_text(target.id)}, time.monotonic()
         try:

@@ -23,6 +23,7 @@ from agent.process.home import Home, RunEntry, read_identity
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
+from discovery.levels import LEVEL
 from discovery.links import Link, Listener, Login
 from discovery.member import Addr
 from tui.client import reconnect
@@ -227,6 +228,7 @@ class CannedAgent:
             "wall_ms": int(time.time() * 1000) + self.skew_ms,
             "mesh": self.mesh,
             "name": found["name"],
+            "level": LEVEL,
             "route": "local" if params["target"] == self.id else "direct",
         }
 

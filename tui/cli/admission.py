@@ -6,15 +6,17 @@ import asyncio
 import os
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
-from tui.cli.common import STDIN, Scope, document, must_confirm, out, read_text, run, say, scoped
-from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, error_line, refusal_status
+from discovery.wording import some_names, span_text
+from tui.cli.common import STDIN, Scope, document, out, read_text, run, say, scoped
+from tui.cli.send_op import asks, print_failure, require_yes, send_op
+from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 
 if TYPE_CHECKING:
     from agent.mesh.admission.bootstrap import JoinPlan
@@ -66,7 +68,7 @@ async def _invite(scope: Scope) -> None:
         return
     out(str(given["token"]))
     say(
-        f"valid once, for {_span(ttl_ms)}. On the new host, which has to reach {client.name} at "
+        f"valid once, for {span_text(ttl_ms)}. On the new host, which has to reach {client.name} at "
         f"{', '.join(given['addrs'])}, run:"
     )
     say("  qd join TOKEN")
@@ -161,7 +163,7 @@ async def _join(scope: Scope, token: Token) -> None:
     late_s = time.time() - token.expires_s
     if late_s > 0:
         say(
-            f"by this host's clock the token expired {_span(late_s * 1000)} ago; trying anyway, as "
+            f"by this host's clock the token expired {span_text(late_s * 1000)} ago; trying anyway, as "
             "the other host's clock counts"
         )
     link, met = await _knock(token)
@@ -259,7 +261,7 @@ def _tell_clock(glance: MeshPreview) -> None:
     if abs(off_ms) > CLOCK_WARNING_MS:
         way = "ahead of" if off_ms > 0 else "behind"
         say(
-            f"{glance.node}: its clock is {_span(abs(off_ms))} {way} this host's; check the time service of both"
+            f"{glance.node}: its clock is {span_text(abs(off_ms))} {way} this host's; check the time service of both"
         )
 
 
@@ -359,8 +361,7 @@ def rotate_key(scope: Scope) -> int:
 
 async def _rotate(scope: Scope) -> int:
     from tui.client.all_nodes import all_nodes
-    from tui.keys.signers import find_signer
-    from tui.ops.sender import OpSender
+    from tui.ops.sender import Target
 
     retire_ms = int(scope.more["retire"])
     _check_retire(retire_ms)
@@ -368,34 +369,28 @@ async def _rotate(scope: Scope) -> int:
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "rotate-key")
         before = await client.ask("keys")
-        signer = await find_signer(scope.home, scope.operator_key)
+        signer = await scope.signer()
         away_rows = (await all_nodes(client, client.mesh, away=False)).get("away")
         if away := _away(away_rows, before["away"]):
             say(
-                f"away: {away}; they can come back within {_span(retire_ms)}, later they need a new `qd invite`"
+                f"away: {away}; they can come back within {span_text(retire_ms)}, later they need a new `qd invite`"
             )
-        if must_confirm(scope.more["yes"], scope.json):
+        if asks(scope):
             others = sum(row["state"] != "dead" for row in before["members"])
-            say(
-                f"mesh {client.mesh}: {client.name} and {others} other nodes get a new key; signed as {signer.fingerprint}"
-            )
-            if not click.confirm("replace the key?", err=True):
-                raise Fail(FAILED, "rotate-key: not confirmed; nothing was sent")
+            effect = f"mesh {client.mesh}: {client.name} and {others} other nodes get a new key"
+            require_yes("rotate-key", "replace the key?", f"{effect}; signed as {signer.fingerprint}")
         if retire_ms < DEAD_SHOWN_MS:
             before = await _without_the_dead(client, before)
         began = loop.time()
-        until = began + scope.more["timeout"] / 1000
-        result = await OpSender(client, signer).act(
-            "rotate_key", client.id, {"retire_ms": retire_ms}, max(0.1, until - loop.time())
-        )
-        after: dict[str, Any] = before
+        (result,) = await send_op(scope, "rotate_key", [(Target.agent(client), {"retire_ms": retire_ms})])
+        after = before
         if result["result"] == "accepted":
-            after = await _wait_switched(client, before["generation"] + 2, until)
-        result |= {"target": client.name, "id": client.id, "mesh": client.mesh, "keys": after}
+            after = await _wait_switched(client, before["generation"] + 2, began + scope.timeout_s)
         result["took_ms"] = round((loop.time() - began) * 1000, 1)
     if scope.json:
-        document([result])
-    return _tell_rotated(scope, result, before, retire_ms)
+        document([{**result, "keys": after}])
+    failed = print_failure("rotate-key", client.name, result)
+    return failed or _tell_rotated(scope, client.mesh, after, before, retire_ms)
 
 
 async def _without_the_dead(client: Client, keys: dict[str, Any]) -> dict[str, Any]:
@@ -423,9 +418,7 @@ def _away(away_rows: Any, dead: Sequence[str]) -> str:
     minute ago."""
     if not isinstance(away_rows, dict):
         return ", ".join(dead)
-    names = [str(name) for name, _ in away_rows["named"]]
-    more = away_rows["count"] - len(names)
-    return ", ".join(names) + (f" and {more} more" if more > 0 else "")
+    return some_names((str(name) for name, _ in away_rows["named"]), total=away_rows["count"])
 
 
 def _check_retire(retire_ms: int) -> None:
@@ -447,16 +440,10 @@ async def _wait_switched(client: Client, generation: int, until: float) -> dict[
         await asyncio.sleep(POLL_EVERY_S)
 
 
-def _tell_rotated(scope: Scope, result: dict[str, Any], before: dict[str, Any], retire_ms: int) -> int:
-    if result["result"] != "accepted":
-        why = result.get("reason") or result["result"]
-        code = f" ({result['code']})" if result.get("code") else ""
-        refused = result["result"] == "refused"
-        status = refusal_status(str(result.get("code"))) if refused else UNREACHABLE
-        click.echo(error_line(f"rotate-key {result['target']}: {why}{code}", status, "rotate-key"), err=True)
-        return status
-    keys = result["keys"]
-    mesh, waiting = result["mesh"], keys["waiting_for"]
+def _tell_rotated(
+    scope: Scope, mesh: str, keys: Mapping[str, Any], before: Mapping[str, Any], retire_ms: int
+) -> int:
+    waiting = keys["waiting_for"]
     spreading = keys["generation"] < before["generation"] + 2
     if spreading or waiting:
         reasons = {row["name"]: row["reason"] for row in keys["members"]}
@@ -477,14 +464,6 @@ def _tell_rotated(scope: Scope, result: dict[str, Any], before: dict[str, Any], 
         out(
             f"mesh {mesh}: key rotated, generation {keys['generation']}; "
             f"{count} node{'s' * (count != 1)} use{'s' * (count == 1)} it, "
-            f"the old one still works for {_span(retire_ms)}"
+            f"the old one still works for {span_text(retire_ms)}"
         )
     return OK
-
-
-def _span(ms: float) -> str:
-    """Formats a duration."""
-    for unit, size in (("h", 3_600_000), ("min", 60_000)):
-        if ms >= 2 * size or ms == size:
-            return f"{ms / size:.3g} {unit}"
-    return f"{ms / 1000:.3g} s"

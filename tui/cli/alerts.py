@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import too_old
-from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
+from discovery.wording import some_names
+from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.fleet import tell_silent, with_promised_keys
-from tui.cli.node_ops import exit_status, print_result, printed_row, reason_field
+from tui.cli.send_op import reason_field, report, send_op
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 
 if TYPE_CHECKING:
     from agent.core.views.locator import Locator
     from tui.client.client import Client
-    from tui.ops.sender import TargetResolver
+    from tui.keys.signers import Fields
+    from tui.ops.sender import Target
 
 KEYS = ("id", "name", "mesh", "node", "subject", "text", "state", "since_ms", "told_at_ms", "by")
 """Keys of each alert that `qd alerts` always prints, before any others."""
 TEST_S = 80.0
-LISTED = 8
 
 
 @click.command()
@@ -122,25 +122,24 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
     return run(_ack(scope, ids, reason_field("ack", reason)))
 
 
-async def _ack(scope: Scope, ids: Sequence[str], reason: Mapping[str, str]) -> int:
-    from tui.ops.sender import TargetResolver
-
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        client = await resolver.first()
+async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
+    async with await scope.attach() as client:
         rows = (await all_alerts(scope, client))["rows"]
         chosen: dict[str, list[dict[str, Any]]] = {}
         for text in dict.fromkeys(ids):
             row = _meant(text, rows)
             chosen.setdefault(str(row["mesh"]), []).append(row)
         names = ", ".join(f"{row['name']}: {row['subject']}" for found in chosen.values() for row in found)
-        _ask(scope, f"ack {names}?")
-        results = []
-        for mesh, found in chosen.items():
-            result = await _send(
-                scope, resolver, "ack", mesh, {"ids": [row["id"] for row in found], **reason}
-            )
-            results += [{**result, "target": row["id"]} for row in found]
-    return _ended(scope, "ack", results)
+        ops = [
+            (await _node_of(client, mesh), {"ids": [row["id"] for row in found], **reason})
+            for mesh, found in chosen.items()
+        ]
+        results = zip(await send_op(scope, "ack", ops, f"ack {names}?"), chosen.values(), strict=True)
+    return report(
+        scope,
+        "ack",
+        [{**each, "target": row["id"], "state": None} for each, found in results for row in found],
+    )
 
 
 def _meant(text: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -179,12 +178,11 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
     return run(_silence(scope, " ".join(locator), lasting, reason_field("silence", reason)))
 
 
-async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, str]) -> int:
+async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int:
     from agent.alerts.alert_silence import alert_locator
     from agent.core.quantities import duration_ms
     from agent.core.spec.alert_rules import VIEWS
     from agent.core.views.registry import LocatorError, parse_locator
-    from tui.ops.sender import TargetResolver
 
     try:
         locator = parse_locator(text)
@@ -202,8 +200,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, s
         for_ms = duration_ms(lasting)
     except ValueError as why:
         raise Fail(USAGE, f"silence: --for {lasting}: {why}") from why
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        client = await resolver.first()
+    async with await scope.attach() as client:
         mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None) or client.mesh
         alert = await _alert_of(scope, client, text)
         target = text
@@ -215,16 +212,12 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Mapping[str, s
             say(f"silence: {alert['name']}: {alert['subject']}" + ("" if for_ms else f": ends {target}"))
         elif for_ms and locator.view in ("fleet", "map"):
             say(f"silence: selects {await _covered(client, mesh, locator)}")
-        _ask(
-            scope,
-            f"mute alerts about {text} in mesh {mesh} for {lasting}?"
-            if for_ms
-            else f"end the silence of {text}?",
+        question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
+        op = (await _node_of(client, mesh), {"locator": target, "for_ms": for_ms, **reason})
+        (result,) = await send_op(
+            scope, "silence", [op], question if for_ms else f"end the silence of {text}?"
         )
-        result = await _send(
-            scope, resolver, "silence", mesh, {"locator": target, "for_ms": for_ms, **reason}
-        )
-    return _ended(scope, "silence", [{**result, "target": text}])
+    return report(scope, "silence", [{**result, "target": text, "state": None}])
 
 
 async def _alert_of(scope: Scope, client: Client, text: str) -> dict[str, Any] | None:
@@ -242,46 +235,20 @@ async def _covered(client: Client, mesh: str, locator: Locator) -> str:
 
     rows = (await all_nodes(client, mesh))["rows"]
     names = [row.name for row in VIEWS["fleet"].select_rows(rows, locator)]
-    more = f" and {len(names) - LISTED} more" if len(names) > LISTED else ""
-    return f"{', '.join(names[:LISTED])}{more}" if names else "no node at the moment"
+    return some_names(names) or "no node at the moment"
 
 
-def _ask(scope: Scope, question: str) -> None:
-    if must_confirm(scope.more["yes"], scope.json) and not click.confirm(question, err=True):
-        raise Fail(FAILED, "not confirmed; nothing was sent")
+async def _node_of(client: Client, mesh: str) -> Target:
+    """Returns the node that commits an op to the admin chain of a mesh."""
+    from tui.ops.sender import Target, target_of
 
-
-async def _send(
-    scope: Scope, resolver: TargetResolver, verb: str, mesh: str, fields: dict[str, Any]
-) -> dict[str, Any]:
-    """Signs an op that concerns a whole mesh. A node of that mesh commits it to the admin chain."""
-    from tui.keys.signers import find_signer
-    from tui.ops.sender import OpSender
-
-    client = await resolver.first()
-    target, name = client.id, client.name
-    if mesh != client.mesh:
-        up = [
-            r
-            for r in await client.nodes(mesh)
-            if r.get("state") in ("alive", "degraded") and not r.get("expired")
-        ]
-        if not up:
-            raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node of it")
-        first = min(up, key=lambda row: (row.get("kind") != "gateway", str(row.get("name"))))
-        target, name = str(first["id"]), str(first["name"])
-    signer = await find_signer(scope.home, scope.operator_key)
-    result = await OpSender(client, signer).act(
-        verb, target, {"fields": fields}, scope.more["timeout"] / 1000
-    )
-    if result["code"] == "unknown_op":
-        result["reason"] = too_old(name)
-    return {**result, "id": target, "mesh": mesh, "state": None}
-
-
-def _ended(scope: Scope, verb: str, results: Sequence[dict[str, Any]]) -> int:
-    for result in results:
-        print_result(scope, verb, result, str(result["target"]))
-    if scope.json:
-        document([printed_row(result) for result in results])
-    return max(map(exit_status, results), default=OK)
+    if mesh == client.mesh:
+        return Target.agent(client)
+    up = [
+        r
+        for r in await client.nodes(mesh)
+        if r.get("state") in ("alive", "degraded") and not r.get("expired")
+    ]
+    if not up:
+        raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node of it")
+    return target_of(min(up, key=lambda row: (row.get("kind") != "gateway", str(row.get("name")))), client)

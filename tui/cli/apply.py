@@ -8,15 +8,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import LocalError
-from tui.cli.common import Scope, document, must_confirm, out, read_text, run, say, scoped
+from discovery.wording import counted
+from tui.cli.common import Scope, document, out, read_text, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
 from tui.cli.specs import print_spec
-from tui.exit_codes import FAILED, OK, USAGE, Fail, op_failure
+from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.apply_spec import (
+    ApplyResult,
     CurrentSpec,
     SpecTarget,
-    blank_result,
+    blank_apply,
     dead_alerts,
     describe_spec,
     diff_with_current,
@@ -35,7 +38,6 @@ if TYPE_CHECKING:
 
 LINES_SHOWN = 200
 """Lines of the preview on a terminal; `--json` has all."""
-SKEW_WARNING_MS = 30_000
 
 
 @click.command()
@@ -89,11 +91,10 @@ async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
 
 
 async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition: Condition | None) -> int:
-    from tui.keys.signers import choose_signer, find_signer
-    from tui.ops.sender import TargetResolver
+    from tui.keys.signers import choose_signer
 
-    timeout_s = scope.more["timeout"] / 1000
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    timeout_s = scope.timeout_s
+    async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, timeout_s)
         if now.unconfirmed is not None and not scope.more["dry_run"]:
@@ -104,18 +105,15 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
         warnings = await receiver_warnings(goal, spec, text)
         if scope.more["dry_run"]:
             return _show_difference(scope, goal, now, diff, warnings)
-        signer = await find_signer(scope.home, scope.operator_key)
-        signer = await choose_signer(signer, goal.client, goal.target, "apply")
+        signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
         if not scope.json:
             lines = preview_lines(goal, now, diff, warnings)
             for line in lines[:LINES_SHOWN]:
                 say(line)
             if len(lines) > LINES_SHOWN:
                 say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
-        if must_confirm(scope.more["yes"], scope.json):
-            say(f"signed as {signer.fingerprint}")
-            if not click.confirm("apply it?", err=True):
-                raise Fail(FAILED, "apply: not confirmed; nothing was sent")
+        if asks(scope):
+            require_yes("apply", "apply it?", f"signed as {signer.fingerprint}")
         result = await send_spec(goal, now, text, signer, timeout_s, condition)
     result["diff"] = None if diff is None else diff.document()
     if scope.json:
@@ -133,7 +131,7 @@ def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change
         f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
         f"{countdown(change['left_ms'])} until it is undone"
     )
-    result = blank_result(goal, now) | {
+    result = blank_apply(goal, now) | {
         "result": "refused",
         "code": "unconfirmed",
         "reason": reason,
@@ -150,9 +148,7 @@ async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
 
 
 async def _show(scope: Scope) -> int:
-    from tui.ops.sender import TargetResolver
-
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, scope.more["timeout"] / 1000)
     if now.unread is not None and now.text is None:
@@ -197,33 +193,24 @@ def _show_difference(
     scope: Scope, goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
 ) -> int:
     if scope.json:
-        row = blank_result(goal, now)
+        row = blank_apply(goal, now)
         document([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
     else:
         out("\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"]))
     return OK
 
 
-def _tell(scope: Scope, result: Mapping[str, Any]) -> int:
+def _tell(scope: Scope, result: ApplyResult) -> int:
     """Prints the result for people and returns the exit status."""
-    if abs(result["skew_ms"]) > SKEW_WARNING_MS:
-        way = "ahead" if result["skew_ms"] > 0 else "behind"
-        say(
-            f"mesh {result['mesh']}: its clock is {abs(result['skew_ms']) / 1000:.0f} s {way}; check "
-            "the time service of its hosts"
-        )
-    if failure := op_failure(str(result["target"]), result, "apply"):
-        click.echo(failure[1], err=True)
-        return failure[0]
-    missed = result["nodes"].get("missed") or []
-    if missed:
-        for name in missed:
-            say(f"{name} did not answer; it gets the spec when it is back")
+    warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
+    if status := print_failure("apply", result["target"], result):
+        return status
+    for name in result["nodes"]["missed"]:
+        say(f"{name} did not answer; it gets the spec when it is back")
     if not scope.json:
         from agent.core.views.formatting import elapsed
 
-        reached = len(result["nodes"].get("reached") or [])
-        nodes = f"{reached} node{'s' * (reached != 1)}"
+        nodes = counted(len(result["nodes"]["reached"]), "node")
         out(f"apply {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
     return OK
 

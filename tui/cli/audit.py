@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from discovery.errors import LocalError, Refused, RemoteError
-from tui.cli.common import OPTIONS, Scope, document, on_terminal, out, run, say, scoped
-from tui.exit_codes import FAILED, OK, USAGE, Fail, op_failure
+from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.send_op import print_failure, printed_row, send_op
+from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -204,9 +206,8 @@ def operators_table(rows: list[dict[str, Any]]) -> str:
     help="append: only add records to chains, for programs. observe: only look. operate: also act on nodes, services and "
     "alerts. admin: also run commands, copy files, and change the spec, keys and rights.",
 )
-@click.option("--yes", is_flag=True, help=OPTIONS["yes"].help)
-@scoped("timeout")
-def grant(scope: Scope, key: str, role: str, yes: bool) -> None:
+@scoped("yes", "timeout")
+def grant(scope: Scope, key: str, role: str) -> None:
     """Allow the public key KEY to command the mesh.
 
     KEY: its file, or the key itself in quotes ('ssh-ed25519 AAAA… ops@laptop').
@@ -217,15 +218,14 @@ def grant(scope: Scope, key: str, role: str, yes: bool) -> None:
     """
     line = _grant_line(key, role)
     change = f"give the role {role} to {key if KEY_ITSELF.search(key) is None else line.split()[-1]} in"
-    raise click.exceptions.Exit(run(_change(scope, "grant_operator", {"line": line}, change, yes)))
+    raise click.exceptions.Exit(run(_change(scope, "grant_operator", {"line": line}, change)))
 
 
 @operators.command("revoke")
 @click.argument("who", metavar="KEY")
 @click.option("--from-now", is_flag=True, help="Keep everything valid that KEY signed until now.")
-@click.option("--yes", is_flag=True, help=OPTIONS["yes"].help)
-@scoped("timeout")
-def revoke(scope: Scope, who: str, from_now: bool, yes: bool) -> None:
+@scoped("yes", "timeout")
+def revoke(scope: Scope, who: str, from_now: bool) -> None:
     """Take all rights from KEY. It can't be granted again.
 
     KEY: its fingerprint, or its name as `qd operators` shows it. Commands signed with it that the answering node
@@ -236,10 +236,10 @@ def revoke(scope: Scope, who: str, from_now: bool, yes: bool) -> None:
     Example:
       qd operators revoke ops@laptop
     """
-    raise click.exceptions.Exit(run(_revoke(scope, who, from_now, yes)))
+    raise click.exceptions.Exit(run(_revoke(scope, who, from_now)))
 
 
-async def _revoke(scope: Scope, who: str, from_now: bool, yes: bool) -> int:
+async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "operators")
         rows = [row for row in await _roster(client) if not row.get("revoked")]
@@ -254,45 +254,25 @@ async def _revoke(scope: Scope, who: str, from_now: bool, yes: bool) -> int:
     if not from_now and last is None:
         last = [0, 0, "0" * 16, 0]
     args = {"fingerprint": found[0].get("fingerprint"), "last": None if from_now else last}
-    return await _change(scope, "revoke_operator", args, f"take all rights from {who} in", yes)
+    return await _change(scope, "revoke_operator", args, f"take all rights from {who} in")
 
 
-async def _change(scope: Scope, verb: str, args: dict[str, Any], change: str, yes: bool) -> int:
+async def _change(scope: Scope, verb: str, args: Mapping[str, object], change: str) -> int:
     """Signs a change of the list of operators and has the answering node commit it. `change` describes it, up to the name of
     the mesh."""
-    from tui.cli.targets import blank_row
-    from tui.keys.signers import choose_signer, find_signer, sign_op
+    from tui.ops.sender import Target
 
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "operators")
-        question = f"{change} mesh {client.mesh}?"
-        if not (yes or scope.json) and on_terminal() and not click.confirm(question, err=True):
-            raise Fail(FAILED, "operators: not confirmed; nothing was sent")
-        signer = await find_signer(scope.home, scope.operator_key)
-        signer = await choose_signer(signer, client, client.id, verb)
-        began = time.monotonic()
-        letter = await sign_op(client, signer, verb, client.id, args)
-        timeout_s = int(scope.more["timeout"]) / 1000
-        answer = await client.op(client.id, letter.message, letter.signature, timeout_s)
-    took_ms = round(1000 * (time.monotonic() - began))
-    row = {
-        **blank_row(verb, client.name, None, None),
-        **answer,
-        "op": verb,
-        "target": client.name,
-        "id": client.id,
-        "mesh": client.mesh,
-        "took_ms": took_ms,
-    }
-    failure = op_failure(client.name, row, verb.replace("_", " "))
+        (result,) = await send_op(
+            scope, verb, [(Target.agent(client), args)], f"{change} mesh {client.mesh}?"
+        )
+    status = print_failure(verb.replace("_", " "), client.name, result)
     if scope.json:
-        document([row])
-    elif failure is None:
+        document([printed_row(result)])
+    elif not status:
         out(f"{change} mesh {client.mesh}: done")
-    if failure is None:
-        return OK
-    click.echo(failure[1], err=True)
-    return failure[0]
+    return status
 
 
 def _grant_line(key: str, role: str) -> str:

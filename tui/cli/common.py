@@ -10,7 +10,7 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
@@ -26,6 +26,8 @@ from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.client.client import Client
+    from tui.keys.signers import Signer
+    from tui.ops.sender import TargetResolver
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -49,6 +51,24 @@ class Scope:
     json: bool
     more: dict[str, Any]
     """Further shared options of this command, by name."""
+    _signers: list[Signer] = field(default_factory=list)
+
+    @property
+    def timeout_s(self) -> float:
+        return int(self.more.get("timeout") or 30_000) / 1000
+
+    async def signer(self) -> Signer:
+        """Returns the operator's key. It is loaded once, because that may ask for a passphrase."""
+        from tui.keys.signers import find_signer
+
+        if not self._signers:
+            self._signers.append(await find_signer(self.home, self.operator_key))
+        return self._signers[0]
+
+    def resolver(self) -> TargetResolver:
+        from tui.ops.sender import TargetResolver
+
+        return TargetResolver(self.home, self.via, self.mesh, self.operator_key, say)
 
     async def attach(self) -> Client:
         """Returns a client of the agent that answers this command."""

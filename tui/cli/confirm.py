@@ -10,8 +10,11 @@ import click
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from discovery.errors import Refused
 from discovery.levels import too_old
+from discovery.wording import some_names
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
-from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
+from tui.cli.send_op import print_failure
+from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
+from tui.ops.op_result import exit_status
 
 F = TypeVar("F", bound=Callable[..., Any])
 Row = Mapping[str, Any]
@@ -62,7 +65,6 @@ def confirm(scope: Scope, ids: tuple[str, ...]) -> int:
 
 async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
     from tui.cli.mesh_client import attach_in_mesh
-    from tui.keys.signers import find_signer
     from tui.ops.confirm import confirm_changes, read_unconfirmed, signed_by
 
     async with await attach_in_mesh(scope) as client:
@@ -77,7 +79,8 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
             say(too_old(*missing.old, to="undo a change by itself"))
         if scope.more["dry_run"]:
             return _list(scope, waiting)
-        signer = await find_signer(scope.home, scope.operator_key)
+        signer = await scope.signer()
+        unreached = missing.without(missing.old).names
         chosen = _chosen(waiting, ids, signed_by(waiting, signer))
         if chosen and must_confirm(scope.more["yes"], scope.json):
             for line in _lines(chosen):
@@ -91,7 +94,10 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
         document([{key: row.get(key) for key in KEYS} for row in rows])
     else:
         _tell(rows)
-    return max(map(_status, rows), default=OK)
+    if unreached:
+        text = f"confirm {some_names(unreached)}: nothing was confirmed there; run `qd confirm` again in time"
+        say(error_line(text, UNREACHABLE, "confirm"))
+    return max([*map(exit_status, rows), UNREACHABLE if unreached else OK])
 
 
 def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> list[dict[str, Any]]:
@@ -140,13 +146,6 @@ def _tell(rows: Sequence[Row]) -> None:
         if row["result"] == "done":
             kept.setdefault(f"{row['op']} {row['what'] or row['id']}", []).append(str(row["node"]))
         else:
-            code = f" ({row['code']})" if row["code"] else ""
-            say(error_line(f"confirm {row['node']}: {row['reason']}{code}", _status(row), "confirm"))
+            print_failure("confirm", row["node"], row)
     for what, nodes in kept.items():
         out(f"{what}: stays on {', '.join(sorted(nodes))}")
-
-
-def _status(row: Row) -> int:
-    if row["result"] == "done":
-        return OK
-    return refusal_status(str(row["code"])) if row["result"] == "refused" else UNREACHABLE

@@ -7,7 +7,7 @@ import base64
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ import click
 from tui.cli.common import Scope, is_terminal, say, scoped
 from tui.cli.first_start import first_start, meshes_to_join
 from tui.exit_codes import USAGE, Fail
+from tui.ops.op_result import OpResult
 
 if TYPE_CHECKING:
     from agent.process.home import Home
@@ -175,8 +176,8 @@ class LateSigner:
             return "a key of your ssh-agent" if os.environ.get("SSH_AUTH_SOCK") else ""
 
     async def send(
-        self, client: Any, verb: str, target: str, args: dict[str, Any], on_stage: Callable[[str], None]
-    ) -> dict[str, Any]:
+        self, client: Any, verb: str, target: str, args: Mapping[str, object], on_stage: Callable[[str], None]
+    ) -> OpResult:
         """Runs one op to its end."""
         from tui.ops.sender import OpSender
 

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import posixpath
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.ops.exec_args import KEEPING_COPY, NEW_FILE_MODE
+from agent.core.ops.exec_args import NEW_FILE_MODE
 from agent.process.host_text import host_text, is_text
+from discovery.levels import KEEPING_COPIES, supports
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
@@ -21,8 +22,9 @@ from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
 
 if TYPE_CHECKING:
+    from agent.core.ops.answers import Challenge
     from agent.engine.copies.upload import UploadSource
-    from tui.keys.signers import Signer
+    from tui.keys.signers import Fields, Signer
     from tui.ops.condition import Condition
     from tui.ops.sender import Target
 
@@ -57,10 +59,10 @@ class Destination:
     def path_in(self, name: str) -> str:
         return f"{self.path.rstrip('/')}/{name}"
 
-    def fields(self, name: str, features: Collection[str]) -> dict[str, Any]:
-        """Returns the arguments of the op for one file and a target with these features."""
+    def fields(self, name: str, challenge: Challenge) -> Fields:
+        """Returns the arguments of the op for one file and the version of its target."""
         owner = {} if self.owner is None else {"owner": self.owner}
-        if KEEPING_COPY not in features:
+        if not supports(challenge, KEEPING_COPIES):
             mode = NEW_FILE_MODE if self.mode is None else self.mode
             return {"path": self.path_in(name) if is_text(name) else self.path, "mode": mode, **owner}
         named = owner if self.mode is None else {**owner, "mode": self.mode}
@@ -151,18 +153,16 @@ async def _copy(
     scope: Scope, files: Sequence[Path], words: Sequence[str], to: Destination, condition: Condition | None
 ) -> int:
     from agent.engine.copies.upload import UploadSource
-    from tui.keys.signers import find_signer
-    from tui.ops.sender import TargetResolver
 
     offers = [UploadSource(path) for path in files]
     rows: list[dict[str, Any]] = []
     try:
-        async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        async with scope.resolver() as resolver:
             selection = await select_targets(resolver, "copy", words, scope.mesh)
             targets, missed = await near_targets(resolver, selection), selection.missed
-            signer = await find_signer(scope.home, scope.operator_key)
+            signer = await scope.signer()
             what = f"{', '.join(str(path) for path in files)} to {to.path}"
-            ask_confirmation(scope.more["yes"], scope.json, "copy", what, selection)
+            ask_confirmation(scope, "copy", what, selection)
             for offer in offers:
                 await asyncio.to_thread(offer.compute_hash)
                 rows += await _one_file(offer, to, targets, signer, condition)
@@ -207,13 +207,13 @@ async def _one_file(
     turns = asyncio.Semaphore(BEGINNING)
 
     async def one(at: int) -> dict[str, Any]:
-        sent: dict[str, Any] = {}
+        sent: dict[str, object] = {}
 
-        def fields(features: Collection[str]) -> dict[str, Any]:
-            sent.update(to.fields(offer.path.name, features))
+        def fields(challenge: Challenge) -> Fields:
+            sent.update(to.fields(offer.path.name, challenge))
             return sent | about
 
-        def as_file(features: Collection[str]) -> dict[str, Any]:
+        def as_file(challenge: Challenge) -> Fields:
             return sent | about
 
         async def heard(item: Mapping[str, Any]) -> None:

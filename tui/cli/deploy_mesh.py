@@ -23,6 +23,7 @@ from tui.client.nearby_agents import attach_nearby
 from tui.deploy.replica_check import able, busy, handed_on, lost
 from tui.deploy.ssh_login import Ssh
 from tui.keys.known_agents import KnownAgents
+from tui.ops.op_result import OpResult
 
 INVITED_MS = 600_000
 SEEN_S = 45.0
@@ -144,7 +145,7 @@ class MeshMembership:
         fields = {"line": portable_line(key, role)}
         try:
             client = await self.client()
-            result = await self._act(client, "grant_operator", client.id, {"fields": fields})
+            result = await self._act(client, "grant_operator", client.id, fields)
         except QuarterdeckError as why:
             return str(why)
         return "" if result["result"] == "done" else str(result["reason"] or result["result"])
@@ -212,7 +213,7 @@ class MeshMembership:
                     return f"no node of {self.mesh} answers"
                 found = await resolve_missing(client, node)
                 fields = {"node": node, "name": found["name"], "incarnation": found["incarnation"]}
-                result = await self._act(client, "forget", client.id, {"fields": fields})
+                result = await self._act(client, "forget", client.id, fields)
                 if result["result"] == "done":
                     return ""
                 why = str(result["reason"] or result["result"])
@@ -228,14 +229,10 @@ class MeshMembership:
                 return why
             await asyncio.sleep(LOOK_EVERY_S)
 
-    async def _act(self, client: Client, verb: str, target: str, args: Mapping[str, Any]) -> dict[str, Any]:
-        from tui.keys.signers import choose_signer, find_signer
+    async def _act(self, client: Client, verb: str, target: str, fields: Mapping[str, object]) -> OpResult:
         from tui.ops.sender import OpSender
 
-        signer = await find_signer(self._scope.home, self._scope.operator_key)
-        return await OpSender(client, await choose_signer(signer, client, target, verb)).act(
-            verb, target, args
-        )
+        return await OpSender(client, await self._scope.signer()).act(verb, target, fields)
 
     # --- who was met where
 

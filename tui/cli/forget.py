@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 import click
 
-from discovery.errors import QuarterdeckError
-from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
-from tui.cli.node_ops import exit_status, print_result, printed_row
-from tui.cli.targets import blank_row, require_names
-from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line, status_of
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
+from tui.cli.common import Scope, document, out, run, scoped
+from tui.cli.send_op import report, send_op
+from tui.cli.targets import require_names, resolve_targets
+from tui.exit_codes import OK
+from tui.ops.op_result import blank_result
 
 VERB = "forget"
 
@@ -36,46 +31,32 @@ def forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 
 async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
-    from tui.keys.signers import find_signer
-    from tui.ops.sender import OpSender, TargetResolver
+    from tui.ops.sender import Target, target_of
 
-    statuses: list[int] = []
-    rows: list[dict[str, Any]] = []
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        meant: dict[str, tuple[Client, dict[str, Any]]] = {}
-        await resolver.first()
-        for text in dict.fromkeys(nodes):
-            try:
-                client, node = await resolver.missing(text)
-            except QuarterdeckError as why:
-                status = status_of(why)
-                if status == USAGE and len(nodes) == 1:
-                    raise
-                statuses.append(status)
-                word = "unreachable" if status == UNREACHABLE else "refused"
-                rows.append(blank_row(VERB, text, word, str(why)))
-                click.echo(error_line(str(why), status, VERB), err=True)
-            else:
-                meant.setdefault(node["id"], (client, node))
-        names = [str(node["name"]) for _, node in meant.values()]
+    async with scope.resolver() as resolver:
+
+        async def resolve(text: str) -> Target:
+            client, node = await resolver.missing(text)
+            return target_of(node, client)
+
+        away, missed = await resolve_targets(resolver, VERB, nodes, resolve)
+        names = [node.name for node in away]
         if scope.more["dry_run"]:
-            rows += [{**blank_row(VERB, name, None, None), "dry_run": True} for name in names]
-            if not scope.json:
+            if scope.json:
+                planned = [{**blank_result(VERB, name), "dry_run": True} for name in names]
+                document([*(row for _, _, row in missed), *planned])
+            else:
                 out("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
-        elif meant:
-            if must_confirm(scope.more["yes"], scope.json) and not click.confirm(
-                f"forget {', '.join(names)}?", err=True
-            ):
-                raise Fail(FAILED, f"{VERB}: not confirmed; nothing was sent")
-            signer = await find_signer(scope.home, scope.operator_key)
-            for client, node in meant.values():
-                fields = {"node": node["id"], "name": node["name"], "incarnation": node["incarnation"]}
-                sender = OpSender(client, signer)
-                result = await sender.act(VERB, client.id, {"fields": fields}, scope.more["timeout"] / 1000)
-                result |= {"target": node["name"], "id": node["id"], "mesh": node["mesh"], "state": None}
-                statuses.append(exit_status(result))
-                print_result(scope, VERB, result, str(node["name"]))
-                rows.append(printed_row(result))
-    if scope.json:
-        document(rows)
-    return max(statuses, default=OK)
+            return max((status for _, status, _ in missed), default=OK)
+        ops = [
+            (
+                Target.agent(node.client),
+                {"node": node.id, "name": node.name, "incarnation": node.row["incarnation"]},
+            )
+            for node in away
+            if node.row is not None
+        ]
+        results = await send_op(scope, VERB, ops, f"forget {', '.join(names)}?")
+    for node, result in zip(away, results, strict=True):
+        result |= {**node.named_in(result), "state": None}
+    return report(scope, VERB, results, missed)

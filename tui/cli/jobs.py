@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 import click
 
-from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
+from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh
-from tui.exit_codes import FAILED, Fail, op_failure
+from tui.cli.send_op import print_failure, send_op
 
 job_argument = click.argument("job", metavar="ID")
 
@@ -121,29 +118,19 @@ def cancel(scope: Scope, job: str) -> int:
 
 
 async def _change(scope: Scope, verb: str, text: str) -> int:
-    from tui.keys.signers import find_signer
     from tui.ops.job_client import change_fields, find_job, list_jobs
-    from tui.ops.sender import OpSender
+    from tui.ops.sender import Target
 
     async with await attach_in_mesh(scope) as client:
         job = find_job(text, await list_jobs(client))
-        word = verb.removeprefix("job_")
-        if must_confirm(scope.more["yes"], scope.json) and not click.confirm(
-            f"{word} {_about(job)}?", err=True
-        ):
-            raise Fail(FAILED, "not confirmed; nothing was sent")
-        sender = OpSender(client, await find_signer(scope.home, scope.operator_key))
-        fields = change_fields(verb, job)
-        result = await sender.act(verb, client.id, {"fields": fields}, scope.more["timeout"] / 1000)
+        word, about = (
+            verb.removeprefix("job_"),
+            f"job {job['id']}, {job['done']} of {job['total']} hosts done",
+        )
+        ops = [(Target.agent(client, job["id"]), change_fields(verb, job))]
+        (result,) = await send_op(scope, verb, ops, f"{word} {about}?")
     if scope.json:
-        keys = ("op_id", "op", "result", "reason", "code")
-        document([{"target": job["id"], **{key: result[key] for key in keys}}])
-    failure = op_failure(str(job["id"]), result, f"jobs {word}")
-    if failure is None:
-        say(f"{word}: {_about(job)}")
-        return 0
-    raise Fail(failure[0], f"jobs {word}: {result['reason']}")
-
-
-def _about(job: Mapping[str, Any]) -> str:
-    return f"job {job['id']}, {job['done']} of {job['total']} hosts done"
+        document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
+    if not (status := print_failure(f"jobs {word}", job["id"], result)):
+        say(f"{word}: {about}")
+    return status

@@ -2,44 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
 
-from discovery.errors import Refused
-from tui.cli.common import Scope, document, must_confirm, node_names, on_terminal, out, run, say, scoped
+from tui.cli.common import Scope, node_names, run, say, scoped
 from tui.cli.op_forecast import confirm, forecast_of, show_forecast
-from tui.cli.targets import Selection, blank_row, require_names, select_targets
-from tui.cli.when_back import (
-    GONE_STATES,
-    HINT,
-    ORDERED,
-    away_of,
-    confirm_orders,
-    leave_orders,
-    names_of,
-    split_away,
-    when_back_options,
-    with_hint,
-)
-from tui.exit_codes import (
-    FAILED,
-    OK,
-    TIMED_OUT,
-    UNREACHABLE,
-    USAGE,
-    Fail,
-    error_line,
-    refusal_status,
-)
+from tui.cli.send_op import asks, print_result, reason_field, report, require_yes, send_op, wait_after
+from tui.cli.targets import Selection, require_names, select_targets
+from tui.cli.when_back import GONE_STATES, HINT, leave_orders, split_away, when_back_options
+from tui.exit_codes import OK, USAGE, Fail
+from tui.ops.op_result import TAKEN, OpResult
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.keys.signers import Signer
-    from tui.ops.sender import Target
+    from tui.client.client import Row
+    from tui.keys.signers import Fields
+    from tui.ops.sender import Target, TargetResolver
 
 
 ACTING = ("dry_run", "yes", "wait", "timeout")
@@ -106,32 +86,19 @@ def drain(
     return run(act_on_nodes("drain", scope, _planned_args(scope, "drain", reason, lasting), nodes, order_ms))
 
 
-def reason_field(verb: str, reason: str | None) -> dict[str, str]:
-    """Returns the argument for `--reason`, if one was given."""
-    from agent.core.ops.message import REASON_MAX
-
-    if reason is None:
-        return {}
-    if not 0 < len(reason) <= REASON_MAX or not reason.isprintable():
-        raise Fail(USAGE, f"{verb}: --reason is one line of 1 to {REASON_MAX} characters")
-    return {"reason": reason}
-
-
-def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | None) -> dict[str, Any]:
+def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | None) -> Fields:
     """Returns the arguments of an op that takes a node out of service."""
     from agent.core.quantities import duration_ms
 
-    args: dict[str, Any] = {}
-    fields: dict[str, Any] = {}
+    fields = reason_field(verb, reason)
     if (deadline := scope.more.get("deadline")) is not None:
-        args["deadline_ms"] = deadline
-    fields |= reason_field(verb, reason)
+        fields["deadline_ms"] = deadline
     if lasting is not None:
         try:
             fields["for_ms"] = max(1, duration_ms(lasting))
         except ValueError as why:
             raise Fail(USAGE, f"{verb}: --for {lasting}: {why}") from why
-    return {**args, "fields": fields} if fields else args
+    return fields
 
 
 @click.command()
@@ -314,16 +281,11 @@ def invalidate_placement(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 
 async def act_on_nodes(
-    verb: str,
-    scope: Scope,
-    args: Mapping[str, Any],
-    nodes: Sequence[str],
-    order_ms: int | None = None,
+    verb: str, scope: Scope, fields: Fields, nodes: Sequence[str], order_ms: int | None = None
 ) -> int:
     """Sends an op to the selected nodes. With `order_ms` it is left for those that are away, for that time."""
-    from tui.keys.signers import choose_signer, find_signer
-    from tui.model.rolling_state import ROLLING_OPS
-    from tui.ops.sender import TargetResolver, act_on_all
+    from agent.core.ops.message import VERBS
+    from tui.ops.sender import wait_for
 
     wanted: str | None = scope.more["wait"]
     if wanted in OF_A_DAEMON:
@@ -331,200 +293,81 @@ async def act_on_nodes(
             USAGE,
             f"{verb}: --wait {wanted}: a state of daemons; use a state of nodes, such as alive or drained",
         )
-    loop = asyncio.get_running_loop()
-    until = loop.time() + scope.more["timeout"] / 1000
     if verb == "kill":
         require_names(verb, nodes)
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+
+    async def reach(target: Target, left_s: float) -> str | None:
+        key, restarted = scope.operator_key, verb == "update"
+        return (
+            None if await wait_for(scope.home, target, str(wanted), left_s, key, restarted=restarted) else ""
+        )
+
+    async with scope.resolver() as resolver:
         nodes, away = (nodes, []) if order_ms is None else await split_away(resolver, nodes)
-        hint = HINT if verb in ORDERED and order_ms is None else ""
-        selection = Selection([], [])
-        words = verb.replace("_", " ")
+        hint = HINT if VERBS[verb].can_wait and order_ms is None else ""
+        selection, words = Selection([], []), verb.replace("_", " ")
         if nodes:
             selection = await select_targets(resolver, words, nodes, scope.mesh, away_hint=hint)
-        targets, missed = selection.targets, selection.missed
+        targets = selection.targets
         if order_ms is not None:
-            away += [away_of(target) for target in targets if target.state in GONE_STATES]
+            away += [target for target in targets if target.state in GONE_STATES]
             targets = [target for target in targets if target.state not in GONE_STATES]
-        in_turns = verb in ROLLING_OPS and len(targets) > 1 and not scope.more["at_once"]
+        in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.more["at_once"]
+        absent = ", ".join(target.name for target in away)
+        if selection.elsewhere:
+            say(selection.elsewhere)
         if scope.more["dry_run"]:
-            forecast = await forecast_of(resolver, verb, targets, args, in_turns)
-            if selection.elsewhere:
-                say(selection.elsewhere)
             if away:
-                say(f"{names_of(away)}: away; {words} would wait for the host")
-            return show_forecast(verb, scope, targets, missed, forecast)
-        signer = await find_signer(scope.home, scope.operator_key) if targets or away else None
-        if away and must_confirm(scope.more["yes"], scope.json):
-            confirm_orders(verb, away)
-        if targets and signer is not None:
-            if not (scope.more["yes"] or scope.json) and on_terminal():
-                if selection.elsewhere:
-                    say(selection.elsewhere)
-                first = await choose_signer(signer, targets[0].client, targets[0].id, verb)
-                confirm(
-                    verb,
-                    targets,
-                    await forecast_of(resolver, verb, targets, args, in_turns),
-                    first.fingerprint,
-                )
-                until = loop.time() + scope.more["timeout"] / 1000
-            if in_turns:
-                ended = await _one_by_one(verb, scope, targets, signer, args)
-                until = loop.time() + scope.more["timeout"] / 1000
-            else:
-                ended = await act_on_all(verb, targets, signer, args, max(0.1, until - loop.time()))
+                say(f"{absent}: away; {words} would wait for the host")
+            forecast = await forecast_of(resolver, verb, targets, fields, in_turns)
+            return show_forecast(verb, scope, targets, selection.missed, forecast)
+        if away and asks(scope):
+            later = f"{absent}: away; {words} is done when the host is back, before it starts its daemons"
+            require_yes(verb, "continue?", later)
+        if targets and asks(scope):
+            await confirm(scope, verb, targets, await forecast_of(resolver, verb, targets, fields, in_turns))
+        until = time.monotonic() + scope.timeout_s
+        if in_turns:
+            ended = await _one_by_one(verb, scope, resolver, targets, fields)
+            until = time.monotonic() + scope.timeout_s
         else:
-            ended = []
-        if order_ms is not None:
-            away += [away_of(t) for t, r in zip(targets, ended, strict=True) if r["result"] == "unreachable"]
-            kept = [(t, r) for t, r in zip(targets, ended, strict=True) if r["result"] != "unreachable"]
-            targets, ended = [t for t, _ in kept], [r for _, r in kept]
-        elif hint:
-            ended = [with_hint(result) for result in ended]
-        ordered: list[dict[str, Any]] = []
-        if away and order_ms is not None and signer is not None:
-            ordered = await leave_orders(verb, away, signer, args, order_ms, scope.more["timeout"] / 1000)
-        statuses = [exit_status(result) for result in (*ended, *ordered)] + [
-            status for _, status, _ in missed
-        ]
-        if wanted is not None:
-            statuses += await _wait(scope, verb, targets, ended, wanted, until)
-    results = [printed_row(result) for result in (*ended, *ordered)] + [row for _, _, row in missed]
-    if scope.json:
-        document(results)
-    for result, target in zip(ended, targets, strict=True):
-        if not in_turns:
-            print_result(scope, verb, result, target.name)
-    for result in ordered:
-        print_result(scope, verb, result, result["target"])
-    if selection.elsewhere:
-        say(selection.elsewhere)
-    return max(statuses, default=OK)
+            ended = await send_op(scope, verb, [(target, fields) for target in targets])
+        sent = []
+        for target, result in zip(targets, ended, strict=True):
+            if result["result"] == "unreachable" and order_ms is not None:
+                away.append(target)
+                continue
+            if result["result"] == "unreachable" and hint:
+                result["reason"] = "; ".join(filter(None, (result["reason"], hint)))
+            sent.append((target, result))
+        ordered = [] if order_ms is None else await leave_orders(scope, verb, away, fields, order_ms)
+        taken = [each for each in sent if each[1]["result"] in (*TAKEN, "unknown")]
+        waited = OK if wanted is None else await wait_after(scope, taken, until, reach)
+    results = [*(result for _, result in sent), *ordered]
+    return max(waited, report(scope, verb, results, selection.missed, printed=len(sent) * in_turns))
 
 
 async def _one_by_one(
-    verb: str, scope: Scope, targets: Sequence[Target], signer: Signer, args: Mapping[str, Any]
-) -> list[dict[str, Any]]:
+    verb: str, scope: Scope, resolver: TargetResolver, targets: Sequence[Target], fields: Fields
+) -> list[OpResult]:
     """Acts on one node after the other, each when the last one is healthy again; the node that answers us goes last.
     Reports each result as it comes and returns them in the order of `targets`."""
-    from tui.client.attach import attach
     from tui.ops.rolling import RollingOp
     from tui.ops.sender import OpSender
 
-    clients: dict[str, Client] = {}
+    signer = await scope.signer()
+    results: dict[str, OpResult] = {}
 
-    async def client_for(target: Target) -> Client:
-        """The one through which it was found, or another once that has gone."""
-        client = clients.get(target.mesh, target.client)
-        if client.closed:
-            client = await attach(scope.home, scope.via, target.mesh, scope.operator_key, tell=say)
-            clients[target.mesh] = client
-        return client
+    async def page(target: Target) -> Row:
+        return await (await resolver.reach(target)).node(target.id)
 
-    async def page(target: Target) -> dict[str, Any]:
-        return await (await client_for(target)).node(target.id)
+    async def act(target: Target, timeout_s: float) -> OpResult:
+        return await OpSender(await resolver.reach(target), signer).act(verb, target.id, fields, timeout_s)
 
-    async def act(target: Target, timeout_s: float) -> dict[str, Any]:
-        return await OpSender(await client_for(target), signer).act(verb, target.id, args, timeout_s)
+    def ended(target: Target, result: OpResult) -> None:
+        results[target.id] = target.named_in(result)
+        print_result(scope, verb, results[target.id])
 
-    results: dict[str, dict[str, Any]] = {}
-
-    def ended(target: Target, result: dict[str, Any]) -> None:
-        whole = {**blank_row(verb, target.name, None, None), **result}
-        results[target.id] = {**whole, "target": target.name, "id": target.id, "mesh": target.mesh}
-        print_result(scope, verb, results[target.id], target.name)
-
-    turns = RollingOp(verb, page=page, act=act, timeout_s=scope.more["timeout"] / 1000, on_end=ended)
-    try:
-        await turns.take(sorted(targets, key=lambda target: target.is_agent))
-    finally:
-        for client in clients.values():
-            with contextlib.suppress(Exception):
-                await client.close()
+    turns = RollingOp(verb, page=page, act=act, timeout_s=scope.timeout_s, on_end=ended)
+    await turns.take(sorted(targets, key=lambda target: target.is_agent))
     return [results[target.id] for target in targets]
-
-
-async def _wait(
-    scope: Scope,
-    verb: str,
-    targets: Sequence[Target],
-    ended: Sequence[dict[str, Any]],
-    wanted: str,
-    until: float,
-) -> list[int]:
-    """Waits for the nodes that accepted the op, and stores the outcome as `wait` in each result."""
-    from tui.ops.sender import wait_for
-
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-
-    async def one(target: Target, result: dict[str, Any]) -> int:
-        failure = None
-        try:
-            reached = await wait_for(
-                scope.home,
-                target,
-                wanted,
-                until - loop.time(),
-                scope.operator_key,
-                restarted=verb == "update",
-            )
-        except Refused as why:
-            reached, failure = False, why.sentence
-        result["wait"] = {"state": wanted, "reached": reached, "ms": round((loop.time() - began) * 1000)}
-        if failure is not None:
-            result["wait"]["reason"] = failure
-            click.echo(error_line(failure, FAILED, verb), err=True)
-            return FAILED
-        if not reached:
-            text = f"{target.name}: not {wanted} within {scope.more['timeout'] / 1000:g} s"
-            click.echo(error_line(text, TIMED_OUT, verb), err=True)
-        return OK if reached else TIMED_OUT
-
-    taken = [
-        (t, r) for t, r in zip(targets, ended, strict=True) if r["result"] in ("done", "accepted", "unknown")
-    ]
-    return list(await asyncio.gather(*(one(t, r) for t, r in taken)))
-
-
-def exit_status(result: Mapping[str, Any]) -> int:
-    """Returns the exit status for one op's result."""
-    word = result["result"]
-    if word in ("done", "accepted"):
-        return FAILED if result.get("well") is False else OK
-    if word == "refused":
-        return refusal_status(str(result.get("code")))
-    return UNREACHABLE
-
-
-def printed_row(result: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a result as it is printed: promised keys first, then all others."""
-    from tui.ops.sender import RESULT_KEYS
-
-    extra = {k: v for k, v in result.items() if k not in RESULT_KEYS and k != "name"}
-    return {**{key: result.get(key) for key in RESULT_KEYS}, **extra}
-
-
-def print_result(scope: Scope, verb: str, result: Mapping[str, Any], name: str) -> None:
-    """Prints one line for a target: on stdout if it went well, else as an error on stderr."""
-    from tui.cli.text_table import result_line
-
-    skew = result.get("skew_ms")
-    if isinstance(skew, int | float) and abs(skew) > 30_000:
-        say(
-            f"{name}: its clock is {abs(skew) / 1000:.0f} s {'ahead' if skew > 0 else 'behind'}; "
-            "check the time service of its host"
-        )
-    status = exit_status(result)
-    if status == OK:
-        if not scope.json:
-            back = f"; healthy again after {result['wait']['ms'] / 1000:.1f} s" if result.get("well") else ""
-            out(f"{result_line({**result, 'target': name})}{back}")
-        return
-    why = result.get("note") or result.get("reason") or result.get("result")
-    if result.get("well") is False and "wait" in result:
-        why = f"{result['wait']['reason']}, {result['wait']['ms'] / 1000:.0f} s after the command"
-    code = f" ({result['code']})" if result.get("code") else ""
-    word = "outcome unknown: " if result["result"] == "unknown" else ""
-    click.echo(error_line(f"{verb} {name}: {word}{why}{code}", status, verb), err=True)

@@ -12,35 +12,37 @@ import click
 
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, document, out, say
-from tui.cli.targets import Missed, blank_row
+from tui.cli.send_op import Missed, require_yes
 from tui.exit_codes import FAILED, OK, Fail
+from tui.ops.op_result import blank_result
 
 if TYPE_CHECKING:
     from tui.model.blast import Forecast
-    from tui.ops.sender import Target
+    from tui.ops.sender import Target, TargetResolver
 
 NAMED_TARGETS = 16
 """The forecast names daemons of up to this many targets; beyond that it counts them."""
 
 
 async def forecast_of(
-    resolver: Any, verb: str, targets: Sequence[Target], args: Mapping[str, Any], in_turns: bool
+    resolver: TargetResolver, verb: str, targets: Sequence[Target], args: Mapping[str, Any], in_turns: bool
 ) -> Forecast:
     """Returns the forecast of `verb`, from the views through which the targets are seen."""
-    from tui.model.blast import STOPPING_OPS, forecast
+    from agent.core.ops.message import VERBS
+    from tui.model.blast import forecast
     from tui.model.rolling_state import rolling_text
 
     clients = {id(t.client): t.client for t in targets}.values()
     rows = [row for client in clients for row in await resolver.rows(client)]
     meshes = [row for client in clients for row in await client.meshes()]
-    daemons = await _running(targets) if verb in STOPPING_OPS else {}
+    daemons = await _running(targets) if VERBS[verb].stops_daemons else {}
     chains = args.get("chains", ())
     effects = forecast(rows, [t.id for t in targets], verb, meshes=meshes, daemons=daemons, chains=chains)
     answering = next((t.name for t in targets if t.is_agent), "")
     return replace(
         effects,
         order_text=rolling_text(verb, [t.name for t in targets], answering) if in_turns else "",
-        shown_text=_shown_text(args.get("fields", {})),
+        shown_text=_shown_text(args),
     )
 
 
@@ -83,7 +85,7 @@ def show_forecast(
         effects = dict(forecast.lines)
         printed_row = [
             {
-                **blank_row(verb, target.name, None, None),
+                **blank_result(verb, target.name),
                 "state": target.state,
                 "id": target.id,
                 "mesh": target.mesh,
@@ -100,19 +102,18 @@ def show_forecast(
     return max((status for _, status, _ in missed), default=OK)
 
 
-def confirm(verb: str, targets: Sequence[Target], forecast: Forecast, fingerprint: str) -> None:
+async def confirm(scope: Scope, verb: str, targets: Sequence[Target], forecast: Forecast) -> None:
     """Shows the forecast and asks. Raises unless the person says yes, or types the number of targets."""
-    for line in forecast_lines(forecast):
+    from tui.keys.signers import choose_signer
+
+    signer = await choose_signer(await scope.signer(), targets[0].client, targets[0].id, verb)
+    for line in (*forecast_lines(forecast), f"signed as {signer.fingerprint}"):
         say(line)
-    say(f"signed as {fingerprint}")
-    count = len(targets)
-    if forecast.must_type_count:
-        asked = f"type {count} to confirm, anything else to cancel"
-        if click.prompt(asked, default="", show_default=False, err=True).strip() == str(count):
-            return
-    elif click.confirm("continue?", err=True):
-        return
-    raise Fail(FAILED, f"{verb}: not confirmed; nothing was sent")
+    if not forecast.must_type_count:
+        return require_yes(verb, "continue?")
+    asked = f"type {len(targets)} to confirm, anything else to cancel"
+    if click.prompt(asked, default="", show_default=False, err=True).strip() != str(len(targets)):
+        raise Fail(FAILED, f"{verb}: not confirmed; nothing was sent")
 
 
 def forecast_lines(forecast: Forecast) -> list[str]:

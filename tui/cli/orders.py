@@ -12,7 +12,7 @@ from discovery.errors import Refused
 from discovery.levels import if_old
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh
-from tui.cli.node_ops import exit_status, print_result, printed_row
+from tui.cli.send_op import report, send_op
 from tui.ops.find_by_id import find_id, ids_like
 
 if TYPE_CHECKING:
@@ -97,23 +97,15 @@ def withdraw(scope: Scope, ids: tuple[str, ...]) -> int:
 
 
 async def _withdraw(scope: Scope, ids: Sequence[str]) -> int:
-    from tui.keys.signers import find_signer
-    from tui.ops.sender import OpSender
+    from tui.ops.sender import Target
 
     async with await attach_in_mesh(scope) as client:
         rows = await read_orders(client)
-        chosen = [_named(text, rows) for text in dict.fromkeys(ids)]
-        sender = OpSender(client, await find_signer(scope.home, scope.operator_key))
-        results = []
-        for row in chosen:
-            fields = {"fields": {"order": row["id"]}}
-            result = await sender.act(WITHDRAW, client.id, fields, scope.more["timeout"] / 1000)
-            results.append({**result, "target": row["node"], "mesh": client.mesh})
-    for row, result in zip(chosen, results, strict=True):
-        print_result(scope, "withdraw", result, f"{row['op']} for {row['node']}".replace("_", " "))
-    if scope.json:
-        document([printed_row(result) for result in results])
-    return max(map(exit_status, results))
+        ops = []
+        for row in (_named(text, rows) for text in dict.fromkeys(ids)):
+            about = row["node"] if scope.json else f"{row['op'].replace('_', ' ')} for {row['node']}"
+            ops.append((Target.agent(client, about), {"order": row["id"]}))
+        return report(scope, "withdraw", await send_op(scope, WITHDRAW, ops))
 
 
 def _named(text: str, rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:

@@ -12,17 +12,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.errors import RemoteError
 from tui.cli.common import STDIN, Scope, document, json_line, out, read_input, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.send_op import print_failure, printed_row
 from tui.client.reconnect import TRY_EVERY_S, reconnecting
-from tui.exit_codes import OK, USAGE, Fail, op_failure
+from tui.exit_codes import OK, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.client.client import Client
-    from tui.keys.signers import Signer
 
 RECORDS_SHOWN = 2_048
+NOT_WRITTEN_CODES = ("not_held", "in_update", "leaving", "unknown")
+"""Refusals after which another holder may be tried."""
 
 
 @click.command()
@@ -59,7 +61,8 @@ def _read(file: str) -> bytes:
 async def _append(scope: Scope, chain: str, content: bytes) -> int:
     """Hands the record to the first holder that takes it. One that is being updated is waited for."""
     from agent.core.ops.message import RETRY_CODES
-    from tui.keys.signers import choose_signer, find_signer
+    from agent.core.views.formatting import elapsed
+    from tui.ops.sender import OpSender
 
     async with await attach_in_mesh(scope) as client:
         holders = (await client.ask("holders", {"chain": chain})).get("holders")
@@ -67,16 +70,15 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
             raise RemoteError(
                 f"append {chain}: {client.name} names no node that has it; does it run another version?"
             )
-        signer = await find_signer(scope.home, scope.operator_key)
-        timeout_s = scope.more["timeout"] / 1000
-        until, updating = time.monotonic() + timeout_s, False
+        sender = OpSender(client, await scope.signer())
+        fields = {"chain": chain, "sha256": hashlib.sha256(content).hexdigest()}
+        until, updating = time.monotonic() + scope.timeout_s, False
         for holder in cycle(holders):
-            chosen = await choose_signer(signer, client, str(holder.get("id")), "append")
-            result, certain = await _hand_over(
-                client, chosen, chain, str(holder.get("id")), content, timeout_s
+            result = await sender.attempt(
+                "append", str(holder.get("id")), fields, scope.timeout_s, content=content
             )
             result |= {"target": holder.get("name"), "id": holder.get("id"), "mesh": client.mesh}
-            if not certain:
+            if result["result"] != "unreachable" and result["code"] not in NOT_WRITTEN_CODES:
                 break
             updating = updating or result["code"] in RETRY_CODES
             if holder is holders[-1]:
@@ -84,64 +86,12 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
                     break
                 await asyncio.sleep(TRY_EVERY_S)
     if scope.json:
-        document([result])
-    return _tell(scope, chain, result)
-
-
-async def _hand_over(
-    client: Client, signer: Signer, chain: str, target: str, content: bytes, timeout_s: float
-) -> tuple[dict[str, Any], bool]:
-    """Signs the op for one holder and sends it. Returns the result, and True if another holder may be tried because
-    nothing was written for certain."""
-    from tui.keys.signers import sign_op
-    from tui.ops.sender import RESULT_KEYS
-
-    result: dict[str, Any] = {**dict.fromkeys(RESULT_KEYS), "op": "append", "chain": chain}
-    result |= {"code": None, "recorded": None}
-    began = time.monotonic()
-    sent = again = False
-    try:
-        async with asyncio.timeout(timeout_s) as limit:
-            fields = {"chain": chain, "sha256": hashlib.sha256(content).hexdigest()}
-            op = await sign_op(client, signer, "append", target, fields, mesh=client.mesh, limit=limit)
-            result["op_id"] = op.op_id
-            letter = {"target": target, "message": op.message, "signature": op.signature}
-            sent = True
-            answer = await client.call("op", letter | {"content": content}, timeout_s)
-        if not isinstance(answer, dict):
-            raise RemoteError("the agent sent an invalid answer; does it run another version?")
-        word = answer.get("result")
-        result["result"] = word if word in ("done", "accepted", "refused") else "unknown"
-        result |= {
-            key: answer.get(key) for key in ("state", "route", "reason", "skew_ms", "code", "recorded")
-        }
-        again = result["code"] in ("not_held", "in_update", "leaving")
-    except TimeoutError:
-        result.update(
-            result="unknown" if sent else "unreachable", reason="no answer in time", code="timed_out"
-        )
-    except Refused as why:
-        result.update(result="refused", reason=why.sentence, code=why.code)
-        again = why.code in ("gone", "in_update", "unknown")
-    except Unreachable as why:
-        arrived = sent and why.maybe_arrived
-        result.update(result="unknown" if arrived else "unreachable", reason=str(why))
-        again = not arrived
-    except QuarterdeckError as why:
-        result.update(result="refused", reason=str(why), code="nonsense")
-    result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
-    return result, again
-
-
-def _tell(scope: Scope, chain: str, result: Mapping[str, Any]) -> int:
-    if failure := op_failure(chain, result, "append"):
-        click.echo(failure[1], err=True)
-        return failure[0]
+        document([printed_row({**result, "chain": chain})])
+    if status := print_failure("append", chain, result):
+        return status
     if result["recorded"] == "local":
         say(f"append {chain}: so far only {result['target']} has the record")
     if not scope.json:
-        from agent.core.views.formatting import elapsed
-
         out(f"append {chain}: done at {result['target']}, {result['recorded']}, {elapsed(result['took_ms'])}")
     return OK
 

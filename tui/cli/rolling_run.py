@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from discovery.levels import too_old
+from discovery.wording import counted
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
+from tui.cli.send_op import send_op
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
-from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, refusal_status
+from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
+from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,7 +30,6 @@ KEYS = (
     *("reason", "code", "op_id", "confirm_id"),
 )
 TAG = "tag."
-START_S = 30.0
 
 
 class Rolling(msgspec.Struct, frozen=True):
@@ -78,12 +79,10 @@ def reboot(scope: Scope, selectors: tuple[str, ...], batch: str | None, apart: s
 
 async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, Any], options: Rolling) -> int:
     """Starts a job and follows it to its end. `fields`: the command, as for `run`."""
-    from tui.keys.signers import find_signer
     from tui.ops.job_client import JOB_MS, JobFollower
-    from tui.ops.sender import OpSender, TargetResolver
 
     verb = "run --rolling" if fields.get("argv") else "reboot"
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with scope.resolver() as resolver:
         selection = await select_targets(resolver, verb, words, scope.mesh)
         targets = await near_targets(resolver, selection)
         if selection.missed:
@@ -101,14 +100,11 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         targets.sort(key=lambda target: target.is_agent)
         batches = _plan(verb, targets, options)
         names = {target.id: target.name for target in targets}
-        ask_confirmation(
-            scope.more["yes"], scope.json, verb, _plan_text(fields, options, batches, names), selection
-        )
+        ask_confirmation(scope, verb, _plan_text(fields, options, batches, names), selection)
         others = [
             row["id"] for row in await client.nodes(client.mesh) if _counts(row) and row["id"] not in names
         ]
-        signer = await find_signer(scope.home, scope.operator_key)
-        wall_ms = int((await client.challenge(client.id))["wall_ms"])
+        wall_ms = (await client.challenge(client.id))["wall_ms"]
         job = {
             **fields,
             "batches": batches,
@@ -117,16 +113,11 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
             "reboot": options.reboot,
             "until_ms": wall_ms + JOB_MS,
         }
-        result = await OpSender(client, signer).act("job", client.id, {"fields": job}, START_S)
-        if result["result"] != "done":
-            if result["code"] == "unknown_op":
-                result["reason"] = too_old(client.name)
-            refused = result["result"] == "refused"
-            raise Fail(
-                refusal_status(str(result["code"])) if refused else UNREACHABLE, f"{verb}: {result['reason']}"
-            )
+        (result,) = await send_op(scope, "job", [(targets[0].agent(client), job)])
+        if status := exit_status(result):
+            raise Fail(status, f"{verb}: {result['reason']}")
         job_id = str(result["op_id"])
-        say(f"job {job_id}: {len(targets)} host{'s' * (len(targets) != 1)}; it continues when you leave")
+        say(f"job {job_id}: {counted(len(targets), 'host')}; it continues when you leave")
         if others and result["recorded"] == "local":
             say(f"only {client.name} has the job yet: wait until the first host begins before you leave")
         follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
@@ -232,7 +223,7 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
     return max(map(_status, rows))
 
 
-def _result(target: Target, job_id: str, job: Mapping[str, Any]) -> dict[str, Any]:
+def _result(target: Target, job_id: str, job: Mapping[str, Any]) -> dict[str, object]:
     """Returns the row of a host, as `qd run` has it."""
     from agent.core.views.jobs import hosts_of
 

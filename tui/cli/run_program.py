@@ -14,7 +14,8 @@ from agent.core.quantities import duration_ms
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling
-from tui.cli.targets import Missed, ask_confirmation, near_targets, select_targets
+from tui.cli.send_op import Missed
+from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, refusal_status
 
@@ -184,16 +185,14 @@ async def _run(
     parallel: int,
     condition: Condition | None,
 ) -> int:
-    from tui.keys.signers import find_signer
     from tui.ops.condition import with_condition
     from tui.ops.exec_many import exec_on
-    from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with scope.resolver() as resolver:
         selection = await select_targets(resolver, "run", words, scope.mesh)
         targets, missed = await near_targets(resolver, selection), selection.missed
-        signer = await find_signer(scope.home, scope.operator_key)
-        ask_confirmation(scope.more["yes"], scope.json, "run", shlex.join(fields["argv"]), selection)
+        signer = await scope.signer()
+        ask_confirmation(scope, "run", shlex.join(fields["argv"]), selection)
         under_way: set[str] = set()
         signed = with_condition(fields, condition)
         say_unconfirmed(condition, True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -12,21 +13,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import too_old
-from tui.cli.common import Scope, document, node_names, on_terminal, run, say, scoped
-from tui.cli.node_ops import (
-    ACTING,
-    OF_A_DAEMON,
-    exit_status,
-    print_result,
-    printed_row,
-)
+from tui.cli.common import Scope, node_names, run, scoped
+from tui.cli.node_ops import ACTING, OF_A_DAEMON
 from tui.cli.op_forecast import confirm, show_forecast
+from tui.cli.send_op import asks, report, send_op, wait_after
 from tui.cli.targets import resolve_targets
-from tui.exit_codes import OK, TIMED_OUT, USAGE, Fail, error_line
+from tui.exit_codes import USAGE, Fail
+from tui.ops.op_result import TAKEN
 
 if TYPE_CHECKING:
-    from tui.keys.signers import Signer
     from tui.model.blast import Forecast
     from tui.ops.sender import Target
 
@@ -82,16 +77,12 @@ def restart(scope: Scope, names: tuple[str, ...]) -> int:
 
 
 async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
-    from tui.keys.signers import find_signer
     from tui.model.service_ref import parse_service_ref
-    from tui.ops.sender import TargetResolver
 
     wanted: str | None = scope.more["wait"]
     if wanted is not None and wanted not in OF_A_DAEMON:
         raise Fail(USAGE, f"{verb}: --wait {wanted}: a state of nodes; use {' or '.join(OF_A_DAEMON)}")
-    loop = asyncio.get_running_loop()
-    until = loop.time() + scope.more["timeout"] / 1000
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with scope.resolver() as resolver:
         called: dict[str, str] = {}
         """`NODE/NAME` as it was typed → the name that the op says: with its kind, where that is no daemon."""
 
@@ -105,47 +96,22 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
             return service
 
         targets, missed = await resolve_targets(resolver, verb, names, resolve)
-        for text, status, _ in missed:
-            click.echo(error_line(text, status, verb), err=True)
         if scope.more["dry_run"]:
             return show_forecast(verb, scope, targets, missed, await _foresee(verb, targets, called))
-        ended: list[dict[str, Any]] = []
-        if targets:
-            signer = await find_signer(scope.home, scope.operator_key)
-            if not (scope.more["yes"] or scope.json) and on_terminal():
-                confirm(verb, targets, await _foresee(verb, targets, called), signer.fingerprint)
-                until = loop.time() + scope.more["timeout"] / 1000
-            left_s = max(0.1, until - loop.time())
-            ended = list(
-                await asyncio.gather(
-                    *(_send(verb, target, called[target.name], signer, left_s) for target in targets)
-                )
-            )
-        statuses = [exit_status(result) for result in ended] + [status for _, status, _ in missed]
-        if wanted is not None:
-            taken = [(t, r) for t, r in zip(targets, ended, strict=True) if exit_status(r) == OK]
-            statuses += await asyncio.gather(
-                *(_wait(scope, verb, t, called[t.name], r, wanted, until) for t, r in taken)
-            )
-    if scope.json:
-        document([printed_row(result) for result in ended] + [row for _, _, row in missed])
-    for result, target in zip(ended, targets, strict=True):
-        print_result(scope, verb, result, target.name)
-    return max(statuses, default=OK)
-
-
-async def _send(verb: str, target: Target, name: str, signer: Signer, timeout_s: float) -> dict[str, Any]:
-    from tui.ops.sender import OpSender
-
-    node = target.name.partition("/")[0]
-    args = {"fields": {"name": name}}
-    result = await OpSender(target.client, signer).act(verb, target.id, args, timeout_s)
-    if result["code"] == "unknown_op":
-        result["reason"] = too_old(node)
-    if result["result"] == "refused" and result["code"] == "unknown":
-        why = Refused("unknown", str(result["reason"]))
-        result["reason"] = (await target.client.meant(why, name, target.id)).sentence
-    return {**result, "target": target.name, "id": target.id, "mesh": target.mesh}
+        if targets and asks(scope):
+            await confirm(scope, verb, targets, await _foresee(verb, targets, called))
+        until = time.monotonic() + scope.timeout_s
+        results = await send_op(scope, verb, [(target, {"name": called[target.name]}) for target in targets])
+        sent = list(zip(targets, results, strict=True))
+        for target, result in sent:
+            if result["code"] == "unknown":
+                why = Refused("unknown", str(result["reason"]))
+                result["reason"] = (await target.client.meant(why, called[target.name], target.id)).sentence
+        taken = [each for each in sent if wanted is not None and each[1]["result"] in TAKEN]
+        waited = await wait_after(
+            scope, taken, until, lambda target, left_s: _reach(target, called[target.name], wanted, left_s)
+        )
+    return max(waited, report(scope, verb, results, missed))
 
 
 async def _daemon(target: Target, name: str) -> Mapping[str, Any] | None:
@@ -174,27 +140,18 @@ async def _foresee(verb: str, targets: Sequence[Target], called: Mapping[str, st
     return forecast_services(verb, await asyncio.gather(*map(one, targets)))
 
 
-async def _wait(
-    scope: Scope, verb: str, target: Target, name: str, result: dict[str, Any], wanted: str, until: float
-) -> int:
-    """Waits until the node reports the daemon as running or stopped, and stores the outcome as `wait`."""
-    loop = asyncio.get_running_loop()
-    began, reached = loop.time(), False
-    since, process = began, None
+async def _reach(target: Target, name: str, wanted: str | None, left_s: float) -> str | None:
+    """Waits until the node reports the daemon as running or stopped. Returns None then, else the end of the error."""
+    since, process = time.monotonic(), None
+    until, steady_s = since + left_s, STEADY_S if wanted == "running" else 0.0
     daemon: Mapping[str, Any] = {}
-    while not reached and loop.time() < until:
+    while time.monotonic() < until:
         with contextlib.suppress(QuarterdeckError):
             daemon = await _daemon(target, name) or {"state": "stopped"}
             if daemon.get("state") != wanted or daemon.get("pid") != process:
-                since, process = loop.time(), daemon.get("pid")
-            steady_s = STEADY_S if wanted == "running" else 0.0
-            reached = daemon.get("state") == wanted and loop.time() - since >= steady_s
-        if not reached:
-            await asyncio.sleep(POLL_EVERY_S)
-    result["wait"] = {"state": wanted, "reached": reached, "ms": round((loop.time() - began) * 1000)}
-    if not reached:
-        text = f"{target.name}: not {wanted} within {scope.more['timeout'] / 1000:g} s"
-        why = f" ({daemon['reason']})" if daemon.get("reason") else ""
-        cure = f"see `qd logs {target.name}`, or allow more time with --timeout"
-        click.echo(error_line(f"{text}{why}; {cure}", TIMED_OUT, verb), err=True)
-    return OK if reached else TIMED_OUT
+                since, process = time.monotonic(), daemon.get("pid")
+            if daemon.get("state") == wanted and time.monotonic() - since >= steady_s:
+                return None
+        await asyncio.sleep(POLL_EVERY_S)
+    why = f" ({daemon['reason']})" if daemon.get("reason") else ""
+    return f"{why}; see `qd logs {target.name}`, or allow more time with --timeout"

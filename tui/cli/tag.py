@@ -41,19 +41,17 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     if not nodes or not (tags or untag):
         raise Fail(USAGE, "tag: name at least one node, and a tag as KEY=VALUE or --untag KEY")
     fields = {"add": typed_tags(tags, untag), "remove": list(dict.fromkeys(untag))}
-    return run(act_on_nodes("tag", scope, {"fields": fields}, nodes))
+    return run(act_on_nodes("tag", scope, fields, nodes))
 
 
 async def tag_node(
     scope: Scope, client: Client, node: str, add: Mapping[str, str], remove: Collection[str]
 ) -> None:
     """Changes the tags of the node with that id. Raises QuarterdeckError if that fails."""
-    from tui.keys.signers import choose_signer, find_signer
     from tui.ops.sender import OpSender
 
-    signer = await choose_signer(await find_signer(scope.home, scope.operator_key), client, node, "tag")
     fields = {"add": dict(add), "remove": list(remove)}
-    result = await OpSender(client, signer).act("tag", node, {"fields": fields})
+    result = await OpSender(client, await scope.signer()).act("tag", node, fields)
     if result["result"] != "done":
         raise QuarterdeckError(str(result["reason"] or result["result"]))
 

@@ -11,8 +11,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.cli.common import must_confirm, say
-from tui.exit_codes import FAILED, UNREACHABLE, USAGE, Fail, error_line, status_of
+from discovery.wording import counted, some_names
+from tui.cli.common import Scope
+from tui.cli.send_op import Missed, asks, require_yes
+from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of
+from tui.ops.op_result import blank_result
 
 if TYPE_CHECKING:
     from agent.core.views.locator import Locator
@@ -24,9 +27,6 @@ CONSOLE = "console"
 LISTED = 20
 NAMED_IN_A_MESH = 5
 """At most this many nodes of another mesh are named; of more only the number is."""
-
-Missed = list[tuple[str, int, dict[str, Any]]]
-"""Names that couldn't be resolved, as (why, exit status, result row)."""
 
 
 @dataclass(frozen=True)
@@ -88,8 +88,6 @@ async def select_targets(
     elsewhere = left_out = ""
     if names:
         targets, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
-        for text, status, _ in missed:
-            click.echo(error_line(text, status, verb), err=True)
     else:
         client = await resolver.of(locator.mesh)
         own = locator.mesh or mesh or client.mesh
@@ -195,35 +193,15 @@ async def resolve_targets(
                 raise
             result = "unreachable" if status == UNREACHABLE else "refused"
             explanation = "; ".join(filter(None, (str(why), away_hint if status == UNREACHABLE else "")))
-            missed.append((explanation, status, blank_row(verb, text, result, explanation)))
+            missed.append((explanation, status, blank_result(verb, text, result, explanation)))
+            click.echo(error_line(explanation, status, verb), err=True)
             continue
         targets.setdefault((target.id, target.name), target)
     return list(targets.values()), missed
 
 
-def blank_row(verb: str, target: str, result: str | None, reason: str | None) -> dict[str, Any]:
-    """Returns the result row of a command for which no node has answered."""
-    from tui.ops.sender import RESULT_KEYS
-
-    return {
-        **dict.fromkeys((*RESULT_KEYS, "code", "recorded", "id", "mesh")),
-        "target": target,
-        "op": verb,
-        "result": result,
-        "reason": reason,
-    }
-
-
-def ask_confirmation(yes: bool, as_json: bool, verb: str, what: str, selection: Selection) -> None:
+def ask_confirmation(scope: Scope, verb: str, what: str, selection: Selection) -> None:
     """Asks for confirmation. Raises unless the answer is yes."""
-    targets = selection.targets
-    if not targets or not must_confirm(yes, as_json):
-        return
-    names = [target.name for target in targets]
-    more = f" and {len(names) - LISTED} more" if len(names) > LISTED else ""
-    say(f"{verb} on {len(names)} host{'s' * (len(names) != 1)}: {', '.join(names[:LISTED])}{more}")
-    say(f"  {what}")
-    if selection.elsewhere:
-        say(f"  {selection.elsewhere}")
-    if not click.confirm("continue?", err=True):
-        raise Fail(FAILED, f"{verb}: not confirmed; nothing was sent")
+    if (names := [target.name for target in selection.targets]) and asks(scope):
+        hosts = f"{verb} on {counted(len(names), 'host')}: {some_names(names, LISTED)}"
+        require_yes(verb, "continue?", hosts, f"  {what}", selection.elsewhere and f"  {selection.elsewhere}")

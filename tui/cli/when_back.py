@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,23 +11,19 @@ import click
 from agent.core.quantities import duration_ms
 from discovery.errors import Refused
 from discovery.levels import too_old
-from tui.cli.common import say
+from tui.cli.common import Scope
+from tui.cli.send_op import send_op
 from tui.cli.targets import is_term
-from tui.exit_codes import FAILED, USAGE, Fail
+from tui.exit_codes import USAGE, Fail
+from tui.ops.op_result import TAKEN, OpResult
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.keys.signers import Signer
+    from tui.keys.signers import Fields
     from tui.ops.sender import Target, TargetResolver
 
-VERB = "order"
-ORDERED = frozenset({"cordon", "uncordon", "drain", "maintenance_enter", "maintenance_exit", "update"})
-"""Commands that can wait for a host."""
 HINT = "with --when-back it is done when the host is back"
 GONE_STATES = ("dead", "leaving")
 DEFAULT_UNTIL = "7d"
-Away = tuple["Client", Mapping[str, Any]]
-"""A node that is away, `{"id", "name", "mesh"}`, and a client of its mesh."""
 
 
 def when_back_options(command: Callable[..., Any]) -> Any:
@@ -64,63 +60,35 @@ def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
         raise Fail(USAGE, f"--until {value}: {why}") from why
 
 
-async def split_away(resolver: TargetResolver, words: Sequence[str]) -> tuple[list[str], list[Away]]:
+async def split_away(resolver: TargetResolver, words: Sequence[str]) -> tuple[list[str], list[Target]]:
     """Returns the words that name no node that is away, and the nodes that are."""
-    present, away = [], dict[str, Away]()
+    from tui.ops.sender import target_of
+
+    present, away = [], {}
     await resolver.first()
     for word in words:
         try:
             if is_term(word):
                 raise Refused("filter", word)
             client, node = await resolver.missing(word)
-            away[str(node["id"])] = (client, node)
+            away[node["id"]] = target_of(node, client)
         except Refused:
             present.append(word)
     return present, list(away.values())
 
 
-def away_of(target: Target) -> Away:
-    return target.client, {"id": target.id, "name": target.name, "mesh": target.mesh}
-
-
 async def leave_orders(
-    verb: str, away: Sequence[Away], signer: Signer, args: Mapping[str, Any], within_ms: int, timeout_s: float
-) -> list[dict[str, Any]]:
+    scope: Scope, verb: str, away: Sequence[Target], fields: Fields, within_ms: int
+) -> list[OpResult]:
     """Leaves the command for each of these nodes. Returns a result for each, as of any other command."""
-    from tui.keys.signers import choose_signer
-    from tui.ops.sender import OpSender
-
-    given = {key: value for key, value in args.items() if key != "fields"} | dict(args.get("fields", {}))
-    results = []
-    for client, node in away:
-        order = {"node": node["id"], "name": node["name"], "op": verb, "args": given, "within_ms": within_ms}
-        whose = await choose_signer(signer, client, client.id, VERB)
-        result = await OpSender(client, whose).act(VERB, client.id, {"fields": order}, timeout_s)
+    order = {"op": verb, "args": fields, "within_ms": within_ms}
+    ops = [(node.agent(node.client), {"node": node.id, "name": node.name, **order}) for node in away]
+    results = await send_op(scope, "order", ops)
+    for node, result in zip(away, results, strict=True):
+        result |= {**node.named_in(result), "op": verb}
         if result["code"] == "unknown_op":
-            reason = too_old(client.name, to="keep commands for hosts that are away")
+            reason = too_old(node.client.name, to="keep commands for hosts that are away")
             result |= {"code": "old_build", "reason": reason}
-        if result["result"] in ("done", "accepted"):
+        if result["result"] in TAKEN:
             result |= {"result": "accepted", "state": "waiting"}
-        results.append({**result, "op": verb, "target": node["name"], "id": node["id"], "mesh": node["mesh"]})
     return results
-
-
-def with_hint(result: dict[str, Any]) -> dict[str, Any]:
-    """Adds the hint to the result of a host that is away."""
-    if result["result"] != "unreachable":
-        return result
-    return {**result, "reason": "; ".join(filter(None, (result["reason"], HINT)))}
-
-
-def confirm_orders(verb: str, away: Sequence[Away]) -> None:
-    """Asks whether a command may wait for these nodes. Raises unless the answer is yes."""
-    names = ", ".join(str(node["name"]) for _, node in away)
-    say(
-        f"{names}: away; {verb.replace('_', ' ')} is done when the host is back, before it starts its daemons"
-    )
-    if not click.confirm("continue?", err=True):
-        raise Fail(FAILED, f"{verb}: not confirmed; nothing was sent")
-
-
-def names_of(away: Sequence[Away]) -> str:
-    return ", ".join(str(node["name"]) for _, node in away)

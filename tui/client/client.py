@@ -10,6 +10,9 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
+from agent.core.ops.answers import Challenge
 from agent.core.unanswered import Unanswered
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
@@ -293,15 +296,18 @@ class Client:
         """Has the agent start a harmless program, and returns the result. Only its own home may ask for that."""
         return await self.ask("self_test")
 
-    async def challenge(self, target: str) -> dict[str, Any]:
-        """Returns `{"nonce","wall_ms","mesh","name","route"}` of the target, asked through this agent."""
-        return as_map(await self.call("challenge", {"target": target}, OP_LIMIT_S))
+    async def challenge(self, target: str) -> Challenge:
+        """Returns the challenge of the target, asked through this agent."""
+        try:
+            return msgspec.convert(await self.call("challenge", {"target": target}, OP_LIMIT_S), Challenge)
+        except msgspec.ValidationError as why:
+            raise RemoteError(f"{self.name} sent an invalid answer; does it run another version?") from why
 
     async def op(
-        self, target: str, message: bytes, signature: str, timeout_s: float = OP_LIMIT_S
-    ) -> dict[str, Any]:
-        """Sends a signed op and returns the target's answer."""
-        params = {"target": target, "message": message, "signature": signature}
+        self, target: str, message: bytes, signature: str, timeout_s: float = OP_LIMIT_S, **content: bytes
+    ) -> Mapping[str, object]:
+        """Sends a signed op, with the `content` that it names by its hash, and returns the target's answer."""
+        params = {"target": target, "message": message, "signature": signature, **content}
         return as_map(await self.call("op", params, timeout_s))
 
     async def follow(self, limit: int = 0, node: str | None = None) -> AsyncIterator[Row]:

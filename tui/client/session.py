@@ -25,8 +25,6 @@ JOINING = "joining… looking for an agent"
 Phase = Literal["joining", "waiting", "live", "lost"]
 
 Connect = Callable[[], Awaitable[Any]]
-SendOp = Callable[[Any, str, str, dict[str, Any], Callable[[str], None]], Awaitable[dict[str, Any]]]
-"""Takes (client, verb, target id, args, on_stage) and returns the result row of the op."""
 
 
 class Session:

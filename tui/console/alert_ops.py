@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.alerts.alert_silence import alert_locator
@@ -13,7 +13,6 @@ from tui.model.blast import Forecast
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
-OF_ALERTS = frozenset({"ack", "silence"})
 SILENCE_FOR = "2h"
 
 
@@ -64,7 +63,7 @@ def wider_command(alert: AlertRow) -> str:
 
 def ops_of(
     verb: str, alerts: Sequence[AlertRow], for_ms: float | None, reason: str = ""
-) -> list[tuple[str, str, dict[str, Any]]]:
+) -> list[tuple[str, str, Mapping[str, object]]]:
     """Returns (mesh, subject, args) of each op that is needed: one ack for each mesh, one silence for each alert."""
     why = {"reason": reason} if reason else {}
     if ends_silences(verb, alerts):
@@ -78,7 +77,7 @@ def ops_of(
             for alert in alerts
         ]
     meshes = dict.fromkeys(alert.mesh for alert in alerts)
-    found = []
+    found: list[tuple[str, str, Mapping[str, object]]] = []
     for mesh in meshes:
         selected_alerts = [alert for alert in alerts if alert.mesh == mesh]
         name = selected_alerts[0].subject if len(selected_alerts) == 1 else f"{len(selected_alerts)} alerts"

@@ -37,8 +37,8 @@ from agent.core.views.glyphs import ASCII_REPLACEMENTS, GLYPH_SETS
 from agent.core.views.locator import Locator, LocatorError
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import clean
-from tui.client.session import Connect, SendOp, Session
-from tui.console.console_ops import ConsoleOps
+from tui.client.session import Connect, Session
+from tui.console.console_ops import ConsoleOps, SendOp
 from tui.console.custom_commands import CustomCommands
 from tui.console.export import Exporter
 from tui.console.frame_bars import FrameBars

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from agent.core.ops.message import VERBS
+from agent.core.ops.job_args import JobRef
+from agent.core.ops.message import VERBS, Ack, Service, Silence
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.core.views.chains import ChainRow, Chains
 from agent.core.views.fleet import NodeRow
 from agent.core.views.safe_text import clean
-from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.mesh_clients import client_for
 from tui.console.alert_ops import (
-    OF_ALERTS,
     SILENCE_FOR,
     ends_silences,
     node_of_mesh,
@@ -24,26 +25,25 @@ from tui.console.alert_ops import (
     selected_alerts,
 )
 from tui.console.alert_ops import forecast_alerts as foresee_alerts
-from tui.console.job_ops import OF_JOBS, forecast_jobs, selected_jobs
+from tui.console.job_ops import forecast_jobs, selected_jobs
 from tui.console.keymap import OP_VERBS, Action
 from tui.console.widgets.dialogs import Confirm, Pick
-from tui.model.blast import STOPPING_OPS, Forecast, forecast
+from tui.model.blast import Forecast, forecast
 from tui.model.op_list import OpEntry, SentOps
 from tui.model.replica_sections import chain_text, held_chains
-from tui.model.rolling_state import ROLLING_OPS, rolling_text
-from tui.model.service_ref import SERVICE_OPS, forecast_services, service_effect
+from tui.model.rolling_state import rolling_text
+from tui.model.service_ref import forecast_services, service_effect
 from tui.ops.job_client import change_fields
+from tui.ops.op_result import OpResult, blank_result, outcome_of
 from tui.ops.permissions import Permissions
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
+SendOp = Callable[[Any, str, str, Mapping[str, object], Callable[[str], None]], Awaitable[OpResult]]
+"""Takes client, verb, target id, arguments, and a function that gets each stage."""
 SIDE_BY_SIDE = 8
 """Ops that run at the same time; others wait and are shown as not sent."""
-DEADLINES = {"drain": "5m", "maintenance_enter": "10m"}
-"""Ops with a deadline, and its default."""
-EXPLAINED_OPS = frozenset({"cordon", "drain", "maintenance_enter"})
-"""Ops for which the user may say why."""
 LEARNT = 8
 """Targets whose daemons are asked for by name; beyond that they are counted."""
 
@@ -51,7 +51,7 @@ LEARNT = 8
 class ConsoleOps:
     """Makes every op of the console, so read-only mode is enforced here."""
 
-    def __init__(self, app: QuarterdeckApp, send_op: Any, signer: str, locked: bool) -> None:
+    def __init__(self, app: QuarterdeckApp, send_op: SendOp, signer: str, locked: bool) -> None:
         self._app = app
         self._send_op = send_op
         self._signer = signer
@@ -72,15 +72,19 @@ class ConsoleOps:
             cure = app.options.unlocked_by if self.locked else f"{app.key_of('read_only')} switches it off"
             app.say(f"read-only mode: no commands are sent; {cure}", "error")
             return
-        if verb in SERVICE_OPS:
-            self._ask_daemons(verb)
+        if app.session.client is None:
+            app.say("no agent connected: the command can't be sent now", "error")
             return
-        if verb in OF_ALERTS:
-            self._ask_alerts(verb)
-            return
-        if verb in OF_JOBS:
-            self._ask_jobs(verb)
-            return
+        asks = {
+            Service: self._ask_daemons,
+            Ack: self._ask_alerts,
+            Silence: self._ask_alerts,
+            JobRef: self._ask_jobs,
+        }
+        asks.get(VERBS[verb].args, self._ask_nodes)(verb)
+
+    def _ask_nodes(self, verb: str) -> None:
+        app = self._app
         targets = app.view_shown().targets()
         if not targets:
             row = app.view_shown().row()
@@ -90,9 +94,6 @@ class ConsoleOps:
                 )
             else:
                 app.say("no node selected: put the cursor on a node", "text")
-            return
-        if app.session.client is None:
-            app.say("no agent connected: the command can't be sent now", "error")
             return
         self._if_allowed(verb, targets, lambda: self._go_on(verb, targets))
 
@@ -140,9 +141,6 @@ class ConsoleOps:
     def _ask_daemons(self, verb: str) -> None:
         """Opens the panel for an op on the marked daemons, or on the selected one."""
         app = self._app
-        if app.session.client is None:
-            app.say("no agent connected: the command can't be sent now", "error")
-            return
         chosen = app.view_shown().daemon_targets()
         if not chosen:
             app.say("no service selected: put the cursor on a service of a live node", "text")
@@ -157,25 +155,38 @@ class ConsoleOps:
 
         def send(_: float | None, __: str) -> None:
             for daemon in chosen:
-                args = {"fields": {"name": daemon.op_name}}
-                self._start(verb, daemon.node_id, f"{daemon.node}/{daemon.op_name}", args)
+                self._start(verb, daemon.node_id, f"{daemon.node}/{daemon.op_name}", {"name": daemon.op_name})
+
+        self._offer(verb, {daemon.node_id for daemon in chosen}, look, send)
+
+    def _offer(
+        self,
+        verb: str,
+        nodes: Iterable[str | None],
+        look: Callable[[], Forecast],
+        send: Callable[[float | None, str], None],
+        lasting: str | None = None,
+        explained: bool = False,
+    ) -> None:
+        """Opens the panel for an op that goes to these nodes, if the key has the right."""
+        app = self._app
+
+        def confirmed(for_ms: float | None, reason: str) -> None:
+            send(for_ms, reason)
             app.view_shown().clear_marks()
 
-        hidden = app.view_shown().hidden_marks()
-        rows = [row for node in {daemon.node_id for daemon in chosen} if (row := app.fleet.rows.get(node))]
-        self._if_allowed(verb, rows, lambda: app.open_panel(Confirm(look, send, self._signer, hidden, None)))
+        rows = [row for node in nodes if (row := app.fleet.rows.get(node or ""))]
+        panel = Confirm(
+            look, confirmed, self._signer, app.view_shown().hidden_marks(), lasting, explained=explained
+        )
+        self._if_allowed(verb, rows, lambda: app.open_panel(panel))
 
     def _ask_alerts(self, verb: str) -> None:
         """Opens the panel for an op on the marked alerts, or on the selected one."""
         app = self._app
         alerts = selected_alerts(app)
-        if app.session.client is None or not alerts:
-            app.say(
-                "no agent connected: the command can't be sent now"
-                if alerts
-                else "no alert selected that still fires",
-                "error",
-            )
+        if not alerts:
+            app.say("no alert selected that still fires", "error")
             return
 
         def send(for_ms: float | None, reason: str) -> None:
@@ -183,49 +194,34 @@ class ConsoleOps:
                 if (node := node_of_mesh(app, mesh)) is None:
                     app.say(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
                 else:
-                    self._start(verb, node, name, {"fields": args})
-            app.view_shown().clear_marks()
+                    self._start(verb, node, name, args)
 
         def look() -> Forecast:
             return foresee_alerts(verb, alerts, max((app.now() - alert.received) * 1000 for alert in alerts))
 
-        rows = [
-            row
-            for mesh in {a.mesh for a in alerts}
-            if (row := app.fleet.rows.get(node_of_mesh(app, mesh) or ""))
-        ]
-        hidden, ends = app.view_shown().hidden_marks(), ends_silences(verb, alerts)
+        ends = ends_silences(verb, alerts)
         lasting = SILENCE_FOR if verb == "silence" and not ends else None
-        panel = Confirm(look, send, self._signer, hidden, lasting, explained=not ends)
-        self._if_allowed(verb, rows, lambda: app.open_panel(panel))
+        self._offer(verb, {node_of_mesh(app, alert.mesh) for alert in alerts}, look, send, lasting, not ends)
 
     def _ask_jobs(self, verb: str) -> None:
         """Opens the panel for an op on the marked jobs, or on the selected one."""
         app = self._app
         jobs, me = selected_jobs(app), app.fleet.my_id
-        if app.session.client is None or not jobs:
-            question = (
-                "no agent connected: the command can't be sent now"
-                if jobs
-                else "no unfinished job is selected"
-            )
-            app.say(question, "error")
+        if not jobs:
+            app.say("no unfinished job is selected", "error")
             return
 
         def send(_: float | None, __: str) -> None:
             for job in jobs:
-                self._start(verb, me, job.command, {"fields": change_fields(verb, job.data)})
-            app.view_shown().clear_marks()
+                self._start(verb, me, job.command, change_fields(verb, job.data))
 
         def look() -> Forecast:
             return forecast_jobs(verb, jobs, max((app.now() - job.received) * 1000 for job in jobs))
 
-        rows = [row] if (row := app.fleet.rows.get(me)) else []
-        panel = Confirm(look, send, self._signer, app.view_shown().hidden_marks(), None)
-        self._if_allowed(verb, rows, lambda: app.open_panel(panel))
+        self._offer(verb, [me], look, send)
 
     def _confirm(
-        self, verb: str, targets: list[NodeRow], given: dict[str, Any], chains: Sequence[str] = ()
+        self, verb: str, targets: list[NodeRow], given: Mapping[str, object], chains: Sequence[str] = ()
     ) -> None:
         """Opens the panel with a live forecast and sends the op when it is confirmed. `chains`: names for an op on
         replicas."""
@@ -246,9 +242,9 @@ class ConsoleOps:
 
         def send(limit_ms: float | None, reason: str) -> None:
             args = given if limit_ms is None else {**given, "deadline_ms": int(limit_ms)}
-            args = {**args, "fields": {"reason": reason}} if reason else args
+            args = {**args, "reason": reason} if reason else args
             mine = app.fleet.my_id  # the others' answers come by way of it: it goes last
-            if verb in ROLLING_OPS and len(ids) > 1:
+            if VERBS[verb].rolling and len(ids) > 1:
                 order = sorted(ids, key=lambda node: node == mine)
                 self._spawn(self._take_turns(verb, [(node, names[node]) for node in order], args))
                 app.view_shown().clear_marks()
@@ -261,7 +257,7 @@ class ConsoleOps:
         hidden = app.view_shown().hidden_marks()
         app.open_panel(
             Confirm(
-                look, send, self._signer, hidden, DEADLINES.get(verb), DEADLINE_MAX_MS, verb in EXPLAINED_OPS
+                look, send, self._signer, hidden, VERBS[verb].deadline, DEADLINE_MAX_MS, VERBS[verb].explained
             )
         )
 
@@ -269,7 +265,7 @@ class ConsoleOps:
         """Asks a few targets for their daemons, so that the panel can name them."""
         known = self._app.daemons.running_names(self._app.now())
         unnamed = [row for row in targets if row.id not in known and row.daemons and row.daemons[0]]
-        if verb in STOPPING_OPS and len(unnamed) <= LEARNT:
+        if VERBS[verb].stops_daemons and len(unnamed) <= LEARNT:
             for row in unnamed:
                 self._spawn(self._learn_one(row))
         if verb == "kill":
@@ -340,13 +336,20 @@ class ConsoleOps:
         return task
 
     def _start(
-        self, verb: str, node: str, name: str, args: dict[str, Any], after: Sequence[asyncio.Task[None]] = ()
+        self,
+        verb: str,
+        node: str,
+        name: str,
+        args: Mapping[str, object],
+        after: Sequence[asyncio.Task[None]] = (),
     ) -> asyncio.Task[None]:
         entry = OpEntry(verb, OP_VERBS[verb].keys[0], node, name, self._app.now())
         self.sent.entries.append(entry)
         return self._spawn(self._follow(entry, args, after))
 
-    async def _take_turns(self, verb: str, nodes: Sequence[tuple[str, str]], args: dict[str, Any]) -> None:
+    async def _take_turns(
+        self, verb: str, nodes: Sequence[tuple[str, str]], args: Mapping[str, object]
+    ) -> None:
         """Acts on one node after the other and stops at the first that isn't healthy afterwards."""
         from tui.ops.rolling import PendingNode, RollingOp
         from tui.ops.sender import DEFAULT_TIMEOUT_S
@@ -364,17 +367,17 @@ class ConsoleOps:
                 entries[waiting.id].stage = clean(stage)
                 app.changed()
 
-        async def page(waiting: PendingNode) -> dict[str, Any]:
+        async def page(waiting: PendingNode) -> Mapping[str, Any]:
             if app.session.client is None:
                 raise Unreachable("no agent is connected")
             return dict(await app.session.client.node(waiting.id))
 
-        async def act(waiting: PendingNode, _: float) -> dict[str, Any]:
+        async def act(waiting: PendingNode, _: float) -> OpResult:
             entry = entries[waiting.id]
             entry.started = app.now()
             return await self._send_if_allowed(entry, args, lambda stage: staged(waiting, stage))
 
-        def ended(waiting: PendingNode, result: dict[str, Any]) -> None:
+        def ended(waiting: PendingNode, result: OpResult) -> None:
             if result.get("well") is False and "wait" in result:
                 result = {**result, "result": "failed", "reason": result["wait"]["reason"]}
             elif result.get("well"):
@@ -399,7 +402,7 @@ class ConsoleOps:
                     )
 
     async def _follow(
-        self, entry: OpEntry, args: dict[str, Any], after: Sequence[asyncio.Task[None]]
+        self, entry: OpEntry, args: Mapping[str, object], after: Sequence[asyncio.Task[None]]
     ) -> None:
         """Runs one op after those in `after`, and reports everything in its entry."""
         app = self._app
@@ -416,31 +419,23 @@ class ConsoleOps:
             entry.finish(await self._send_if_allowed(entry, args, on_stage), app.now())
             app.changed()
 
-    async def _send_if_allowed(self, entry: OpEntry, args: dict[str, Any], on_stage: Any) -> dict[str, Any]:
+    async def _send_if_allowed(self, entry: OpEntry, args: Mapping[str, object], on_stage: Any) -> OpResult:
         """Returns the op's result. Read-only mode and a lost agent are checked at the moment of sending."""
+        ended, client = partial(blank_result, entry.verb, entry.name), self._app.session.client
         if self.read_only:
-            return {"result": "refused", "reason": "not sent: read-only mode was switched on"}
-        if self._app.session.client is None:
-            return {"result": "unreachable", "reason": "not sent: the connection to the agent was lost"}
-        return await self._send(entry, args, on_stage)
-
-    async def _send(self, entry: OpEntry, args: dict[str, Any], on_stage: Any) -> dict[str, Any]:
+            return ended("refused", "not sent: read-only mode was switched on")
+        if client is None:
+            return ended("unreachable", "not sent: the connection to the agent was lost")
         try:
-            return (
-                await self._send_op(self._app.session.client, entry.verb, entry.target, args, on_stage) or {}
-            )
-        except Refused as why:
-            return {"result": "refused", "reason": why.sentence}
-        except Unreachable as why:
-            return {"result": "unknown" if why.maybe_arrived else "unreachable", "reason": str(why)}
+            return await self._send_op(client, entry.verb, entry.target, args, on_stage) or ended()
         except QuarterdeckError as why:
-            return {"result": "refused", "reason": str(why)}
+            return {**ended(), **outcome_of(why, sent=True)}
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, self._app.now())
             raise
         except Exception as why:
             # Nobody knows how far it came: that is what `unknown` means.
-            return {"result": "unknown", "reason": f"{type(why).__name__}: {why}"}
+            return ended("unknown", f"{type(why).__name__}: {why}")
 
     def toggle_read_only(self) -> None:
         """Switches read-only mode, unless the console was started with it."""

@@ -13,8 +13,6 @@ from tui.model.blast import Forecast
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
-OF_JOBS = frozenset({"job_pause", "job_resume", "job_cancel"})
-
 
 def selected_jobs(app: QuarterdeckApp) -> list[JobRow]:
     """Returns the marked jobs of the current view, or the selected one, without those that are over."""

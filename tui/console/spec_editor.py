@@ -286,17 +286,15 @@ class SpecEditor:
     async def _sent(
         self, entry: OpEntry, goal: SpecTarget, now: CurrentSpec, text: str, drafted: bool
     ) -> None:
-        from tui.keys.signers import choose_signer
-        from tui.ops.apply_spec import send_spec
+        from tui.ops.apply_spec import blank_apply, send_spec
 
         app = self._app
         try:
             if app.ops.read_only or app.options.find_signer is None:
                 raise LocalError("not sent: read-only mode was switched on")
-            signer = await choose_signer(await app.options.find_signer(), goal.client, goal.target, "apply")
-            result = await send_spec(goal, now, text, signer, LIMIT_S)
+            result = await send_spec(goal, now, text, await app.options.find_signer(), LIMIT_S)
         except QuarterdeckError as why:
-            result = {"result": "refused", "reason": str(why)}
+            result = {**blank_apply(goal, now), "result": "refused", "reason": str(why)}
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, app.now())
             raise

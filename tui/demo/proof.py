@@ -24,6 +24,7 @@ from tui.client.client import Client
 from tui.client.connect import BUSY_LIMIT_S, attach_entry
 from tui.demo.demo_fleet import SETTLED, Fleet, FleetNode
 from tui.keys.signers import find_signer
+from tui.ops.op_result import OpResult
 from tui.ops.sender import OpSender
 
 Verdict = Literal["pass", "fail"]
@@ -422,7 +423,7 @@ class Proof:
 
     # --- acting
 
-    async def _op(self, verb: str, target: FleetNode, via: FleetNode | None = None) -> dict[str, Any]:
+    async def _op(self, verb: str, target: FleetNode, via: FleetNode | None = None) -> OpResult:
         """Sends one op through another node (of the same mesh, unless `via` names one), signed by the home's
         operator."""
         signer = await find_signer(self._fleet.home, None)

@@ -7,6 +7,9 @@ key of an ssh-agent never enters it.
 
 from __future__ import annotations
 
+from agent.core.ops.answers import Challenge
+from agent.process.event_log import wall_ms
+
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh as it must be, without its warnings)
 
 import asyncio
@@ -15,9 +18,9 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import asyncssh
 import asyncssh.sk
@@ -27,11 +30,8 @@ from agent.process.home import Home
 from agent.process.system.textfiles import decode_text
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
-from discovery.links import agent_keys, key_line, paused_timeout, wait_for_touch
+from discovery.links import TOUCH_NOTICE_AFTER_S, agent_keys, key_line, paused_timeout, wait_for_touch
 from tui.keys.key_files import load, read_public
-
-if TYPE_CHECKING:
-    from tui.client.client import Client
 
 RSA_ALGORITHM = b"rsa-sha2-512"
 DEFAULT_KEY = Path("~/.ssh/id_ed25519")
@@ -51,45 +51,60 @@ class Signer(Protocol):
 
 
 class SignedOp(NamedTuple):
-    """A signed op, ready to send."""
+    """A signed op, ready to send. `skew_ms`: how far its target's clock is ahead of ours."""
 
     op_id: str
     message: bytes
     signature: str
+    challenge: Challenge
+    skew_ms: int
 
 
-OpFields = Mapping[str, Any] | Callable[[Collection[str]], Mapping[str, Any]]
-"""Arguments of an op, or a function that returns them for a target with these features."""
+class Challenger(Protocol):
+    async def challenge(self, target: str) -> Challenge: ...
+
+
+Fields = Mapping[str, object]
+"""Arguments of an op, by name."""
+OpFields = Fields | Callable[[Challenge], Fields]
+"""The same, or a function that returns them for the version of the target."""
 
 
 async def sign_op(
-    client: Client,
+    client: Challenger,
     signer: Signer,
     verb: str,
     target: str,
     fields: OpFields,
     *,
-    mesh: str | None = None,
     limit: asyncio.Timeout | None = None,
+    on_stage: Callable[[str], None] = lambda stage: None,
 ) -> SignedOp:
-    """Signs an op for the node with this id, dated by the node's clock. `mesh` defaults to the mesh that the node says
-    it belongs to. `limit` is paused while somebody has to touch the key."""
+    """Signs an op for the node with this id, dated by the node's clock. Its id has the time of our own clock. `limit` is
+    paused while somebody has to touch the key."""
+    on_stage("asking")
     asked = time.monotonic()
     challenge = await client.challenge(target)
-    now_ms = int(challenge["wall_ms"]) + round((time.monotonic() - asked) * 500)
-    op_id = new_ulid(now_ms, os.urandom(10))
+    now_ms, own_ms = challenge["wall_ms"] + round((time.monotonic() - asked) * 500), wall_ms()
+    op_id = new_ulid(own_ms, os.urandom(10))
     message = build_op(
         verb,
-        mesh=mesh or str(challenge["mesh"]),
+        mesh=challenge.get("mesh", ""),
         target=target,
         op_id=op_id,
-        nonce=str(challenge["nonce"]),
+        nonce=challenge["nonce"],
         now_ms=now_ms,
         lifetime_ms=LIFETIME_MAX_MS,
-        fields=dict(fields(challenge.get("features") or ()) if callable(fields) else fields),
+        fields=fields(challenge) if callable(fields) else fields,
     )
-    with contextlib.nullcontext() if limit is None else paused_timeout(limit):
-        return SignedOp(op_id, message, await signer.sign(message, NAMESPACE))
+    on_stage("signing")
+    loop = asyncio.get_running_loop()
+    notice = loop.call_later(TOUCH_NOTICE_AFTER_S, on_stage, "waiting for a touch of the key")
+    try:
+        with contextlib.nullcontext() if limit is None else paused_timeout(limit):
+            return SignedOp(op_id, message, await signer.sign(message, NAMESPACE), challenge, now_ms - own_ms)
+    finally:
+        notice.cancel()
 
 
 class KeySigner:

@@ -20,16 +20,10 @@ from agent.core.views.safe_text import clean
 
 LEASE_KINDS = ("gateway", "console")
 """Kinds of nodes that may hold a mesh's lease, in the order in which they take it."""
-STOPPING_OPS = frozenset(name for name, verb in VERBS.items() if verb.stops_daemons)
-"""Ops that stop daemons."""
 NAMES_MAX = 4
 """Number of daemons, chains or meshes that are named; the rest is counted."""
 EFFECTS_MAX = 3
 """Number of different effects in a summary; the rest is counted."""
-PLANNED_OPS = frozenset(
-    {"cordon", "uncordon", "drain", "resume", "maintenance_enter", "maintenance_exit", "update", "kill"}
-)
-"""Ops that take a node out of service, bring it back, or disturb somebody who works on it."""
 MAINTENANCE_STATES = frozenset({"entering_maintenance", "maintenance", "drain_failed"})
 """Maintenance states in which a node is out of use, or soon will be."""
 
@@ -174,7 +168,7 @@ def _running(row: NodeRow, names: Sequence[str] | None) -> int:
 
 def _stopping(verb: str, running: Mapping[str, int]) -> str:
     """Returns `143 daemons stop on 57 of 200 nodes`; empty for an op that stops none."""
-    if verb not in STOPPING_OPS or not running:
+    if not VERBS[verb].stops_daemons or not running:
         return ""
     count, nodes = sum(running.values()), sum(map(bool, running.values()))
     if not count:
@@ -335,7 +329,7 @@ def _maintenance(row: NodeRow, verb: str, daemons: str) -> str:
 
 def _taken_out(row: NodeRow, verb: str, now: float) -> str:
     """Returns who has taken the node out of service, for an op that would end or replace that; else empty."""
-    planned = row.planned_text(now) if verb in PLANNED_OPS else ""
+    planned = row.planned_text(now) if VERBS[verb].planned else ""
     how = "in maintenance" if row.maintenance else "drained" if row.state == "draining" else "cordoned"
     return f"{how} {planned}" if planned else ""
 

@@ -11,11 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.ops.message import VERBS
 from agent.core.views.formatting import number
 from agent.core.views.safe_text import clean
 
-ROLLING_OPS = frozenset({"update", "restart_daemons"})
-"""Ops that several nodes run one after the other."""
 NOT_TRIED = "not_tried"
 MOVED_MS = 5_000
 """Milliseconds after a restart in which a missing daemon counts as not yet started. Later it counts as moved
@@ -97,7 +96,7 @@ def _idle(verb: str, before: NodeHealthBefore, page: Page, sent_ms: float, since
 def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:
     """Returns the order and the stop rule of an op on several nodes, for the user to confirm; empty if all
     get it at once."""
-    if verb not in ROLLING_OPS or len(names) < 2:
+    if not VERBS[verb].rolling or len(names) < 2:
         return ""
     last = f", {answering} last, because this console uses it" if answering in names else ""
     rule = "the next node starts when the previous one is alive and its daemons run"

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from agent.core.ops.message import VERBS, Service
+from agent.core.ops.message import VERBS
 from agent.core.views.safe_text import clean
 from discovery.errors import Refused
 from tui.model.blast import Forecast, effect_counts
 
 KINDS = ("daemon", "unit", "container")
 RUNNING_STATES = frozenset({"starting", "running"})
-SERVICE_OPS = frozenset(name for name, verb in VERBS.items() if verb.args is Service)
 
 
 class ServiceRef(NamedTuple):

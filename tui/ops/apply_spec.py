@@ -8,10 +8,12 @@ import hashlib
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import STAYING_DAEMONS, supports
+from tui.ops.condition import Condition, with_condition
+from tui.ops.op_result import OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
     from agent.core.spec.diff import SpecDiff
@@ -33,7 +35,7 @@ class SpecTarget:
     rows: Sequence[Row]
     """Rows of that mesh."""
 
-    async def ask(self, method: str, params: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+    async def ask(self, method: str, params: Mapping[str, Any], timeout_s: float) -> Row:
         """Calls a method of that node. RemoteError when the answer is no map."""
         about = {**params, "target": self.target, "mesh": self.mesh}
         answer = await self.client.call(method, about, max(0.05, timeout_s))
@@ -233,23 +235,32 @@ def preview_lines(
     return [head, *(f"  {line}" for line in (*diff.lines(), *warnings))]
 
 
-def blank_result(goal: SpecTarget, now: CurrentSpec) -> dict[str, Any]:
-    """Returns the result row of an apply that hasn't begun."""
-    from tui.ops.sender import RESULT_KEYS
+class Spread(TypedDict):
+    """Names of the live nodes that have a spec, and of those that don't."""
 
-    return {
-        **dict.fromkeys(RESULT_KEYS),
+    reached: list[str]
+    missed: list[str]
+
+
+class ApplyResult(OpResult):
+    confirm_id: str | None
+    diff: Mapping[str, object] | None
+    nodes: Spread
+
+
+def blank_apply(goal: SpecTarget, now: CurrentSpec, sent: OpResult | None = None) -> ApplyResult:
+    """Returns the result row of an apply that has reached no node yet."""
+    result = sent or blank_result("apply", goal.mesh)
+    result |= {
         "target": goal.mesh,
-        "op": "apply",
-        "skew_ms": now.skew_ms,
-        "route": now.route,
-        "code": None,
         "mesh": goal.mesh,
-        "recorded": None,
-        "confirm_id": None,
-        "diff": None,
-        "nodes": {"reached": [], "missed": []},
+        "id": goal.target,
+        "state": None,
+        "skew_ms": now.skew_ms,
     }
+    result["route"] = result["route"] or now.route
+    result.pop("name", None)
+    return {**result, "confirm_id": None, "diff": None, "nodes": {"reached": [], "missed": []}}
 
 
 async def send_spec(
@@ -258,52 +269,35 @@ async def send_spec(
     text: str,
     signer: Signer,
     timeout_s: float,
-    condition: Mapping[str, Any] | None = None,
-) -> dict[str, Any]:
+    condition: Condition | None = None,
+) -> ApplyResult:
     """Signs the op, sends it with the spec, and returns the result row whatever happens. With a `condition` the mesh goes
     back to the spec before unless it is confirmed."""
-    from tui.keys.signers import sign_op
-    from tui.ops.condition import with_condition
+    from tui.ops.sender import OpSender
 
-    result = blank_result(goal, now)
-    content = text.encode()
-    began = time.monotonic()
-    try:
-        async with asyncio.timeout(timeout_s) as limit:
-            fields = {"sha256": hashlib.sha256(content).hexdigest(), "base": now.op_id}
-            signed = with_condition(fields, condition)
-            op = await sign_op(goal.client, signer, "apply", goal.target, signed, mesh=goal.mesh, limit=limit)
-            op_id = result["op_id"] = op.op_id
-            letter = {"message": op.message, "signature": op.signature, "content": content}
-            answer = await goal.ask("op", letter, timeout_s)
-        word = answer.get("result")
-        result["result"] = word if word in ("done", "accepted", "refused") else "unknown"
-        result |= {key: answer.get(key) for key in ("reason", "code", "recorded")}
-        result["route"] = goal.route(answer) or result["route"]
-        result["confirm_id"] = condition["id"] if condition and word == "done" else None
-        if word == "done":
-            result["nodes"] = await wait_until_spread(goal, op_id, timeout_s)
-    except TimeoutError:
-        result.update(result="unknown", reason="no answer in time; it may have arrived", code="timed_out")
-    except Refused as why:
-        result.update(
-            result="unreachable" if why.code == "gone" else "refused", reason=why.sentence, code=why.code
-        )
-    except Unreachable as why:
-        result.update(result="unknown" if why.maybe_arrived else "unreachable", reason=str(why))
-    except QuarterdeckError as why:
-        result.update(result="refused", reason=str(why), code="nonsense")
+    content, began = text.encode(), time.monotonic()
+    fields = with_condition({"sha256": hashlib.sha256(content).hexdigest(), "base": now.op_id}, condition)
+    sent = await OpSender(goal.client, signer).attempt(
+        "apply", goal.target, fields, timeout_s, content=content
+    )
+    result = blank_apply(goal, now, sent)
+    if result["result"] == "done":
+        result["confirm_id"] = condition["id"] if condition else None
+        try:
+            result["nodes"] = await wait_until_spread(goal, str(result["op_id"]), timeout_s)
+        except Refused as why:
+            result = {**result, **outcome_of(why, sent=True)}
     result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
     return result
 
 
-async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> dict[str, Any]:
+async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> Spread:
     """Returns the live nodes that have the spec. Asks the node that committed it until all have it, or REACH_WAIT_S
     have passed. Refused `superseded` when a simultaneous spec of another operator won."""
     until = time.monotonic() + min(REACH_WAIT_S, timeout_s)
-    nodes: dict[str, Any] = {"reached": [], "missed": []}
+    nodes: Spread = {"reached": [], "missed": []}
     while True:
-        answer: dict[str, Any] = {}
+        answer: Row = {}
         with contextlib.suppress(QuarterdeckError):
             answer = await goal.ask("spec", {}, timeout_s)
         if (other := answer.get("op_id")) not in (None, op_id):
@@ -314,7 +308,8 @@ async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> d
                 "yours again if you still want it",
             )
         if other is not None and isinstance(found := answer.get("nodes"), dict):
-            nodes = {key: [str(name) for name in found.get(key) or []] for key in ("reached", "missed")}
+            reached, missed = ([str(name) for name in found.get(key) or []] for key in ("reached", "missed"))
+            nodes = {"reached": reached, "missed": missed}
         if (nodes["reached"] and not nodes["missed"]) or time.monotonic() > until:
             return nodes
         await asyncio.sleep(REACH_EVERY_S)

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
-from agent.core.ops.exec_args import CONFIRMING
 from discovery.errors import Refused
-from discovery.levels import too_old
+from discovery.levels import UNDOING, supports, too_old
 
 if TYPE_CHECKING:
-    from tui.keys.signers import OpFields
+    from agent.core.ops.answers import Challenge
+    from tui.keys.signers import Fields, OpFields
 
-Condition = Mapping[str, Any]
-"""`{"id", "within_ms"}`: the argument `confirm` of an op."""
+
+class Condition(TypedDict):
+    """The argument `confirm` of an op."""
+
+    id: str
+    within_ms: int
 
 
 def new_condition(within_ms: int) -> Condition:
@@ -29,9 +32,9 @@ def with_condition(fields: OpFields, condition: Condition | None) -> OpFields:
     if condition is None:
         return fields
 
-    def conditional(features: Collection[str]) -> Mapping[str, Any]:
-        if CONFIRMING not in features:
+    def conditional(challenge: Challenge) -> Fields:
+        if not supports(challenge, UNDOING):
             raise Refused("old_build", too_old("it", to="undo a change by itself"))
-        return {**(fields(features) if callable(fields) else fields), "confirm": condition}
+        return {**(fields(challenge) if callable(fields) else fields), "confirm": condition}
 
     return conditional

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from agent.core.ops.answers import Outcome
 from agent.core.unanswered import Unanswered
 from discovery.errors import Refused, RemoteError
 from discovery.levels import if_old
-from tui.keys.signers import choose_signer
 from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
 from tui.ops.sender import target_of
 
@@ -63,12 +63,12 @@ async def _confirm_spec(client: Client, rows: Sequence[Row], signer: Signer) -> 
 
     goal = await find_target(client, await client.nodes(client.mesh), client.mesh)
     now = await read_current(goal, ANSWER_S)
+    outcome: Outcome
     if now.text is None or now.unconfirmed is None or now.unconfirmed.get("id") != rows[0]["id"]:
         outcome = {"result": "refused", "reason": "the spec before is in force again", "code": "too_late"}
     else:
-        whose = await choose_signer(signer, client, goal.target, "apply")
-        result = await send_spec(goal, now, now.text, whose, ANSWER_S)
-        outcome = {key: result[key] for key in ("result", "reason", "code")}
+        result = await send_spec(goal, now, now.text, signer, ANSWER_S)
+        outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}
     return [{**row, **outcome} for row in rows]
 
 

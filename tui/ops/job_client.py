@@ -37,7 +37,7 @@ def find_job(text: str, rows: Sequence[Row]) -> Row:
     return jobs[find_id(text, jobs, "job", "qd jobs")]
 
 
-def change_fields(verb: str, job: Mapping[str, Any]) -> dict[str, Any]:
+def change_fields(verb: str, job: Mapping[str, Any]) -> dict[str, object]:
     """Returns the arguments of an op that changes a job. When resumed, it goes on without the hosts that failed."""
     failed = [host["node_id"] for host in job["hosts"] if host["failed"]]
     return {"job": job["id"], "skip": failed if verb == "job_resume" else []}

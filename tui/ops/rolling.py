@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
+from agent.core.ops.answers import Waited
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.model.rolling_state import NOT_TRIED, NodeHealthBefore, health_before, health_problem, not_tried_text
+from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 LOOK_EVERY_S = 0.25
-TAKEN = ("done", "accepted")
-
-Result = dict[str, Any]
 
 
 class TargetNode(Protocol):
@@ -44,10 +43,10 @@ class RollingOp(Generic[T]):
         self,
         verb: str,
         *,
-        page: Callable[[T], Awaitable[dict[str, Any]]],
-        act: Callable[[T, float], Awaitable[Result]],
+        page: Callable[[T], Awaitable[Mapping[str, Any]]],
+        act: Callable[[T, float], Awaitable[OpResult]],
         timeout_s: float,
-        on_end: Callable[[T, Result], None] = lambda target, result: None,
+        on_end: Callable[[T, OpResult], None] = lambda target, result: None,
         on_stage: Callable[[T, str], None] = lambda target, stage: None,
     ) -> None:
         self._verb = verb
@@ -57,15 +56,15 @@ class RollingOp(Generic[T]):
         self._on_end = on_end
         self._on_stage = on_stage
 
-    async def take(self, targets: Sequence[T]) -> list[Result]:
+    async def take(self, targets: Sequence[T]) -> list[OpResult]:
         """Runs the op on all targets in this order. `well` in a result says whether the node was alive and its daemons
         ran in time. If not, `reason` says why, and the remaining nodes are refused as `not_tried`."""
-        results: list[Result] = []
+        results: list[OpResult] = []
         failed = ""
         for target in targets:
             if failed:
-                result: Result = {"result": "refused", "reason": NOT_TRIED, "code": NOT_TRIED}
-                result["note"] = not_tried_text(failed)
+                result = blank_result(self._verb, target.name, "refused", NOT_TRIED)
+                result |= {"code": NOT_TRIED, "note": not_tried_text(failed)}
             else:
                 result = await self._one(target)
                 failed = "" if result["well"] else target.name
@@ -73,7 +72,7 @@ class RollingOp(Generic[T]):
             self._on_end(target, result)
         return results
 
-    async def _one(self, target: T) -> Result:
+    async def _one(self, target: T) -> OpResult:
         loop = asyncio.get_running_loop()
         began = loop.time()
         until = began + self._timeout_s
@@ -81,7 +80,7 @@ class RollingOp(Generic[T]):
         try:
             result = await self._act(target, max(0.1, until - loop.time()))
         except Unreachable as lost:
-            result = {"result": "unknown" if lost.maybe_arrived else "unreachable", "reason": str(lost)}
+            result = {**blank_result(self._verb, target.name), **outcome_of(lost, sent=True)}
         if result.get("result") not in TAKEN:
             return {**result, "well": False}
         self._on_stage(target, "accepted; coming back")
@@ -99,7 +98,7 @@ class RollingOp(Generic[T]):
             self._on_stage(target, f"accepted; {why}")
             await asyncio.sleep(LOOK_EVERY_S)
         took_ms = round((loop.time() - began) * 1000)
-        wait: dict[str, Any] = {"state": "alive", "reached": why is None, "ms": took_ms}
+        wait: Waited = {"state": "alive", "reached": why is None, "ms": took_ms}
         if why is not None:
             wait["reason"] = f"{target.name} {why}"
         return {**result, "well": why is None, "wait": wait}

@@ -8,49 +8,59 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
-from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, RETRY_CODES, build_op, new_ulid
+import msgspec
+
+from agent.core.ops.answers import Challenge
+from agent.core.ops.message import RETRY_CODES, VERBS
 from agent.process.home import Home
-from discovery.errors import QuarterdeckError, Refused, Unreachable
-from discovery.levels import PLANNED_ENDS, supports
-from discovery.links import TOUCH_NOTICE_AFTER_S, paused_timeout
+from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import PLANNED_ENDS, supports, too_old
 from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
 from tui.client.client import Client, Row, Tell
 from tui.client.connect import attach_entry
-from tui.keys.signers import Signer, authorize_key, choose_signer
+from tui.keys.signers import Challenger, Fields, OpFields, Signer, authorize_key, choose_signer, sign_op
+from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 RETRY_EVERY_S = 0.25
 PLANNED = frozenset({"reason", "for_ms"})
 """Arguments of `cordon`, `drain` and `maintenance enter` that 0.1.0 and 0.2.0 refuse."""
-ABOUT_ALERTS = ("ack", "silence")
 POLL_EVERY_S = 0.1
 DEFAULT_TIMEOUT_S = 30.0
 COMING_BACK = ("updating", "joining")
 """States of a node that will soon answer."""
 SIDE_BY_SIDE = 32
-RESULT_KEYS = ("op_id", "target", "op", "result", "state", "route", "took_ms", "reason", "skew_ms")
 TIMED_OUT = "timed_out"
 
 Stage = Callable[[str], None]
 """Called for each step of an op: `asking`, `signing`, `sent`, then the word of the result."""
 
 
-class OpClient(Protocol):
+class OpClient(Challenger, Protocol):
     """The methods of a client that sending an op needs."""
 
     async def nodes(self) -> list[Row]: ...
-    async def challenge(self, target: str) -> dict[str, Any]: ...
 
     async def op(
-        self, target: str, message: bytes, signature: str, timeout_s: float = ...
-    ) -> dict[str, Any]: ...
+        self, target: str, message: bytes, signature: str, timeout_s: float = ..., **content: bytes
+    ) -> Mapping[str, object]: ...
+
+
+class _Answer(msgspec.Struct):
+    """The parts of a target's answer that go into the result."""
+
+    result: str | None = None
+    state: str | None = None
+    reason: str | None = None
+    code: str | None = None
+    recorded: str | None = None
+    route: str | None = None
 
 
 class OpSender:
@@ -64,24 +74,48 @@ class OpSender:
         self,
         verb: str,
         target_id: str,
-        args: Mapping[str, Any] | None = None,
+        fields: Fields | None = None,
         timeout_s: float = DEFAULT_TIMEOUT_S,
         on_stage: Stage = lambda stage: None,
-    ) -> dict[str, Any]:
-        """Runs one op to its end and returns a map of RESULT_KEYS and `code` (the stable code of a refusal, or None).
-        Raises none of our errors.
+    ) -> OpResult:
+        """Runs one op to its end. Raises none of our errors.
 
         Tries again while the target is updating, signed anew each time, until `timeout_s` has passed. Time to touch
         the key isn't counted.
         """
-        fields = (args or {}).get("fields", {})
-        if verb in ABOUT_ALERTS and "reason" in fields and await self._has_old_nodes(target_id):
+        fields, mesh_wide = fields or {}, VERBS[verb].mesh_wide
+        plain = {key: fields[key] for key in fields if key not in ({"reason"} if mesh_wide else PLANNED)}
+        if mesh_wide and plain != fields and await self._has_old_nodes(target_id):
             # 0.1.0 and 0.2.0 ignore a record with a reason, and one of them may send the notifications
-            plain = {key: value for key, value in fields.items() if key != "reason"}
-            first = await self._act(verb, target_id, {**(args or {}), "fields": plain}, timeout_s, on_stage)
-            if first["result"] not in ("done", "accepted"):
+            first = await self.act(verb, target_id, plain, timeout_s, on_stage)
+            if first["result"] not in TAKEN:
                 return first
-        return await self._act(verb, target_id, args, timeout_s, on_stage)
+        signed = fields
+
+        def readable(challenge: Challenge) -> Fields:
+            nonlocal signed
+            signed = fields if supports(challenge, PLANNED_ENDS) else plain
+            return signed
+
+        began, updating, tried = time.monotonic(), False, False
+        while True:
+            left_s = began + timeout_s - time.monotonic()
+            result = await self.attempt(verb, target_id, readable, left_s, on_stage)
+            # A link that closes at once may belong to a node that has just begun its update: the next attempt tells.
+            closed = result["code"] is None and not tried and time.monotonic() - began < 1.0
+            updating, tried = updating or result["code"] in RETRY_CODES, True
+            lost = result["result"] == "unreachable" and (updating or closed)
+            again = lost or result["code"] in RETRY_CODES
+            if not again or time.monotonic() + RETRY_EVERY_S >= began + timeout_s:
+                break
+            on_stage("waiting for its update")
+            await asyncio.sleep(RETRY_EVERY_S)
+        if signed != fields and result["result"] in TAKEN:
+            old = "an older version, which keeps no reason and no planned end"
+            result["reason"] = "; ".join(filter(None, (result["reason"], old)))
+        result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
+        on_stage(str(result["result"]))
+        return result
 
     async def _has_old_nodes(self, target_id: str) -> bool:
         """Returns True if a node of the target's mesh may run 0.2.0 or earlier."""
@@ -92,123 +126,49 @@ class OpSender:
         mesh = next((row.get("mesh") for row in rows if row.get("id") == target_id), None)
         return any(not supports(row, PLANNED_ENDS) for row in rows if mesh in (None, row.get("mesh")))
 
-    async def _act(
-        self, verb: str, target_id: str, args: Mapping[str, Any] | None, timeout_s: float, on_stage: Stage
-    ) -> dict[str, Any]:
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        until = began + timeout_s
-        result: dict[str, Any] = _blank(verb, target_id)
-        updating = unread = tried = False
-        while True:
-            left = max(0.05, until - loop.time())
-            limit = asyncio.timeout(left)
-            try:
-                async with limit:
-                    result = await self._try(verb, target_id, args or {}, limit, on_stage, result)
-            except TimeoutError:
-                result = _late(result)
-            except Refused as why:
-                result = {**result, "result": "refused", "reason": why.sentence, "code": why.code}
-                if why.code == "gone":
-                    result["result"] = "unreachable"
-            except Unreachable as why:
-                arrived = why.maybe_arrived and result["op_id"] is not None
-                result = {**result, "result": "unknown" if arrived else "unreachable", "reason": str(why)}
-            except QuarterdeckError as why:
-                result = {**result, "result": "refused", "reason": str(why), "code": "nonsense"}
-            until = limit.when() or until
-            unknown = {"reason"} if verb in ABOUT_ALERTS else PLANNED
-            if result["code"] == "malformed" and unknown & (fields := (args or {}).get("fields", {})).keys():
-                args = {**(args or {}), "fields": {key: fields[key] for key in fields if key not in unknown}}
-                unread = True
-                continue
-            # A link that closes at once may belong to a node that has just begun its update: the next attempt tells.
-            closed = result["code"] is None and not tried and loop.time() - began < 1.0
-            updating, tried = updating or result["code"] in RETRY_CODES, True
-            again = result["code"] in RETRY_CODES or (
-                result["result"] == "unreachable" and (updating or closed)
-            )
-            if not again or loop.time() + RETRY_EVERY_S >= until:
-                break
-            on_stage("waiting for its update")
-            await asyncio.sleep(RETRY_EVERY_S)
-        if unread and result["result"] in ("done", "accepted"):
-            old = "an older version, which keeps no reason and no planned end"
-            result["reason"] = "; ".join(filter(None, (result["reason"], old)))
-        if result["code"] == "unknown_key" and (cure := authorize_key(self._signer)):
-            result["reason"] = f"{result['reason']}; {cure}"
-        result["took_ms"] = round((loop.time() - began) * 1000, 1)
-        on_stage(str(result["result"]))
-        return result
-
-    async def _try(
+    async def attempt(
         self,
         verb: str,
         target_id: str,
-        args: Mapping[str, Any],
-        limit: asyncio.Timeout,
-        on_stage: Stage,
-        progress: dict[str, Any],
-    ) -> dict[str, Any]:
-        """Makes one attempt: challenge, signature, answer. Updates `progress` before each wait."""
-        progress.update(_blank(verb, target_id))
-        on_stage("asking")
-        asked_wall, asked = time.time(), time.monotonic()
-        challenge = await self._client.challenge(target_id)
-        rtt_s = time.monotonic() - asked
-        their_ms = int(challenge["wall_ms"])
-        progress["skew_ms"] = round(their_ms - (asked_wall + rtt_s / 2) * 1000)
-        progress["route"] = challenge.get("route")
-        progress["name"] = challenge.get("name")
-        now_ms = their_ms + round(rtt_s / 2 * 1000)
-        op_id = new_ulid(now_ms, os.urandom(10))
-        message = build_op(
-            verb,
-            mesh=str(challenge["mesh"]),
-            target=target_id,
-            op_id=op_id,
-            nonce=str(challenge["nonce"]),
-            now_ms=now_ms,
-            lifetime_ms=LIFETIME_MAX_MS,
-            **args,
-        )
-        on_stage("signing")
-        signer = await choose_signer(self._signer, self._client, target_id, verb)
-        waiting = asyncio.get_running_loop().call_later(
-            TOUCH_NOTICE_AFTER_S, on_stage, "waiting for a touch of the key"
-        )
+        fields: OpFields,
+        timeout_s: float,
+        on_stage: Stage = lambda stage: None,
+        **content: bytes,
+    ) -> OpResult:
+        """Makes one attempt: challenge, signature, answer. `content` is the data that the op names by its hash. Raises none
+        of our errors."""
+        result, loop = blank_result(verb, target_id), asyncio.get_running_loop()
+        began = loop.time()
         try:
-            with paused_timeout(limit):
-                signature = await signer.sign(message, NAMESPACE)
-        finally:
-            waiting.cancel()
-        on_stage("sent")
-        progress["op_id"] = op_id
-        left_s = (limit.when() or 0) - asyncio.get_running_loop().time()
-        answer = await self._client.op(target_id, message, signature, max(0.05, left_s))
-        result = {**progress, "code": None, **answer}
-        result["op"] = verb
-        result["op_id"] = answer.get("op_id") or op_id
-        result["route"] = answer.get("route") or progress["route"]
-        result["skew_ms"] = progress["skew_ms"]
+            async with asyncio.timeout(max(0.05, timeout_s)) as limit:
+                signer = await choose_signer(self._signer, self._client, target_id, verb)
+                op = await sign_op(
+                    self._client, signer, verb, target_id, fields, limit=limit, on_stage=on_stage
+                )
+                result |= {"op_id": op.op_id, "skew_ms": op.skew_ms}
+                result |= {"route": op.challenge.get("route"), "name": op.challenge.get("name")}
+                on_stage("sent")
+                left_s = max(0.05, (limit.when() or 0) - loop.time())
+                given = await self._client.op(target_id, op.message, op.signature, left_s, **content)
+            answer = msgspec.convert(given, _Answer)
+            result["result"] = answer.result if answer.result in (*TAKEN, "refused") else "unknown"
+            result |= {"state": answer.state, "reason": answer.reason, "code": answer.code}
+            result |= {"recorded": answer.recorded, "route": answer.route or result["route"]}
+        except msgspec.ValidationError:
+            result |= {"result": "unknown", "reason": "an invalid answer; does it run another version?"}
+        except TimeoutError:
+            word, fate = (
+                ("unknown", "it may have arrived") if result["op_id"] else ("unreachable", "nothing was sent")
+            )
+            result |= {"result": word, "reason": f"no answer in time; {fate}", "code": TIMED_OUT}
+        except QuarterdeckError as why:
+            result = {**result, **outcome_of(why, sent=result["op_id"] is not None)}
+        if result["code"] == "unknown_op":
+            result["reason"] = too_old(result.get("name") or target_id)
+        if result["code"] == "unknown_key" and (cure := authorize_key(self._signer)):
+            result["reason"] = f"{result['reason']}; {cure}"
+        result["took_ms"] = round((loop.time() - began) * 1000, 1)
         return result
-
-
-def _blank(verb: str, target_id: str) -> dict[str, Any]:
-    return {**dict.fromkeys(RESULT_KEYS), "target": target_id, "op": verb, "code": None}
-
-
-def _late(result: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the result of an op that timed out: unknown once it was sent, else nothing has happened."""
-    sent = result["op_id"] is not None
-    reason = "no answer in time; it may have arrived" if sent else "no answer in time; nothing was sent"
-    return {
-        **result,
-        "result": "unknown" if sent else "unreachable",
-        "reason": result.get("reason") or reason,
-        "code": result.get("code") or TIMED_OUT,
-    }
 
 
 @dataclass(frozen=True)
@@ -226,6 +186,14 @@ class Target:
     def is_agent(self) -> bool:
         """Returns True if the client is attached to this very node."""
         return self.client.id == self.id
+
+    @classmethod
+    def agent(cls, client: Client, name: str = "") -> Target:
+        """Returns the node that a client is attached to, for an op on its mesh. `name`: what the op is about."""
+        return cls(client.id, name or client.name, client.mesh, "alive", None, client)
+
+    def named_in(self, result: OpResult) -> OpResult:
+        return {**result, "target": self.name, "id": self.id, "mesh": self.mesh}
 
 
 class TargetResolver:
@@ -330,7 +298,7 @@ class TargetResolver:
                 self._clients.append(client)
             return client
 
-    async def missing(self, text: str) -> tuple[Client, dict[str, Any]]:
+    async def missing(self, text: str) -> tuple[Client, Row]:
         """Returns a missing node and a client of the agent that misses it. Refused `unknown`, `ambiguous` or
         `alive`."""
         client = await self.first()
@@ -394,33 +362,6 @@ def target_of(row: Row, client: Client) -> Target:
     return Target(
         str(row["id"]), str(row.get("name")), str(row.get("mesh")), str(row.get("state")), row, client
     )
-
-
-async def act_on_all(
-    verb: str,
-    targets: Sequence[Target],
-    signer: Signer,
-    args: Mapping[str, Any],
-    timeout_s: float,
-    on_stage: Callable[[Target, str], None] = lambda target, stage: None,
-) -> list[dict[str, Any]]:
-    """Sends one op to each target at the same time. Returns the results in the order of `targets`. Agents that are
-    needed to reach the others come last."""
-    room = asyncio.Semaphore(SIDE_BY_SIDE)
-
-    async def one(target: Target) -> dict[str, Any]:
-        async with room:
-            sender = OpSender(target.client, signer)
-            result = await sender.act(verb, target.id, args, timeout_s, lambda s: on_stage(target, s))
-            return {**result, "target": target.name, "id": target.id, "mesh": target.mesh}
-
-    others = [t for t in targets if not t.is_agent]
-    agents = [t for t in targets if t.is_agent]
-    results: dict[str, dict[str, Any]] = {}
-    for group in (others, agents):
-        for target, result in zip(group, await asyncio.gather(*map(one, group)), strict=True):
-            results[target.id] = result
-    return [results[t.id] for t in targets]
 
 
 async def wait_for(

@@ -12,14 +12,10 @@ from msgspec import Meta
 LONGEST_MS = 7 * 24 * 3600 * 1000
 SHOWN_CHARS = 1000
 NEW_FILE_MODE = 0o644
-KEEPING_COPY = "copy_keep"
-"""Feature of a node that knows `keep` and `name` of `CopyArgs`, as its `challenge` lists it."""
 SIZE_MAX_BYTES = 2**44
 """Maximum size of a file or an artifact: 16 TiB."""
 Word = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-CONFIRMING = "confirm"
-"""Feature of a node that knows `confirm` of these arguments, and undoes what nobody confirms."""
 CONFIRM_MIN_MS = 5_000
 ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -263,6 +264,10 @@ class Verb(msgspec.Struct, frozen=True):
     wire: str
     """Name of the op in the signed bytes."""
     role: str
+    text: str = ""
+    """What the op does, in an event: `cordon {node}`."""
+    past: str = ""
+    """The first word of `text` in the past tense."""
     args: type[Args] = NoArgs
     state: str | None = None
     """The state that a `set_state` op requests."""
@@ -280,6 +285,24 @@ class Verb(msgspec.Struct, frozen=True):
     the desired state, and the fold needs to know how (`agent/core/chain/admin/admin_rules.py`)."""
     stops_daemons: bool = False
     """True if daemons of the target stop because of the op."""
+    ends_process: bool = False
+    """True if the op ends the target's agent. Its result is on disk before it takes effect."""
+    relieves_disk: bool = False
+    """True if the op can relieve a node with a full disk, and is therefore accepted there."""
+    changes_host: bool = True
+    """False if `qd changes` leaves the op out. It always leaves out those for a whole mesh."""
+    own_event: bool = False
+    """True if its success has an event of its own, with operator and op id. No second event is emitted."""
+    planned: bool = False
+    """True if the op takes a node out of service, brings it back, or disturbs somebody who works on it."""
+    explained: bool = False
+    """True if the operator may say why a node is out of service, and for how long."""
+    deadline: str | None = None
+    """Default of the deadline, if the op takes one."""
+    can_wait: bool = False
+    """True if the op can be left as an order for a host that is away."""
+    rolling: bool = False
+    """True if several targets get the op one after the other."""
 
     @property
     def on_admin_chain(self) -> bool:
@@ -288,82 +311,63 @@ class Verb(msgspec.Struct, frozen=True):
 
 
 VERBS: dict[str, Verb] = {
-    "kill": Verb("shutdown", "operate", title="Kill {n}", once=True, stops_daemons=True),
-    "drain": Verb(
-        "set_state", "operate", SetState, "draining", title="Drain {n}", by_engine=True, stops_daemons=True
-    ),
-    "update": Verb(
-        "set_state",
-        "operate",
-        SetState,
-        "updating",
+    "kill": Verb("shutdown", "operate", "kill {node}", "killed", title="Kill {n}",
+        once=True, stops_daemons=True, ends_process=True, relieves_disk=True, planned=True),
+    "drain": Verb("set_state", "operate", "drain {node}", "drained", SetState, "draining", title="Drain {n}",
+        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True, deadline="5m", can_wait=True),
+    "update": Verb("set_state", "operate", "update {node}", "updated", SetState, "updating",
         title="Update {n} to the installed version",
-        once=True,
-        stops_daemons=True,
-    ),
-    "resume": Verb("set_state", "operate", SetState, "alive", title="Resume {n}", by_engine=True),
-    "cordon": Verb("cordon", "operate", Cordon, title="Cordon {n}", by_engine=True),
-    "uncordon": Verb("uncordon", "operate", title="Uncordon {n}", by_engine=True),
-    "maintenance_enter": Verb(
-        "enter_maintenance",
-        "operate",
-        Deadline,
+        once=True, stops_daemons=True, ends_process=True, planned=True, can_wait=True, rolling=True),
+    "resume": Verb("set_state", "operate", "resume {node}", "resumed", SetState, "alive", title="Resume {n}",
+        by_engine=True, planned=True),
+    "cordon": Verb("cordon", "operate", "cordon {node}", "cordoned", Cordon, title="Cordon {n}",
+        by_engine=True, relieves_disk=True, planned=True, explained=True, can_wait=True),
+    "uncordon": Verb("uncordon", "operate", "uncordon {node}", "uncordoned", title="Uncordon {n}",
+        by_engine=True, planned=True, can_wait=True),
+    "maintenance_enter": Verb("enter_maintenance", "operate", "put {node} into maintenance", "put", Deadline,
         title="Put {n} into maintenance",
-        by_engine=True,
-        stops_daemons=True,
-    ),
-    "maintenance_exit": Verb(
-        "exit_maintenance", "operate", title="Take {n} out of maintenance", by_engine=True
-    ),
-    "order": Verb("order_node", "operate", OrderArgs, mesh_wide=True, title="Leave a command for {n}"),
-    "withdraw_order": Verb("withdraw_order", "operate", OrderRef, mesh_wide=True, title="Withdraw {n}"),
-    "tag": Verb("set_tags", "operate", Tags, title="Change the tags of {n}", once=True),
-    "restart_daemons": Verb(
-        "restart_all_daemons",
-        "operate",
-        title="Restart all daemons of {n}",
-        by_engine=True,
-        once=True,
-        stops_daemons=True,
-    ),
-    "clear_avoid": Verb(
-        "clear_avoid_list",
-        "operate",
-        title="Clear the list of slow nodes that {n} avoids",
-        by_engine=True,
-        once=True,
-    ),
-    "drop_replicas": Verb(
-        "drop_replicas", "admin", Chains, title="Drop copies of {n}", by_engine=True, once=True
-    ),
-    "invalidate_placement": Verb(
-        "invalidate_placement",
-        "operate",
-        title="Choose new nodes for the copies that {n} manages",
-        by_engine=True,
-        once=True,
-    ),
-    "start": Verb("start_service", "operate", Service, title="Start {n}"),
-    "stop": Verb("stop_service", "operate", Service, title="Stop {n}"),
-    "restart": Verb("restart_service", "operate", Service, title="Restart {n}"),
-    "forget": Verb("forget_node", "operate", Forget, mesh_wide=True, title="Forget {n}"),
-    "ack": Verb("ack_alerts", "operate", Ack, mesh_wide=True, title="Ack {n}"),
-    "silence": Verb("silence_alerts", "operate", Silence, mesh_wide=True, title="Silence {n}"),
-    "append": Verb("append", "append", Append),
-    "put": Verb("put", "operate", Put, own_method=True),
-    "run": Verb("run", "admin", RunArgs, own_method=True, once=True),
-    "copy": Verb("copy", "admin", CopyArgs, own_method=True, once=True),
-    "job": Verb("start_job", "admin", JobArgs, mesh_wide=True, title="Start a job on {n}"),
-    "job_pause": Verb("pause_job", "admin", JobRef, mesh_wide=True, title="Pause {n}"),
-    "job_resume": Verb("resume_job", "admin", JobRef, mesh_wide=True, title="Resume {n}"),
-    "job_cancel": Verb("cancel_job", "admin", JobRef, mesh_wide=True, title="Cancel {n}"),
-    "confirm": Verb("confirm", "admin", ConfirmArgs, own_method=True, once=True),
-    "invite": Verb("invite", "admin", Invite, once=True),
-    "rotate_key": Verb("rotate_key", "admin", Retire, mesh_wide=True, once=True),
-    "apply": Verb("apply_spec", "admin", ApplySpec, mesh_wide=True),
-    "grant_operator": Verb("grant_operator", "admin", Grant, mesh_wide=True),
-    "revoke_operator": Verb("revoke_operator", "admin", Revoke, mesh_wide=True),
-}
+        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True, deadline="10m", can_wait=True),
+    "maintenance_exit": Verb("exit_maintenance", "operate", "take {node} out of maintenance", "took",
+        title="Take {n} out of maintenance", by_engine=True, planned=True, can_wait=True),
+    "order": Verb("order_node", "operate", "leave a command for a host that is away", "left", OrderArgs,
+        title="Leave a command for {n}", mesh_wide=True),
+    "withdraw_order": Verb("withdraw_order", "operate", "withdraw a command for a host", "withdrew", OrderRef,
+        title="Withdraw {n}", mesh_wide=True),
+    "tag": Verb("set_tags", "operate", "change the tags of {node}", "changed", Tags,
+        title="Change the tags of {n}", once=True),
+    "restart_daemons": Verb("restart_all_daemons", "operate", "restart all daemons of {node}", "restarted",
+        title="Restart all daemons of {n}", by_engine=True, once=True, stops_daemons=True, relieves_disk=True, rolling=True),
+    "clear_avoid": Verb("clear_avoid_list", "operate", "clear the avoid list of {node}", "cleared",
+        title="Clear the list of slow nodes that {n} avoids", by_engine=True, once=True, changes_host=False),
+    "drop_replicas": Verb("drop_replicas", "admin", "drop copies of {node}", "dropped", Chains,
+        title="Drop copies of {n}", by_engine=True, once=True, relieves_disk=True, changes_host=False),
+    "invalidate_placement": Verb("invalidate_placement", "operate", "move copies of {node}", "moved",
+        title="Choose new nodes for the copies that {n} manages", by_engine=True, once=True, changes_host=False),
+    "start": Verb("start_service", "operate", "start a service on {node}", "started", Service,
+        title="Start {n}", relieves_disk=True),
+    "stop": Verb("stop_service", "operate", "stop a service on {node}", "stopped", Service,
+        title="Stop {n}", relieves_disk=True),
+    "restart": Verb("restart_service", "operate", "restart a service on {node}", "restarted", Service,
+        title="Restart {n}", relieves_disk=True),
+    "forget": Verb("forget_node", "operate", "remove a node that was away", "removed", Forget,
+        title="Forget {n}", mesh_wide=True),
+    "ack": Verb("ack_alerts", "operate", "acknowledge an alert", "acknowledged", Ack, title="Ack {n}", mesh_wide=True),
+    "silence": Verb("silence_alerts", "operate", "silence alerts", "silenced", Silence, title="Silence {n}", mesh_wide=True),
+    "append": Verb("append", "append", "add a record to a chain", "added", Append, changes_host=False),
+    "put": Verb("put", "operate", "store a file", "stored", Put, own_method=True, changes_host=False),
+    "run": Verb("run", "admin", "run a command on {node}", "ran", RunArgs, own_method=True, once=True, relieves_disk=True),
+    "copy": Verb("copy", "admin", "copy a file to {node}", "copied", CopyArgs, own_method=True, once=True),
+    "job": Verb("start_job", "admin", "start a job", "started", JobArgs, title="Start a job on {n}", mesh_wide=True),
+    "job_pause": Verb("pause_job", "admin", "pause a job", "paused", JobRef, title="Pause {n}", mesh_wide=True),
+    "job_resume": Verb("resume_job", "admin", "resume a job", "resumed", JobRef, title="Resume {n}", mesh_wide=True),
+    "job_cancel": Verb("cancel_job", "admin", "cancel a job", "cancelled", JobRef, title="Cancel {n}", mesh_wide=True),
+    "confirm": Verb("confirm", "admin", "confirm changes on {node}", "confirmed", ConfirmArgs, own_method=True, once=True),
+    "invite": Verb("invite", "admin", "invite a host", "invited", Invite, once=True, changes_host=False, own_event=True),
+    "rotate_key": Verb("rotate_key", "admin", "change the mesh key", "changed", Retire, mesh_wide=True, once=True),
+    "apply": Verb("apply_spec", "admin", "apply a spec", "applied", ApplySpec, mesh_wide=True),
+    "grant_operator": Verb("grant_operator", "admin", "grant an operator", "granted", Grant, mesh_wide=True),
+    "revoke_operator": Verb("revoke_operator", "admin", "revoke an operator", "revoked", Revoke, mesh_wide=True),
+}  # fmt: skip
 """All verbs. A build may still refuse to apply one (`unsupported`)."""
 
 _BY_WIRE = {v.wire: name for name, v in VERBS.items() if v.state is None}
@@ -459,7 +463,7 @@ def build_op(
     deadline_ms: int | None = None,
     chains: list[str] | None = None,
     retire_ms: int | None = None,
-    fields: dict[str, Any] | None = None,
+    fields: Mapping[str, object] | None = None,
 ) -> bytes:
     """Returns the exact bytes to sign. `now_ms` is the target's clock, from its challenge. `fields` are further
     arguments by name. Raises LocalError on misuse."""
@@ -472,7 +476,7 @@ def build_op(
     if spec.state is not None:
         args["state"] = spec.state
     if deadline_ms is not None:
-        if verb not in ("drain", "maintenance_enter"):
+        if spec.deadline is None:
             raise LocalError(f"{verb} takes no deadline")
         args["deadline_ms"] = deadline_ms
     if retire_ms is not None:
@@ -524,10 +528,12 @@ def decode_op(message: bytes) -> Op:
         args = msgspec.convert(decoded.args, VERBS[verb].args)
     except msgspec.ValidationError as why:
         raise Refused("malformed", f"{verb}: {one_line_text(why)}") from why
-    if verb in ("update", "resume") and getattr(args, "deadline_ms", None) is not None:
+    if isinstance(args, SetState) and args.deadline_ms is not None and VERBS[verb].deadline is None:
         raise Refused("malformed", f"{verb} takes no deadline")
-    if verb in ("update", "resume") and (getattr(args, "reason", None) or getattr(args, "for_ms", None)):
+    if isinstance(args, SetState) and (args.reason or args.for_ms) and not VERBS[verb].explained:
         raise Refused("malformed", f"{verb} takes no reason and no planned time")
+    if isinstance(args, OrderArgs) and not (args.op in VERBS and VERBS[args.op].can_wait):
+        raise Refused("malformed", f"{verb}: {args.op[:32]!a} can't wait for a host")
     return Op(decoded, verb, args)
 
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
 from agent.core.quantities import YEAR_MS
-
-OrderVerb = Literal["cordon", "uncordon", "drain", "maintenance_enter", "maintenance_exit", "update"]
-"""Ops that a host can be ordered."""
 
 
 class OrderArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -19,7 +16,8 @@ class OrderArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     node: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
     """Name of that node, for readers of the audit."""
-    op: OrderVerb
+    op: str
+    """A verb that can wait."""
     args: dict[str, Any] = {}
     """Arguments of that op: `deadline_ms`, `reason`, `for_ms`."""
     within_ms: Annotated[int, Meta(ge=1, le=YEAR_MS)]

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from agent.core.ops.message import VERBS
 from agent.core.views.safe_text import clean
 from discovery.lifecycle import THERE_BEFORE
 
@@ -33,44 +34,6 @@ ENDING_TEXTS = {
     "error": "after an error",
 }
 """Text for the reason why a node ended."""
-OP_TEXTS = {
-    "ack": ("acknowledged an alert", "acknowledge an alert"),
-    "append": ("added a record to a chain", "add a record to a chain"),
-    "apply": ("applied a spec", "apply a spec"),
-    "clear_avoid": ("cleared the avoid list of {node}", "clear the avoid list of {node}"),
-    "copy": ("copied a file to {node}", "copy a file to {node}"),
-    "confirm": ("confirmed changes on {node}", "confirm changes on {node}"),
-    "cordon": ("cordoned {node}", "cordon {node}"),
-    "drain": ("drained {node}", "drain {node}"),
-    "drop_replicas": ("dropped copies of {node}", "drop copies of {node}"),
-    "forget": ("removed a node that was away", "remove a node that is away"),
-    "grant_operator": ("granted an operator", "grant an operator"),
-    "invalidate_placement": ("moved copies of {node}", "move copies of {node}"),
-    "invite": ("invited a host", "invite a host"),
-    "job": ("started a job", "start a job"),
-    "job_cancel": ("cancelled a job", "cancel a job"),
-    "job_pause": ("paused a job", "pause a job"),
-    "job_resume": ("resumed a job", "resume a job"),
-    "kill": ("killed {node}", "kill {node}"),
-    "maintenance_enter": ("put {node} into maintenance", "put {node} into maintenance"),
-    "maintenance_exit": ("took {node} out of maintenance", "take {node} out of maintenance"),
-    "order": ("left a command for a host that is away", "leave a command for a host that is away"),
-    "put": ("stored a file", "store a file"),
-    "restart": ("restarted a service on {node}", "restart a service on {node}"),
-    "restart_daemons": ("restarted all daemons of {node}", "restart all daemons of {node}"),
-    "resume": ("resumed {node}", "resume {node}"),
-    "revoke_operator": ("revoked an operator", "revoke an operator"),
-    "rotate_key": ("changed the mesh key", "change the mesh key"),
-    "run": ("ran a command on {node}", "run a command on {node}"),
-    "silence": ("silenced alerts", "silence alerts"),
-    "start": ("started a service on {node}", "start a service on {node}"),
-    "stop": ("stopped a service on {node}", "stop a service on {node}"),
-    "tag": ("changed the tags of {node}", "change the tags of {node}"),
-    "uncordon": ("uncordoned {node}", "uncordon {node}"),
-    "withdraw_order": ("withdrew a command for a host", "withdraw a command for a host"),
-    "update": ("updated {node}", "update {node}"),
-}
-"""Text for an op that took effect, and for one that did not."""
 PLAIN_REASONS = frozenset(
     {"synced with a first peer", "started", "drain", "drained", "update", "updated", "resumed"}
 )
@@ -198,8 +161,10 @@ def _daemon(event: EventFields) -> str:
 def _op(event: EventFields, effective: bool, node: str) -> str:
     """Returns `cordoned web-1`, or `cordon web-1` for an op without effect."""
     op = event.text("op")
-    past, infinitive = OP_TEXTS.get(op, (f"sent {op.replace('_', ' ')} to {{node}}", op.replace("_", " ")))
-    return (past if effective else infinitive).replace("{node}", node or "the node")
+    if (verb := VERBS.get(op)) is None:
+        return f"sent {op.replace('_', ' ')} to {node or 'the node'}" if effective else op.replace("_", " ")
+    text = f"{verb.past} {verb.text.partition(' ')[2]}" if effective else verb.text
+    return text.format(node=node or "the node")
 
 
 def _received(event: EventFields) -> str:

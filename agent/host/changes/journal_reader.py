@@ -15,8 +15,6 @@ from agent.host.changes.change import CHANGES_KIND, Change, changes_in
 COMMAND_KIND, RESULT_KIND = "control.op", "control.result"
 READ_KINDS = (CHANGES_KIND, COMMAND_KIND, RESULT_KIND)
 """Kinds of records that matter here."""
-NO_CHANGE = frozenset(("append", "put", "invite", "clear_avoid", "drop_replicas", "invalidate_placement"))
-"""Verbs that change nothing on the host. Those for a whole mesh are left out, too."""
 UPDATE_MS = 600_000
 """Time after an `update` in which a new version counts as its effect."""
 
@@ -54,7 +52,7 @@ def _command(at_ms: int, body: dict[str, Any]) -> Change | None:
     """Returns the change that an operator made with a command, or None if it changes nothing on the host."""
     name, by = body.get("op"), body.get("operator")
     verb = VERBS.get(name) if isinstance(name, str) else None
-    if verb is None or name is None or name in NO_CHANGE or verb.mesh_wide:
+    if verb is None or name is None or not verb.changes_host or verb.mesh_wide:
         return None
     detail = body.get("command") if name in ("run", "copy") else _subject(body.get("message"))
     subject = " ".join(filter(None, ("" if name in ("run", "copy") else name.replace("_", " "), detail)))

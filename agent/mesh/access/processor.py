@@ -58,18 +58,6 @@ UNVERIFIED_SIGNER_CODES = frozenset(
     {"unknown_key", "bad_signature", "wrong_namespace", "malformed_signature"}
 )
 
-ENDING_VERBS = frozenset({"kill", "update"})
-"""Verbs that end this process. Their result is on disk before they take effect."""
-
-VERBS_WITH_OWN_EVENT = frozenset({"invite"})
-"""Verbs whose success has an event of its own, with operator and op id. No second event is emitted."""
-
-DISK_RELIEVING_VERBS = frozenset(
-    {"kill", "drain", "cordon", "maintenance_enter", "drop_replicas"}
-    | {"run", "start", "stop", "restart", "restart_daemons"}
-)
-"""Verbs that relieve a node with a full disk, and are therefore accepted there."""
-
 DONE = "done"
 REFUSED = "refused"
 UNKNOWN = "unknown"
@@ -438,7 +426,7 @@ class OpProcessor:
             operator=operator.comment,
             at_ms=self._wall_ms(),
             body=body,
-            relieving=op.verb in DISK_RELIEVING_VERBS,
+            relieving=VERBS[op.verb].relieves_disk,
         )
         if entry is None:
             self._nonces.spend(op.message.nonce)
@@ -481,12 +469,14 @@ class OpProcessor:
         result = self._result(op.op_id, op.verb, applied.result, applied.reason or None, code, applied.state)
         result["recorded"] = recorded
         try:
-            self._journal.finish_op(op.op_id, result, at_ms=self._wall_ms(), durable=op.verb in ENDING_VERBS)
+            self._journal.finish_op(
+                op.op_id, result, at_ms=self._wall_ms(), durable=VERBS[op.verb].ends_process
+            )
         except Refused as why:
             self.counters["result_not_durable"] += 1
             result["reason"] = "; ".join(filter(None, (result["reason"], why.sentence)))
         if self._ledger is not None and recorded is not None:
-            last = op.verb in ENDING_VERBS
+            last = VERBS[op.verb].ends_process
             await self._ledger.result(op.op_id, op.verb, result["result"], result["reason"], last=last)
         explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
         self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
@@ -497,7 +487,7 @@ class OpProcessor:
         try:
             return await write()
         except Refused as why:
-            relieving = why.code == "journal_full" and op.verb in DISK_RELIEVING_VERBS
+            relieving = why.code == "journal_full" and VERBS[op.verb].relieves_disk
             if not relieving or not self._journal.release_reserve():
                 raise
         return await write()
@@ -578,7 +568,7 @@ class OpProcessor:
         self.counters[result["result"]] += 1
         if result["code"]:
             self.counters[f"{result['result']}.{result['code']}"] += 1
-        if result["result"] == DONE and result["op"] in VERBS_WITH_OWN_EVENT:
+        if result["result"] == DONE and VERBS[result["op"]].own_event:
             return
         try:
             self._emit(

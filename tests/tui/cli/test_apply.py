@@ -26,7 +26,7 @@ from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State
 from tests.tui.fake_agent import CannedAgent, home_with_meshes, row
 from tui.cli.program import main
-from tui.ops.sender import RESULT_KEYS
+from tui.ops.op_result import RESULT_KEYS
 
 SPEC = """\
 [[daemon]]

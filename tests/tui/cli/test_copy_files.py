@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from agent.core.ops.exec_args import KEEPING_COPY
 from tests.tui.cli.run_qd import Qd, one_line
 from tui.cli.copy_files import Destination, warn
 
@@ -35,8 +34,8 @@ from tui.cli.copy_files import Destination, warn
 def test_earlier_build_is_asked_in_its_own_words(
     to: Destination, new: dict[str, Any], old: dict[str, Any]
 ) -> None:
-    assert to.fields("app.conf", [KEEPING_COPY]) == new
-    assert to.fields("app.conf", []) == old
+    assert to.fields("app.conf", {"level": 3}) == new
+    assert to.fields("app.conf", {}) == old
 
 
 @pytest.mark.parametrize(

@@ -92,8 +92,8 @@ def test_ack_and_silence_are_confirmed_and_sent_to_a_node_of_the_mesh() -> None:
             me = here.app.fleet.my_id
         locator = 'alerts name="host down" subject="web-2" id:k3f9a2,/'
         assert sent == [
-            ("ack", me, {"fields": {"ids": ["k3f9a2"], "reason": "mine"}}),
-            ("silence", me, {"fields": {"locator": locator, "for_ms": 7_200_000}}),
+            ("ack", me, {"ids": ["k3f9a2"], "reason": "mine"}),
+            ("silence", me, {"locator": locator, "for_ms": 7_200_000}),
         ]
 
     asyncio.run(main())

@@ -151,7 +151,7 @@ def test_cordon_and_drain_carry_the_reason_that_was_typed() -> None:
             await here.shows("Deadline  5m", "Tab: say why")
             await here.press("tab", "=new disk", "enter")
             await here.until(lambda: len(here.client.ops) == 2)
-            reason = {"fields": {"reason": "new disk"}}
+            reason = {"reason": "new disk"}
             assert [args for _, _, args in here.client.ops] == [reason, {"deadline_ms": 300_000} | reason]
 
     asyncio.run(main())

@@ -224,9 +224,7 @@ def test_daemon_in_backoff_is_restarted_by_two_keys_and_its_log_opened_by_one() 
             await here.shows("alpha.broker.77b1e9/crasher", "starts at once; its crash count is reset")
             await here.press("enter")
             await here.until(lambda: here.client.ops)
-            assert here.client.ops[0][0] == "start" and here.client.ops[0][2] == {
-                "fields": {"name": "crasher"}
-            }
+            assert here.client.ops[0][0] == "start" and here.client.ops[0][2] == {"name": "crasher"}
             await here.press("l")
             await here.shows("crasher on alpha.broker.77b1e9")
             await here.press("6")

@@ -61,7 +61,7 @@ def test_keys_of_the_daemons_view_act_on_the_daemon_under_the_cursor() -> None:
                 await here.press("enter")
                 await here.until(lambda sent=sent: len(here.client.ops) > sent, verb)
                 sent_op: tuple[str, str, dict[str, Any]] = here.client.ops[-1]
-                assert (sent_op[0], set(sent_op[2]["fields"])) == (verb, {"name"})
+                assert (sent_op[0], set(sent_op[2])) == (verb, {"name"})
                 assert {op[1:] == sent_op[1:] for op in here.client.ops} == {True}
 
     asyncio.run(main())
@@ -124,7 +124,7 @@ def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_show
             await here.shows("Restart 1 service", "web-1/unit:nginx.service", "starts; it had failed")
             await here.press("enter")
             await here.until(lambda: here.client.ops, "the op")
-            assert here.client.ops[-1][2]["fields"] == {"name": "unit:nginx.service"}
+            assert here.client.ops[-1][2] == {"name": "unit:nginx.service"}
             assert asked[0] is False and asked[-1] is True
 
     asyncio.run(main())

@@ -15,11 +15,13 @@ from agent.core.ops.message import decode_op
 from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
+from discovery.levels import LEVEL
 from tests.needs import need
 from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.client.connect import attach_entry
 from tui.keys.signers import find_signer
-from tui.ops.sender import RESULT_KEYS, OpSender, _reached, target_of, wait_for
+from tui.ops.op_result import RESULT_KEYS
+from tui.ops.sender import OpSender, _reached, target_of, wait_for
 
 TARGET = "c1" * 8
 
@@ -32,6 +34,7 @@ class FakeClient:
         self.messages: list[tuple[bytes, str]] = []
         self.skew_ms = skew_ms
         self.challenge_error: Exception | None = None
+        self.version: dict[str, object] = {"level": LEVEL}
         self.rows: list[dict[str, Any]] = []
 
     async def nodes(self) -> list[dict[str, Any]]:
@@ -42,7 +45,14 @@ class FakeClient:
             raise self.challenge_error
         wall_ms = int(time.time() * 1000) + self.skew_ms
         nonce = f"{len(self.messages):032x}"
-        return {"nonce": nonce, "wall_ms": wall_ms, "mesh": "alpha", "name": "n", "route": "direct"}
+        return {
+            "nonce": nonce,
+            "wall_ms": wall_ms,
+            "mesh": "alpha",
+            "name": "n",
+            "route": "direct",
+            **self.version,
+        }
 
     async def op(self, target: str, message: bytes, signature: str, timeout_s: float = 1) -> dict[str, Any]:
         self.messages.append((message, signature))
@@ -137,7 +147,7 @@ def test_drain_carries_its_deadline_in_the_signed_bytes() -> None:
 
 def test_late_touch_of_the_security_key_extends_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """The time that a person needs to touch a security key is added to the op's timeout, and is shown."""
-    monkeypatch.setattr("tui.ops.sender.TOUCH_NOTICE_AFTER_S", 0.02)
+    monkeypatch.setattr("tui.keys.signers.TOUCH_NOTICE_AFTER_S", 0.02)
     stages: list[str] = []
 
     class Token:
@@ -232,14 +242,27 @@ def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> No
     assert not _reached({**row, "state": "draining"}, "alive", None) and _reached(None, "gone", None)
 
 
-def test_older_node_that_refuses_a_reason_gets_the_op_without_it() -> None:
-    client = FakeClient(Refused("malformed", "unknown field `reason`"), {"result": "done"})
-    result, _ = send(client, "cordon", fields={"reason": "new disk"})
-    assert [decode_op(message).reason for message, _ in client.messages] == ["new disk", None]
-    assert (
-        result["result"] == "done"
-        and result["reason"] == "an older version, which keeps no reason and no planned end"
-    )
+@pytest.mark.parametrize(
+    ("version", "signed", "note"),
+    [
+        ({}, None, "an older version, which keeps no reason and no planned end"),
+        ({"features": ["copy_keep", "confirm"]}, "new disk", None),
+    ],
+    ids=["0.2.0", "0.3.0"],
+)
+def test_reason_is_signed_once_and_only_for_a_node_that_reads_it(
+    version: dict[str, object], signed: str | None, note: str | None
+) -> None:
+    client = FakeClient({"result": "done"})
+    client.version = version
+    result, _ = send(client, "cordon", reason="new disk")
+    assert [decode_op(message).reason for message, _ in client.messages] == [signed]
+    assert (result["result"], result["reason"]) == ("done", note)
+
+
+def test_op_that_a_node_does_not_know_names_the_upgrade() -> None:
+    result, _ = send(FakeClient({"result": "refused", "code": "unknown_op", "reason": "what?"}), "uncordon")
+    assert result["reason"] == "n runs an older version that can't do this; upgrade its host with `qd deploy`"
 
 
 @pytest.mark.parametrize(
@@ -256,6 +279,6 @@ def test_ack_with_a_reason_is_signed_twice_only_for_older_nodes(
         for at, flag in enumerate(workstations)
     ]
     client.rows.append({"id": "c", "mesh": "beta", "workstation": None})
-    result, _ = send(client, "ack", fields={"ids": ["a" * 16], "reason": "known"})
+    result, _ = send(client, "ack", ids=["a" * 16], reason="known")
     assert result["result"] == "done"
     assert [decode_op(message).reason for message, _ in client.messages] == reasons

@@ -1,0 +1,43 @@
+"""What a node answers to an op, as it is on the wire. Pure."""
+
+from typing import NotRequired, TypedDict
+
+
+class Challenge(TypedDict):
+    """What a signer has to know of the target. `wall_ms` is the target's clock, which dates the op."""
+
+    nonce: str
+    wall_ms: int
+    mesh: NotRequired[str]
+    name: NotRequired[str]
+    route: NotRequired[str]
+    level: NotRequired[int]
+    features: NotRequired[list[str]]
+    """Tells 0.3.0, which knows no levels, that the target isn't older than itself."""
+
+
+class Outcome(TypedDict):
+    """How an op ended. `code` is the stable code of a refusal."""
+
+    result: str | None
+    reason: str | None
+    code: str | None
+
+
+class OpAnswer(Outcome):
+    """The target's answer. `recorded` is `replicated` if another node has the op too, else `local`."""
+
+    op_id: str | None
+    target: str
+    op: str | None
+    state: str | None
+    recorded: str | None
+
+
+class Waited(TypedDict):
+    """The end of a wait for a state, after an op."""
+
+    state: str
+    reached: bool
+    ms: NotRequired[int]
+    reason: NotRequired[str]
