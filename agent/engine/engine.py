@@ -117,6 +117,8 @@ class Engine:
         self._topics = context.topics
         self._assignments: AssignedDaemons
         self._replicas: ReplicaDispatcher
+        self.op_lock = asyncio.Lock()
+        """Held from the check of the node's state until an op is folded, so that no other op comes between."""
         place = context.place.path / "daemons"
         self.adopting = ServiceAdoption(
             place,

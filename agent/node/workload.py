@@ -20,6 +20,7 @@ from agent.engine.copies.snapshot_restore import SnapshotRestore
 from agent.engine.engine import Engine
 from agent.engine.handlers.daemon_handlers import DaemonHandlers
 from agent.engine.handlers.node_handlers import NodeHandlers
+from agent.engine.handlers.op_handlers import OpHandlers
 from agent.engine.handlers.service_handlers import ServiceHandlers
 from agent.engine.host_report import HostReporter
 from agent.engine.node_chains import NodeChains
@@ -103,14 +104,14 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         context,
         life,
         engine,
-        daemons=DaemonHandlers(context, engine, assignments, name_of),
         invitations=network.invitations,
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
     jobs = JobManager(context, swim, router, engine, chains, host_services)
-    handlers = JobHandlers(ServiceHandlers(node_handlers, engine, host_services), jobs, swim)
-    ops = OpProcessor(context, chains.authority, handlers, chains)
+    services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
+    handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
+    ops = OpProcessor(context, chains.authority, OpHandlers(life, engine, handlers), chains)
 
     def record_vitals(vitals: Vitals) -> None:
         swim.set_vitals(engine.with_counts(vitals), time.monotonic())

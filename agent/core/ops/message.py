@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -20,6 +20,8 @@ from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
 from discovery.errors import LocalError, Refused
+
+A = TypeVar("A")
 
 NAMESPACE = "quarterdeck-op"
 VERSION = 1
@@ -385,6 +387,11 @@ class Op(msgspec.Struct, frozen=True):
     def op_id(self) -> str:
         return self.message.op_id
 
+    def args_as(self, kind: type[A]) -> A:
+        """Returns the arguments, for code that knows the verb."""
+        assert isinstance(self.args, kind), f"{self.verb} has no {kind.__name__}"
+        return self.args
+
     @property
     def deadline_ms(self) -> int | None:
         """Maximum duration of the op, if it has one."""
@@ -400,11 +407,6 @@ class Op(msgspec.Struct, frozen=True):
     def for_ms(self) -> int | None:
         """Duration for which the node shall be out of service, if that was said."""
         return self.args.for_ms if isinstance(self.args, SetState | Deadline | Cordon) else None
-
-    @property
-    def retire_ms(self) -> int | None:
-        """Duration for which a rotated key still opens packets, if it was given."""
-        return self.args.retire_ms if isinstance(self.args, Retire) else None
 
     @property
     def role(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import cast
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import Op, Service
@@ -12,9 +13,6 @@ from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
 from agent.mesh.access.processor import ApplyResult
 from discovery.errors import Refused
-
-VERBS: dict[str, AdminVerb] = {"start": "start_daemon", "stop": "stop_daemon", "restart": "restart_daemon"}
-"""Names of these ops in the engine."""
 
 
 class DaemonHandlers:
@@ -64,7 +62,8 @@ class DaemonHandlers:
         daemon = state.daemons.get(name)
         ran = daemon is not None and daemon.running and not daemon.stopping
         self._assignments.evaluate()
-        await self._engine.apply_admin_op(AdminOp(VERBS[op.verb], self._me, None, by, op.op_id, daemon=name))
+        verb = cast(AdminVerb, f"{op.verb}_daemon")
+        await self._engine.apply_admin_op(AdminOp(verb, self._me, None, by, op.op_id, daemon=name))
         if op.verb == "stop":
             return (
                 ApplyResult("accepted", "stopping", f"{name} is stopping")

@@ -1,7 +1,4 @@
-"""Handler of ops on this node. `control` has authorized the op; here it takes effect, or is refused with a reason.
-
-Each handler returns when the effect is in force, with the resulting state of the node.
-"""
+"""Handlers of the ops on this node as a whole, and on its mesh."""
 
 from __future__ import annotations
 
@@ -13,13 +10,13 @@ from typing import cast
 
 from agent.core.chain.journal.journal import Handover
 from agent.core.node_context import NodeContext
-from agent.core.ops.message import VERBS, Forget, Invite, Op, Service, Tags
+from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire, Tags
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
 from agent.core.reconciler.inputs import AdminOp, AdminVerb, UpdateFailed, UpdateStarted
 from agent.core.reconciler.node_lifecycle import refusal
 from agent.engine.engine import Engine
-from agent.engine.handlers.daemon_handlers import DaemonHandlers
+from agent.engine.handlers.op_handlers import Handler
 from agent.engine.node_tags import NodeTags
 from agent.mesh.access.processor import ApplyResult
 from agent.mesh.admission.invitations import Invitations
@@ -30,6 +27,7 @@ from agent.process.run_program import run_program
 from agent.process.shutdown import Shutdown
 from discovery.errors import Refused
 from discovery.lifecycle import State
+from discovery.wording import counted
 
 UPDATE_DEADLINE_MS = 120_000
 UPDATE_COMMAND_TIMEOUT_S = 90.0
@@ -57,7 +55,6 @@ class NodeHandlers:
         life: Shutdown,
         engine: Engine,
         *,
-        daemons: DaemonHandlers,
         invitations: Invitations,
         keys: KeyRotation,
         tags: NodeTags,
@@ -65,78 +62,56 @@ class NodeHandlers:
         self._context = context
         self._life = life
         self._engine = engine
-        self._daemons = daemons
         self._invitations = invitations
         self._keys = keys
         self._tags = tags
-        self._op_lock = asyncio.Lock()
-        """Held from the check of the node's state until the op is folded, so that no other op comes between."""
 
-    @property
-    def state(self) -> State:
-        """The current state of the node: leaving as soon as no daemon runs any more."""
-        gone = self._leaving and not self._engine.daemons.names()
-        return State.LEAVING if gone else self._engine.loop.life.state
+    def handlers(self) -> dict[str, Handler]:
+        by_chain = (
+            "apply",
+            "grant_operator",
+            "revoke_operator",
+            "append",
+            "ack",
+            "silence",
+            "withdraw_order",
+        )
+        return {
+            **dict.fromkeys(by_chain, Handler()),
+            **dict.fromkeys(ADMIN_OPS, Handler(self._admin, self._check)),
+            "update": Handler(self._update, self._check),
+            "kill": Handler(self._kill),
+            "order": Handler(check=lambda op: check_order(op.args_as(OrderArgs))),
+            "forget": Handler(self._forget),
+            "invite": Handler(self._invite),
+            "tag": Handler(self._tag),
+            "rotate_key": Handler(self._rotate_key),
+        }
 
-    @property
-    def _leaving(self) -> bool:
-        return self._life.stopping and not self._life.replacing
-
-    def check(self, op: Op) -> None:
+    def _check(self, op: Op) -> None:
         """Raises Refused if the node's state forbids the op now."""
-        if self._leaving and op.verb != "kill":
-            raise Refused("leaving", "the node is leaving")
-        if isinstance(op.args, Service):
-            self._daemons.check(op.args)
-        if isinstance(op.args, OrderArgs):
-            check_order(op.args)
-        verb = ADMIN_OPS.get(op.verb, op.verb)
-        if op.verb in ADMIN_OPS or op.verb == "update":
-            life = self._engine.loop.life
-            if why := refusal(life.state, verb, life.maintenance.state):
-                raise why
+        life = self._engine.loop.life
+        if why := refusal(life.state, ADMIN_OPS.get(op.verb, op.verb), life.maintenance.state):
+            raise why
         if op.verb == "drop_replicas" and not self._may_know(op.chains):
             names = ", ".join(op.chains)
             raise Refused("unknown", f"{self._context.name} has no copy to drop of {names}; see `qd chains`")
 
-    async def apply(self, op: Op, by: str) -> ApplyResult:
-        """Applies an authorized op of the operator `by`; raises Refused if it can't take effect."""
-        match op.verb:
-            case "kill":
-                return self._kill(op, by)
-            case "apply" | "grant_operator" | "revoke_operator" | "append" | "ack" | "silence":
-                return ApplyResult("done", self.state.word, None)  # in force since the chain has it
-            case "job" | "job_pause" | "job_resume" | "job_cancel":
-                return ApplyResult("done", self.state.word, None)  # in force since the chain has it
-            case "order" | "withdraw_order":
-                return ApplyResult("done", self.state.word, None)  # in force since the chain has it
-            case "forget" if isinstance(op.args, Forget):
-                message = (
-                    f"{op.args.name} is off the list; it can still come back: `qd rotate-key --retire "
-                    f"1s` locks it out"
-                )
-                return ApplyResult("done", self.state.word, message)
-            case verb if verb in ADMIN_OPS:
-                return await self._admin(op, by)
-            case _ if isinstance(op.args, Service):
-                async with self._op_lock:
-                    self.check(op)
-                    return await self._daemons.apply(op, op.args, by)
-            case "update":
-                return await self._update(op, by)
-            case "invite" if isinstance(op.args, Invite):
-                self._invitations.reserve_token(op.op_id, op.args.ttl_ms, by)
-                return ApplyResult("done", self.state.word)
-            case "tag" if isinstance(op.args, Tags):
-                return ApplyResult("done", self.state.word, self._tags.change(op.args.add, op.args.remove))
-            case "rotate_key":
-                reason = self._keys.rotate(op.retire_ms, by, op.op_id)
-                return ApplyResult("accepted", self.state.word, reason)
-        raise Refused(
-            "unsupported", f"this version of {self._context.name} doesn't know the command {op.verb}"
-        )
+    async def _forget(self, op: Op, by: str) -> str:
+        name = op.args_as(Forget).name
+        return f"{name} is off the list; it can still come back: `qd rotate-key --retire 1s` locks it out"
 
-    def _kill(self, op: Op, by: str) -> ApplyResult:
+    async def _invite(self, op: Op, by: str) -> None:
+        self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
+
+    async def _tag(self, op: Op, by: str) -> str | None:
+        return self._tags.change(op.args_as(Tags).add, op.args_as(Tags).remove)
+
+    async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
+        reason = self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
+        return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
+
+    async def _kill(self, op: Op, by: str) -> ApplyResult:
         """Ends the node. The result is accepted, not done, while daemons still have to end."""
         if self._life.replacing:
             raise Refused("in_update", "the node is updating; try again when it is back")
@@ -153,7 +128,7 @@ class NodeHandlers:
         engine = self._engine
         verb = ADMIN_OPS[op.verb]
         order = AdminOp(verb, self._context.id, op.deadline_ms, by, op.op_id, tuple(op.chains))
-        async with self._op_lock:
+        async with engine.op_lock:
             before = engine.loop.life.state
             if why := refusal(before, verb, engine.loop.life.maintenance.state):
                 raise why
@@ -197,8 +172,7 @@ class NodeHandlers:
                 away = [chain for chain in op.chains if not self._holds(chain)]
                 return f"no copy on this node: {', '.join(away)}" if away else None
             case "invalidate_placement":
-                count = len(state.led)
-                return f"this node manages {count} chain{'s' * (count != 1)}"
+                return f"this node manages {counted(len(state.led), 'chain')}"
         return None
 
     def _holds(self, name: str) -> bool:
@@ -245,7 +219,7 @@ class NodeHandlers:
     async def _update(self, op: Op, by: str) -> ApplyResult:
         """Checks the code on disk and replaces this process with it, on the same port. Refused changes nothing."""
         me, engine, life = self._context, self._engine, self._life
-        async with self._op_lock:
+        async with engine.op_lock:
             earlier = engine.loop.life.state
             if why := refusal(earlier, "update"):
                 raise why

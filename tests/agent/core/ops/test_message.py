@@ -107,7 +107,7 @@ def test_verb_travels_as_its_wire_op_and_comes_back(verb: str, wire: str, args: 
     assert (op.verb, op.op_id) == (verb, OP_ID)
     assert op.deadline_ms == args.get("deadline_ms")
     assert op.chains == args.get("chains", [])
-    assert op.retire_ms == args.get("retire_ms")
+    assert getattr(op.args, "retire_ms", None) == args.get("retire_ms")
     assert peek_op(message) == (OP_ID, verb)
 
 
@@ -160,7 +160,7 @@ def test_copy_to_what_is_no_place_is_malformed(changes: dict[str, object]) -> No
 
 
 def test_every_verb_is_tested_and_has_a_role() -> None:
-    assert len(VERBS) == 35
+    assert all(verb.text and verb.past for verb in VERBS.values())
     assert {v.role for v in VERBS.values()} <= set(ROLES)
     assert [name for name, v in VERBS.items() if v.role == "admin"] == [
         "drop_replicas",

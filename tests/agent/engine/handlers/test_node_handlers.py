@@ -14,9 +14,12 @@ from agent.core.ops.message import RETRY_CODES, NoArgs, Op
 from agent.core.reconciler.inputs import Admin, AdminOp, Alone, PlacementIntent, ReplicaUpdate, Started
 from agent.core.reconciler.tuning import EngineConfig
 from agent.engine.handlers.node_handlers import NodeHandlers
+from agent.engine.handlers.op_handlers import OpHandlers
+from agent.engine.handlers.service_handlers import ServiceHandlers
 from agent.engine.loop import MeshLoop
+from agent.exec.jobs.job_handlers import JobHandlers
 from agent.process.shutdown import Shutdown
-from discovery.errors import Refused
+from discovery.errors import LocalError, Refused
 from discovery.lifecycle import State
 
 
@@ -45,12 +48,21 @@ class Bench:
         self.stabilising_ms = 0
         runtime = SimpleNamespace(executor=SimpleNamespace(stabilising_ms=lambda name: self.stabilising_ms))
         engine = SimpleNamespace(
-            loop=self.loop, apply_admin_op=admin, publish=tell, daemons=daemons, runtime=runtime
+            loop=self.loop,
+            apply_admin_op=admin,
+            publish=tell,
+            daemons=daemons,
+            runtime=runtime,
+            op_lock=asyncio.Lock(),
         )
         none = cast(Any, None)
-        self.acts = NodeHandlers(
-            cast(Any, me), self.life, cast(Any, engine), daemons=none, invitations=none, keys=none, tags=none
+        own = NodeHandlers(
+            cast(Any, me), self.life, cast(Any, engine), invitations=none, keys=none, tags=none
         )
+        self.handlers = (
+            own.handlers() | ServiceHandlers(none, none, none).handlers() | JobHandlers(none, none).handlers()
+        )
+        self.acts = OpHandlers(self.life, cast(Any, engine), self.handlers)
 
 
 def run(test: Callable[[Bench], Awaitable[None]]) -> None:
@@ -76,6 +88,15 @@ def self_check(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(agent.engine.handlers.node_handlers, "_run", passes)
     monkeypatch.setattr(agent.engine.handlers.node_handlers.build_id, "fingerprint", lambda: "build")
+
+
+def test_verb_without_a_handler_is_named_at_the_start() -> None:
+    async def meet(bench: Bench) -> None:
+        del bench.handlers["silence"]
+        with pytest.raises(LocalError, match="silence: each verb needs a handler"):
+            OpHandlers(bench.life, cast(Any, None), bench.handlers)
+
+    run(meet)
 
 
 def test_drain_during_an_update_is_refused() -> None:
