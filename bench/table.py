@@ -59,7 +59,7 @@ async def _measure(runs: int, count: int) -> list[Figure]:
     async def connect() -> Any:
         await asyncio.Event().wait()
 
-    async def send(*_: Any) -> dict[str, Any]:
+    async def send(*_: Any) -> Any:
         return {}
 
     app = QuarterdeckApp(connect, send)

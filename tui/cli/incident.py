@@ -6,10 +6,11 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
+from discovery.errors import LocalError
 from tui.cli.common import Scope, document, is_terminal, must_confirm, out, run, say, scoped
 from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
@@ -153,5 +154,5 @@ async def _show(scope: Scope, found: Incident, name: str) -> int:
     return status if isinstance(status, int) else 0
 
 
-async def _send_nothing(*_: Any) -> dict[str, Any]:
-    return {"result": "refused", "reason": "this is a file"}
+async def _send_nothing(*_: Any) -> NoReturn:
+    raise LocalError("this is a file")
