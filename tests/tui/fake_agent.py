@@ -226,7 +226,7 @@ class CannedAgent:
         return {
             "nonce": "ab" * 16,
             "wall_ms": int(time.time() * 1000) + self.skew_ms,
-            "mesh": self.mesh,
+            "mesh": found["mesh"],
             "name": found["name"],
             "level": LEVEL,
             "route": "local" if params["target"] == self.id else "direct",

@@ -407,7 +407,7 @@ def test_home_without_agent_is_unreachable(qd: Qd, monkeypatch: pytest.MonkeyPat
 
 def test_op_has_time_of_the_nodes_clock(qd: Qd, agent: JudgingAgent) -> None:
     agent.skew_ms = -3_600_000
-    assert qd(SPEC) == 0 and "3600 s behind" in qd.err
+    assert qd(SPEC) == 0 and "60 min behind" in qd.err
     issued_at_ms = decode_op(agent.asked[0]["message"]).message.issued_at_ms
     assert abs(issued_at_ms - (time.time() * 1000 - 3_600_000)) < 5_000
 

@@ -356,7 +356,7 @@ def test_kill_is_signed_by_the_homes_operator_for_the_targets_clock(
     [op] = agent.ops
     assert op["verb"] == "kill" and op["target"] == "c1" * 8 and op["op_id"] == results[0]["op_id"]
     assert op["signer"] == pub_fingerprint(read_identity(home.operator_key_file, "operator key").pub)
-    assert "3600 s ahead" in qd.err
+    assert "60 min ahead" in qd.err
 
 
 def test_drain_carries_its_deadline(agent: CannedAgent, qd: Qd) -> None:
