@@ -247,7 +247,7 @@ def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) 
         try:
             told = fleet.qd("rotate-key", "--mesh", "alpha", "--via", "a", "--retire", "60s")
             assert told.returncode == 0 and "generation 2; 3 nodes use it" in told.stdout, told
-            assert "away: d; they can come back within 1 min" in told.stderr
+            assert "away: d; they can come back within 60 s" in told.stderr
             for one in (a, b, c):
                 stages = [e["stage"] for e in one.of("keys.rotated")]
                 assert stages == ["spreading", "switched"], one.name

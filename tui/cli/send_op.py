@@ -89,7 +89,7 @@ async def wait_after(
         try:
             more = await reach(target, until - time.monotonic())
             status = OK if more is None else TIMED_OUT
-            text = f"{target.name}: not {wanted} within {span_text(scope.more['timeout'])}{more}"
+            text = f"{target.name}: not {wanted} within {scope.timeout_s:g} s{more}"
         except Refused as why:
             status, text = FAILED, why.sentence
         result["wait"] = {
