@@ -19,6 +19,11 @@ name = "shop"
 command = ["sh", "-c", "echo ERROR: db refuses $DB_PASSWORD; exec sleep 1000"]
 env = { DB_PASSWORD = "hunter2" }
 on = "node=b"
+
+[[daemon]]
+name = "busy"
+command = ["sh", "-c", "seq 2500; exec sleep 1000"]
+on = "node=b"
 """
 
 
@@ -29,11 +34,14 @@ def test_incident_file_has_what_happened_and_no_secret(fleet: Fleet, tmp_path: P
     wait_for(
         lambda: "refuses hunter2" in fleet.qd("logs", "b/shop").stdout, "the log of the daemon", step_s=0.2
     )
+    wait_for(lambda: "2500" in fleet.qd("logs", "b/busy").stdout, "the log of the busy daemon", step_s=0.2)
     assert fleet.qd_json("cordon", "b")[0]["result"] == "done"
     file = str(tmp_path / "night.incident")
 
     written = fleet.qd_json("incident", "--since", "10m", "-o", file)
     assert written.keys() == keys_of("incident").keys() and written["file"] == file
+    assert Path(file).stat().st_mode & 0o777 == 0o600
+    assert "the log of b/busy: all but the last" in fleet.qd("incident", "open", file, "--json").stderr
     assert b"hunter2" not in gzip.decompress(Path(file).read_bytes())
 
     opened = fleet.qd_json("incident", "open", file)
@@ -41,6 +49,6 @@ def test_incident_file_has_what_happened_and_no_secret(fleet: Fleet, tmp_path: P
     assert opened["nodes"] == ["a", "b"] and opened["verified"] is True
     told = {(record["node"], record["kind"]) for record in opened["records"]}
     assert told >= {("a", "event"), ("b", "log"), ("b", "command"), ("a", "load"), ("b", "load")}
-    assert "shop: ERROR: db refuses •••" in {record["text"] for record in opened["records"]}
+    assert {"shop: ERROR: db refuses •••", "busy: 2500"} <= {record["text"] for record in opened["records"]}
     times = [record["at_ms"] for record in opened["records"]]
     assert times == sorted(times)

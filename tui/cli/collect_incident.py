@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,6 +17,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
 from tui.client.all_nodes import watch
 from tui.model.incident import Incident, Row, ServiceLog, reported_logs
+from tui.model.overview import NAMES_MAX, name_list
 from tui.model.secrets import remover, secrets_of
 from tui.ops.spec_history import read_history
 
@@ -30,7 +31,7 @@ LINE_MAX_CHARS = 1_000
 PROCESSES_A_NODE = 10
 PAGES_MAX = 200
 SIDE_BY_SIDE = 8
-LOG_TIMEOUT_S = 10.0
+LOG_TIMEOUT_S = 30.0
 SPECS_READ = 10
 """Number of the newest specs whose secrets are removed: a log may still have those of an earlier one."""
 COMMAND_CHANGES = ("command", "copy")
@@ -57,6 +58,7 @@ class IncidentCollector:
             self._first_frame(),
             *(self._rows(name) for name in ANSWERS),
         )
+        remove = remover(await self._secrets())
         rows, now_ms = frame["rows"], int(frame["at_ms"])
         answers = {**dict(zip(ANSWERS, found, strict=True)), "processes": processes["rows"]}
         events, changes, commands, loads, pages, logs = await asyncio.gather(
@@ -65,7 +67,7 @@ class IncidentCollector:
             self._or_missing("signed commands", client.audit(None), {"rows": []}),
             self._loads(now_ms),
             self._pages(rows),
-            self._logs([*answers["daemons"], *answers["services"]]),
+            self._logs([*answers["daemons"], *answers["services"]], remove),
         )
         incident = Incident(
             from_ms=self._from_ms,
@@ -80,7 +82,6 @@ class IncidentCollector:
             answers=answers,
             missing=list(self._missing),
         )
-        remove = remover(await self._secrets())
         return msgspec.convert(remove(msgspec.to_builtins(incident)), Incident)
 
     def _in_span(self, rows: Iterable[Row]) -> list[Row]:
@@ -150,34 +151,56 @@ class IncidentCollector:
                     return None
 
         pages = await asyncio.gather(*map(page, hosts[:PAGES_MAX]))
-        return {row["id"]: page for row, page in zip(hosts, pages, strict=False) if page is not None}
+        found = {row["id"]: page for row, page in zip(hosts, pages, strict=False) if page is not None}
+        if lacking := [row["name"] for row in hosts if row["id"] not in found]:
+            self._missing[f"missing: the page of {name_list(lacking, NAMES_MAX)}"] = None
+        return found
 
-    async def _logs(self, services: Iterable[Row]) -> list[ServiceLog]:
-        """Returns the last lines of each service that is listed without `--all`."""
+    async def _logs(self, services: Iterable[Row], remove: Callable[[str], str]) -> list[ServiceLog]:
+        """Returns the last lines of each service that is listed without `--all`. `remove` takes secrets out of a line."""
         names: dict[tuple[str, str], Row] = {}
         for row in services:
             kind = row.get("kind") or "daemon"
             name = row["name"] if kind == "daemon" else f"{kind}:{row['name']}"
-            # The secrets of another mesh's spec are not known here, and may be in its logs.
-            if isinstance(row.get("node_id"), str) and row.get("mesh") == self._client.mesh:
+            if (mesh := row.get("mesh")) != self._client.mesh:
+                # The secrets of another mesh's spec are not known here, and may be in its logs.
+                self._missing[f"missing: the logs of mesh {mesh}; save them through one of its nodes"] = None
+            elif isinstance(row.get("node_id"), str):
                 names.setdefault((row["node_id"], name), row)
-        limit = min(LINES_A_SERVICE, LINES_MAX // max(1, len(names)))
+        limit = min(LINES_A_SERVICE, max(1, LINES_MAX // max(1, len(names))))
+        lacking: dict[str, list[str]] = {}
 
         async def read(node_id: str, name: str, row: Row) -> ServiceLog:
             lines: list[Row] = []
-            async with self._slots:
-                with contextlib.suppress(QuarterdeckError, TimeoutError):  # it never ran, or its host is gone
-                    query = LogQuery(limit, since_ms=self._from_ms)
-                    async with (
-                        asyncio.timeout(LOG_TIMEOUT_S),
-                        contextlib.aclosing(self._client.log(node_id, name, query.params())) as found,
-                    ):
-                        async for line in found:
-                            text = str(line.get("line"))[:LINE_MAX_CHARS]
-                            lines.append({"at_ms": line.get("at_ms"), "line": text, "level": level_of(text)})
-            return ServiceLog(node_id, str(row.get("node")), str(row.get("mesh")), name, lines)
+            lack = ""
+            try:
+                # The last lines are found at once; a search by time reads all of a busy daemon's log.
+                async with (
+                    self._slots,
+                    asyncio.timeout(LOG_TIMEOUT_S),
+                    contextlib.aclosing(
+                        self._client.log(node_id, name, LogQuery(limit + 1).params())
+                    ) as found,
+                ):
+                    async for line in found:
+                        at_ms, text = line.get("at_ms"), str(line.get("line"))
+                        if len(text) > LINE_MAX_CHARS:  # half a secret would not be found
+                            text = remove(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS] + "…"
+                        lines.append({"at_ms": at_ms, "line": text, "level": level_of(text)})
+                        if isinstance(at_ms, int) and at_ms < self._from_ms:
+                            lines.clear()
+            except (QuarterdeckError, TimeoutError) as why:
+                if not (isinstance(why, Refused) and why.code == "unknown"):  # it never ran
+                    lack = str(why) or "no answer in time"
+            if len(lines) > limit:
+                lack = f"all but the last {limit:,} lines; `qd logs --since` has them"
+            if lack:
+                lacking.setdefault(lack, []).append(f"{row.get('node')}/{name}")
+            return ServiceLog(node_id, str(row.get("node")), str(row.get("mesh")), name, lines[-limit:])
 
         logs = await asyncio.gather(*(read(node_id, name, row) for (node_id, name), row in names.items()))
+        for lack, labels in lacking.items():
+            self._missing[f"missing: the log of {name_list(sorted(labels), NAMES_MAX)}: {lack}"] = None
         return [log for log in logs if log.lines]
 
     async def _secrets(self) -> set[str]:

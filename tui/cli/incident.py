@@ -54,6 +54,7 @@ def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path |
 
 
 async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
+    from agent.process.system.small_files import write_file
     from tui.cli.collect_incident import IncidentCollector
     from tui.client.incident_file import pack
     from tui.keys.signers import find_signer
@@ -69,7 +70,10 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
         raise Fail(FAILED, "incident: not confirmed; nothing was written")
     data = await pack(found, signer)
     try:
-        path.write_bytes(data)
+        if path.exists() and not path.is_file():  # a pipe or device
+            path.write_bytes(data)
+        else:
+            write_file(path.resolve(), data, durable=True)
     except OSError as why:
         raise Fail(FAILED, f"{path}: {why.strerror or why}; name another file with -o") from why
     if scope.json:
@@ -97,6 +101,8 @@ def open_(scope: Scope, file: Path) -> int:
 
     signed = read(file)
     found, verified = signed.incident, _is_verified(scope, signed)
+    for line in found.missing:
+        say(line)
     if scope.json:
         names = sorted({str(row.get("name")) for row in found.nodes})
         document(

@@ -5,8 +5,10 @@ A file may come from anybody, so its size is limited and its contents are checke
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import gzip
+import re
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -25,6 +27,7 @@ FORMAT = "quarterdeck-incident-1"
 FILE_MAX_BYTES = 64 << 20
 CONTENT_MAX_BYTES = 256 << 20
 HEAD_MAX_BYTES = 64 << 10
+GZIP_MAGIC = b"\x1f\x8b"
 
 
 class Head(msgspec.Struct, frozen=True):
@@ -59,7 +62,7 @@ def read(path: Path) -> SignedIncident:
     head, content = _unpack(path)
     try:
         incident = msgspec.json.decode(content, type=Incident)
-    except (msgspec.DecodeError, RecursionError) as why:
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as why:
         raise LocalError(
             f"{path}: its contents are damaged: {str(why)[:120]}; ask for the file again"
         ) from why
@@ -73,32 +76,41 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
     """Returns the first line of a file, and what is behind it."""
     try:
         with path.open("rb") as file:
-            packed = file.read(FILE_MAX_BYTES + 1)
+            packed = file.read(len(GZIP_MAGIC))
+            most = FILE_MAX_BYTES if packed == GZIP_MAGIC else CONTENT_MAX_BYTES + HEAD_MAX_BYTES
+            packed += file.read(most)
     except OSError as why:
         raise LocalError(f"{path}: {why.strerror or why}; name a file that `qd incident` wrote") from why
-    if len(packed) > FILE_MAX_BYTES:
-        raise LocalError(f"{path}: larger than {FILE_MAX_BYTES >> 20} MiB, the limit for an incident file")
+    if len(packed) > most:
+        raise LocalError(f"{path}: larger than {most >> 20} MiB, the limit for an incident file")
+    # Browsers and mail programs undo gzip by themselves.
+    data = _gunzip(path, packed) if packed.startswith(GZIP_MAGIC) or not packed else packed
+    # An editor may have saved it, with its own encoding and line ends. The contents are one line.
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-16", "replace").encode()
+    line, *rest = re.split(rb"[\r\n]", data.removeprefix(codecs.BOM_UTF8).strip(), maxsplit=1)
+    try:
+        head = msgspec.json.decode(line[:HEAD_MAX_BYTES], type=Head)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as why:
+        raise LocalError(f"{path}: not an incident file; name a file that `qd incident` wrote") from why
+    if head.format != FORMAT:
+        raise LocalError(f"{path}: written by a newer version; open it with that version of Quarterdeck")
+    return head, b"".join(rest).strip()
+
+
+def _gunzip(path: Path, packed: bytes) -> bytes:
     unpacker = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
     try:
         data = unpacker.decompress(packed, CONTENT_MAX_BYTES + HEAD_MAX_BYTES)
     except zlib.error as why:
-        raise LocalError(
-            f"{path}: not an incident file, or damaged; name a file that `qd incident` wrote"
-        ) from why
+        raise LocalError(f"{path}: it is damaged; ask for the file again") from why
     if unpacker.unconsumed_tail:
         raise LocalError(
             f"{path}: more than {CONTENT_MAX_BYTES >> 20} MiB when unpacked, the limit for an incident file"
         )
     if not unpacker.eof:
         raise LocalError(f"{path}: its end is missing; copy the file again")
-    line, _, content = data.partition(b"\n")
-    try:
-        head = msgspec.json.decode(line[:HEAD_MAX_BYTES], type=Head)
-    except msgspec.DecodeError as why:
-        raise LocalError(f"{path}: not an incident file; name a file that `qd incident` wrote") from why
-    if head.format != FORMAT:
-        raise LocalError(f"{path}: written by a newer version; open it with that version of Quarterdeck")
-    return head, content
+    return data
 
 
 def knows_key(home: Home, fingerprint: str) -> bool:

@@ -17,8 +17,8 @@ Row = dict[str, Any]
 KINDS = ("event", "change", "command", "log", "load")
 """Kinds of records."""
 CONTENTS = (
-    "It has names, addresses, command lines of processes, and log lines. Passwords and other secrets of the spec are "
-    "replaced by •••. Files with contacts are never read."
+    "It has names, addresses, command lines of processes, and log lines. What looks like a password is replaced by •••, "
+    "but other secrets may be left: read it before you pass it on. Files with contacts are never read."
 )
 COMMAND_EVENTS = ("control.received", "control.sent")
 """Kinds of events that the audit has, too."""

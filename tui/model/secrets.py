@@ -1,47 +1,85 @@
-"""Finds secrets of specs, and removes them from what is passed on. Pure."""
+"""Finds what looks like a password, in specs and in any text, and removes it from what is passed on. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+import shlex
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import pairwise
 from typing import Any
+from urllib.parse import unquote
 
 HIDDEN = "•••"
 LEAST_CHARS = 4
 RANDOM_CHARS = 12
 """Length from which a value with letters and digits counts as a secret, whatever its name."""
 _WORDS = r"pass(?:word|wd|phrase)?|pwd|secret|token|api[-_]?key|access[-_]?key|private[-_]?key|credentials?"
-_SECRET_NAME = re.compile(rf"(?:^|[^a-z])(?:{_WORDS}|auth|key|dsn)(?:[^a-z]|$)", re.IGNORECASE)
-_ASSIGNED = re.compile(
-    rf"""((?<![a-z])[\w-]*(?:{_WORDS})[\w-]*["']?\s*(?:=|:\s)\s*|--?[\w-]*(?:{_WORDS})[\w-]*\s+)("[^"]*"|'[^']*'|[^\s,;&]+)""",
-    re.IGNORECASE,
+_SECRET_NAME = re.compile(rf"(?:{_WORDS}|hook|(?<![a-z])(?:auth|key|dsn|pw))(?![a-z])", re.IGNORECASE)
+_SWITCH = re.compile(r"true|false|none|null", re.IGNORECASE)
+_VALUE = r"""("[^"]*"|'[^']*'|[^\s,;&]+)"""
+_REST = r"""([^\s"']+)"""
+_FORMS = tuple(
+    re.compile(form)
+    for form in (
+        # postgres://me:PASSWORD@db, but not http://host:80/@me
+        r"""(?:https?://[^\s/:@\[]*:(?!\d+/)|(?<!http)(?<!https)://[^\s/:@\[]*:)([^\s"']+)@""",
+        r"://([\w.~-]{20,})@",
+        # The path of a webhook is its password.
+        rf"""(?i)https?://(?:[^\s/]*(?:hook|hc-ping|telegram)[^\s/]*|[^\s"']{{1,200}}?/(?:web)?hooks?)/{_REST}""",
+        r"""(?i)[?&](?:key|sig|[\w-]*signature)=([^\s"'&]+)""",
+        r"\b(?:Bearer|Basic|Authorization: \w+)\s+([A-Za-z0-9._~+/=-]{8,})",
+        # password=…, token: …, --api-key …
+        rf"""(?i)(?:{_WORDS})[\w-]{{0,64}}["']?\s*(?:=|:\s)\s*{_VALUE}""",
+        rf"(?i)-[\w-]{{0,64}}(?:{_WORDS})[\w-]{{0,64}}\s+(?!-){_VALUE}",
+        # curl -u me:PASSWORD, but not docker's -u 1000:1000
+        rf"""(?<!\S)(?:-[uU]|--(?:proxy-)?user|--auth)[ =]?["']?[^\s:%]+[:%](?!\d+(?!\S)|//){_REST}""",
+        # -pPASSWORD, but not -p8080 or -print
+        rf"(?<!\S)-p(?![\d:.]+(?:/\w+)?(?!\S)|[a-z-]*(?:=|(?!\S))){_REST}",
+        rf"\b(?:mysql|mariadb)[\w-]*(?: [^|;&]{{0,200}}?)? -p{_VALUE}",
+        rf"\b(?:sshpass|mongo\w*|(?:docker|podman) login)(?: [^|;&]{{0,200}}?)? -p ?{_VALUE}",
+        rf"\b(?:redis|valkey)-cli(?: [^|;&]{{0,200}}?)? -a {_VALUE}",
+        rf"\b(?:mosquitto_\w+|ipmitool)(?: [^|;&]{{0,200}}?)? -P {_VALUE}",
+        # Tokens of GitHub, GitLab, Slack, Stripe and AWS, and JWTs
+        r"\b((?:gh[pousr]_|github_pat_|glpat-|xox[a-z]-|sk_live_|AKIA)[\w-]{16,}|eyJ[\w-]{8,}\.[\w-]+\.[\w-]+)",
+    )
 )
-"""A value behind a word for a secret: `password=…`, `token: …`, `--api-key …`."""
-_USER_INFO = re.compile(r"(\w://[^\s/:@]*:)[^\s/@]+(?=@)")
-_BEARER = re.compile(r"\b((?:Bearer|Basic)\s+)[A-Za-z0-9._~+/=-]{8,}")
+"""Ways to write a secret in a text. The only group of each is the secret."""
 
 
 def secrets_of(spec: Mapping[str, Any]) -> set[str]:
-    """Returns the values in a spec that are secrets: variables of daemons, and addresses of receivers."""
-    found = set[str]()
+    """Returns the values in a spec that are secrets: in variables, commands and URLs, and addresses of receivers."""
+    found = set(_written_secrets(spec))
     for daemon in _tables(spec, "daemon"):
         env = daemon.get("env")
         if isinstance(env, Mapping):
             found |= {str(value) for name, value in env.items() if is_secret(str(name), str(value))}
-        command = daemon.get("command")
-        words = [str(word) for word in command] if isinstance(command, list) else []
-        for before, word in zip(["", *words], words, strict=False):
-            if (
-                before.startswith("-")
-                and "=" not in before
-                and is_secret(before, "")
-                and not word.startswith("-")
-            ):
-                found.add(word)
     for alert in _tables(spec, "alert"):
         receivers = alert.get("to")
         found |= {str(to) for to in (receivers if isinstance(receivers, list) else ()) if "://" in str(to)}
-    return {value for value in found if len(value) >= LEAST_CHARS}
+    # A log has a key line by line, and the password of a URL as the program has decoded it.
+    found |= {line for value in found for line in value.splitlines() if len(line) >= RANDOM_CHARS}
+    return _long_enough({*found, *map(unquote, found)})
+
+
+def _long_enough(values: Iterable[str]) -> set[str]:
+    return {value for value in values if len(value) >= LEAST_CHARS and not _SWITCH.fullmatch(value)}
+
+
+def _written_secrets(value: object) -> Iterator[str]:
+    """Yields the secrets in all texts and commands of a document."""
+    if isinstance(value, str):
+        yield from (found[1].strip("\"'") for form in _FORMS for found in form.finditer(value))
+    elif isinstance(value, Mapping):
+        for item in value.values():
+            yield from _written_secrets(item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _written_secrets(item)
+        if all(isinstance(word, str) for word in value):
+            yield from _written_secrets(shlex.join(value))
+            for flag, word in pairwise(value):
+                if re.fullmatch(r"-[\w-]+", flag) and is_secret(flag, "") and not word.startswith("-"):
+                    yield word
 
 
 def _tables(spec: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
@@ -51,32 +89,35 @@ def _tables(spec: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
 
 def is_secret(name: str, value: str) -> bool:
     """Returns True if a variable holds a secret, by its name or by the look of its value."""
-    if _SECRET_NAME.search(name) or _USER_INFO.search(value):
+    if _SECRET_NAME.search(name) or any(form.search(value) for form in _FORMS[:2]):
         return True
-    looks_random = (
-        re.search(r"[A-Za-z]", value) and re.search(r"\d", value) and re.fullmatch(r"[\w+=.~-]+", value)
+    words = re.split("[/?&]", value)[3:] if "://" in value else [value]
+    return any(
+        len(word) >= RANDOM_CHARS and re.fullmatch(r"(?=.*[A-Za-z])(?=.*\d)[\w+=.~-]+", word)
+        for word in words
     )
-    return len(value) >= RANDOM_CHARS and bool(looks_random)
 
 
 def remover(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Returns a function that copies a document without these secrets, and without what looks like a password in its
-    texts."""
+    texts and commands."""
     known = sorted(secrets, key=len, reverse=True)
-    exact = re.compile("|".join(map(re.escape, known))) if known else None
+    forms = (re.compile(f"({'|'.join(map(re.escape, known))})"), *_FORMS) if known else _FORMS
 
-    def of_text(text: str) -> str:
-        if exact is not None:
-            text = exact.sub(HIDDEN, text)
-        text = _USER_INFO.sub(rf"\1{HIDDEN}", text)
-        return _ASSIGNED.sub(rf"\1{HIDDEN}", _BEARER.sub(rf"\1{HIDDEN}", text))
+    def hide(found: re.Match[str]) -> str:
+        text = found.string
+        return text[found.start() : found.start(1)] + HIDDEN + text[found.end(1) : found.end()]
 
     def remove(value: Any) -> Any:
-        if isinstance(value, str):
-            return of_text(value) if len(value) >= LEAST_CHARS else value
-        if isinstance(value, Mapping):
+        if isinstance(value, str) and len(value) >= LEAST_CHARS:
+            for form in forms:
+                value = form.sub(hide, value)
+        elif isinstance(value, Mapping):
             return {key: remove(item) for key, item in value.items()}
-        if isinstance(value, list | tuple):
+        elif isinstance(value, list | tuple):
+            if value and all(isinstance(word, str) for word in value):
+                for secret in _long_enough(_written_secrets(value)):
+                    value = [word.replace(secret, HIDDEN) for word in value]
             return [remove(item) for item in value]
         return value
 

@@ -92,6 +92,19 @@ def test_file_is_read_as_it_was_signed_and_only_its_own_home_knows_the_key(
     assert not incident_file.knows_key(Home.open(tmp_path / "other"), found.signer.fingerprint)
 
 
+@pytest.mark.parametrize(
+    ("encoding", "newline", "end"),
+    [("utf-8", "\n", ""), ("utf-8-sig", "\r\n", "\n"), ("utf-16", "\r\n", "\n")],
+)
+def test_file_with_its_gzip_undone_is_still_signed(
+    home: Home, tmp_path: Path, encoding: str, newline: str, end: str
+) -> None:
+    text = gzip.decompress(written(home, file := tmp_path / "a.incident")).decode()
+    file.write_text(text + end, encoding, newline=newline)
+    found = incident_file.read(file)
+    assert found.incident == INCIDENT and found.signer is not None
+
+
 def test_changed_file_has_no_signer(home: Home, tmp_path: Path) -> None:
     data = gzip.decompress(written(home, file := tmp_path / "a.incident"))
     file.write_bytes(gzip.compress(data.replace(b"web-1", b"web-7")))
