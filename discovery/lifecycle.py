@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from enum import IntEnum, StrEnum
+from typing import NamedTuple
 
 
 class State(IntEnum):
@@ -38,6 +39,32 @@ class Evidence(StrEnum):
     LEFT = "left"
     EXITED = "exited"
     SILENT = "silent"
+
+
+class CauseCode(StrEnum):
+    """Codes of the causes behind the reason that a node gives for its state."""
+
+    DAEMON_DOWN = "daemon_down"
+    DAEMON_UNHEALTHY = "daemon_unhealthy"
+    MORE_DAEMONS = "more_daemons"
+    DISK = "disk"
+    MEMORY = "memory"
+    LOOP = "loop"
+    CPU = "cpu"
+    OTHER = "other"
+    CLOCK = "clock"
+    SERVICE = "service"
+    STOPPING = "stopping"
+    DRAINED = "drained"
+
+
+class Cause(NamedTuple):
+    """One cause of a node's state or trouble. Code decides by this, and people read the reason."""
+
+    code: str
+    """A `CauseCode`, or one of a later version."""
+    detail: str = ""
+    """Name of the daemon; for a clock, how wrong it is in words."""
 
 
 THERE_BEFORE = "was there before this node"

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from discovery.errors import RemoteError
 from discovery.identity import KIND_NAME, MESH_NAME, NODE_NAME, node_id
-from discovery.lifecycle import Evidence, State
+from discovery.lifecycle import Cause, Evidence, State
 
 RECORD_MAX_BYTES = 900
 RECORD_CONTEXT = b"quarterdeck/member/1\0"
@@ -88,6 +88,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """True for an operator's own machine, which commands and specs leave out unless they name it."""
     level: Annotated[int, Meta(ge=0, le=255)] = 0
     """Level of the node's version; 0 up to 0.3.0. Read it through `discovery.levels`."""
+    causes: list[Cause] | None = None
+    """Causes of which `reason` speaks. None up to 0.3.0, and if the record has no room for them."""
 
     @property
     def id(self) -> int:
@@ -157,14 +159,15 @@ LONGEST: dict[str, object] = {
 NEWER_BYTES = 6
 """Bytes of the fields that 0.2.0 didn't have. `keeps` makes room for them, so that no node has to give up tags."""
 DROPPABLE = ("tells", "keeps")
-"""Fields that are left out of a record that is too long, after its reason was cut."""
+"""Fields that are left out of a record that is too long, after it has lost its causes and its reason was cut."""
 
 
 def truncate_to_fit(record: Record) -> Record:
     """Returns the record with a reason short enough for RECORD_MAX_BYTES. If that isn't enough, the fields of DROPPABLE
     are removed one after the other."""
-    excess = len(_encode.encode(record)) - RECORD_MAX_BYTES
-    if excess > 0:
+    if len(_encode.encode(record)) > RECORD_MAX_BYTES:
+        record = msgspec.structs.replace(record, causes=None)
+        excess = max(0, len(_encode.encode(record)) - RECORD_MAX_BYTES)
         reason = record.reason.encode()[: max(0, len(record.reason.encode()) - excess)]
         record = msgspec.structs.replace(record, reason=reason.decode("utf-8", "ignore"))
         for name in DROPPABLE:
@@ -176,9 +179,11 @@ def truncate_to_fit(record: Record) -> Record:
 def tags_excess(record: Record) -> int:
     """Returns by how many bytes the record's tags are too long; 0 or less if they fit. This assumes the longest values
     that the other fields can get during the node's life."""
-    longest = msgspec.structs.replace(record, reason="", **LONGEST)
-    level_bytes = 1  # fits into the room of `maintenance`, whose longest word has 20 letters
-    return len(_encode.encode(longest)) - NEWER_BYTES - level_bytes - RECORD_MAX_BYTES
+    longest = msgspec.structs.replace(record, reason="", causes=None, **LONGEST)
+    latest_bytes = (
+        2  # `level` and no `causes` fit into the room of `maintenance`, whose longest word has 20 letters
+    )
+    return len(_encode.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
 
 
 def seal_record(record: Record, sign: Callable[[bytes], bytes]) -> SignedRecord:

@@ -30,6 +30,7 @@ for a shorter time."""
 CLOSED_MAX = 1_000
 """Number of closed alerts that are kept."""
 ID_CHARS = 8
+STATE_CHARS = 32
 
 AlertKey = tuple[str, str]
 """Name of the alert in the spec, and id of the row in its view."""
@@ -76,6 +77,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """DEAD: names of the daemons that ran on the node. DAEMON: what fails, as `name state`."""
     covered: Annotated[list[ShortText], Meta(max_length=64)] = []
     """Receivers that are notified of the same cause through another alert."""
+    state: Annotated[str, Meta(max_length=STATE_CHARS)] = ""
+    """State of its node or service of which `text` speaks. Empty for other rows, and up to 0.3.0."""
     doubtful: bool = False
     """True if the notifier saw no other node, so the trouble may have been its own network. If the alert is over before
     anybody was notified, nobody is."""
@@ -87,6 +90,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def is_firing(self) -> bool:
         return self.over_ms is None
+
+    @property
+    def reports_death(self) -> bool:
+        """True if it says that its node is dead. Version 0.2.0 has stored that in the text alone."""
+        return self.cause == DEAD or (not self.state and " is dead" in self.text)
 
     @property
     def is_closed(self) -> bool:
@@ -109,6 +117,7 @@ class Match(NamedTuple):
     """Ids of the nodes that may cause it by being dead."""
     daemons: tuple[str, ...] = ()
     """Names of the daemons that fail, as in `Alert.daemons`."""
+    state: str = ""
 
 
 def with_news(alert: Alert, known: Alert) -> Alert:

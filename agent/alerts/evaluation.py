@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import Alert, AlertKey, KnownAlerts, Match
+from agent.alerts.alert_record import STATE_CHARS, Alert, AlertKey, KnownAlerts, Match
 
 FIRING_MAX = 2_000
 """Number of alerts that can fire at once. Further matches wait."""
@@ -175,6 +175,7 @@ class Evaluation:
             count=len(began),
             began=began,
             cause=match.cause,
+            state=match.state[:STATE_CHARS],
             daemons=list(match.daemons),
         )
 

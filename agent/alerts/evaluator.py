@@ -245,7 +245,7 @@ class Evaluator:
                 continue
             cause = match.cause, match.node_id
             known = self._muted_causes.get(alert.id, cause)
-            died = match.cause == DEAD and alert.cause != DEAD and " is dead" not in alert.text
+            died = match.cause == DEAD and not alert.reports_death
             if not (died or (match.cause and cause != known)) or not self._is_sure(match):
                 causes[alert.id] = known
                 continue
@@ -262,14 +262,14 @@ class Evaluator:
             match = self.evaluation.matches.get(alert.key)
             if match is None or match.cause != DEAD or alert.name not in leads:
                 continue
-            if alert.cause == DEAD or " is dead" in alert.text or not self._is_sure(match):
+            if alert.reports_death or not self._is_sure(match):
                 continue
             names = [
                 receiver.name
                 for receiver in self._alerts.contacts.receivers_for(self._alerts.spec[alert.name])
             ]
             again = {"left": names, "word": FIRING} if alert.told_ms is not None else {}
-            dead = msgspec.structs.replace(alert, text=match.text, cause=DEAD, **again)
+            dead = msgspec.structs.replace(alert, text=match.text, cause=DEAD, state=match.state, **again)
             await self._alerts.commit([await self._described(dead, now)])
 
     async def _described(self, alert: Alert, now: Now) -> Alert:

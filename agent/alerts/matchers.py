@@ -7,7 +7,6 @@ A row is evaluated when it changes. Only conditions on figures and ages are eval
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -26,7 +25,9 @@ from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
 from agent.core.views.locator import Field, Locator, Predicate, Term, compile_filter, parse
 from agent.core.views.meshes import MeshRow
+from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
+from discovery.lifecycle import CauseCode
 
 STATE_COLUMNS = frozenset(
     {
@@ -50,8 +51,8 @@ FIGURE_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "daemons", "failures"})
 """Columns of the fleet that change without news of their node."""
 TEXT_CHARS_MAX = 980
 """Length of an alert's text with the names of daemons, which leaves room for their number."""
-FAILING_DAEMON = re.compile(r"daemon (\S+) (crash-looping|unhealthy)")
-"""Daemons in the reason of a degraded node."""
+LOAD_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "errors"})
+"""Columns of which an alert about a failed daemon says nothing."""
 FLEET_VIEWS = frozenset({"fleet", "map"})
 ALERT_SOURCE = "alert"
 """Source of failures about notifications that could not be sent."""
@@ -90,6 +91,7 @@ class RuleMatcher:
         self._figures = {c: table.schema[c] for c in sorted(columns & FIGURE_COLUMNS)}
         """Figures in the condition, to be shown in the alert's text."""
         self._has_state_age = columns <= STATE_COLUMNS and bool(columns & {"state", "expired"})
+        self._asks_load = bool(columns & LOAD_COLUMNS)
         self.needs_recheck = any(c in FIGURE_COLUMNS or table.schema[c].kind == "duration" for c in columns)
         """True if the result may change while the row doesn't."""
 
@@ -108,6 +110,11 @@ class RuleMatcher:
     def make_match(self, row: Any, now: float) -> Match:
         """Returns the match of a row, with the figures that the condition uses."""
         found, is_well = make_match(row, now), isinstance(row, NodeRow) and row.state == "alive"
+        if found.cause == DAEMON and not self._is_about_failure(row, now):
+            if isinstance(row, NodeRow):
+                found = found._replace(cause="", daemons=())
+            else:  # only an alert with the same condition reports the same
+                found = found._replace(daemons=(f"{found.subject} {self._condition}"[:256],))
         if figures := self._figures_text(row, now):
             found = found._replace(
                 text=f"{found.subject}: {figures}" if is_well else f"{found.text}, {figures}"
@@ -115,6 +122,16 @@ class RuleMatcher:
         elif is_well and self._condition:
             found = found._replace(text=f"{found.text}, but {self._condition}")
         return found if self._has_state_age else found._replace(since_s=0.0)
+
+    def _is_about_failure(self, row: object, now: float) -> bool:
+        """Returns False if the condition asks for something else than the failure of a daemon that the row shows."""
+        if self._asks_load or (
+            isinstance(row, DaemonRow) and row.state == "running" and not row.is_unhealthy
+        ):
+            return False
+        if not isinstance(row, NodeRow):
+            return True
+        return not self.matches(NodeRow({**row.data, "state": "alive", "reason": None}, row.received), now)
 
     def _figures_text(self, row: Any, now: float) -> str:
         return ", ".join(f"{c} {figure_text(of, row, now)}" for c, of in self._figures.items())
@@ -132,12 +149,12 @@ class RuleMatcher:
             )
         if isinstance(row, MeshRow) and not row.expired:
             return f"mesh {row.name} is back after {after}"
-        if self._failures and alert.text.startswith(service := f"{alert.subject} on {alert.node}"):
-            return f"{service} is well again after {after}"
+        if self._failures and alert.state == "failed":
+            return f"{alert.subject} on {alert.node} is well again after {after}"
         if isinstance(row, NodeRow):
             if figures := self._figures_text(row, now):
                 return f"{row.name}: {figures} after {after}"
-            if row.word not in alert.text:
+            if alert.state not in ("", row.word):
                 return f"{row.name} is {row.word} again after {after}"
         if isinstance(row, DaemonRow) and row.state == "running" and not row.is_unhealthy:
             return f"{row.name} on {row.node} runs again after {after}"
@@ -157,11 +174,13 @@ def make_match(row: Any, now: float) -> Match:
     if isinstance(row, NodeRow):
         figures = f"{row.name} is {row.word}"
         match = _match(row.name, row.name, row.id, figures, row.reason, row.since_ms(now))
+        match = match._replace(state=row.word)
         if row.state == "dead":
             return match._replace(missing=(row.id,))
-        failing = FAILING_DAEMON.findall(row.reason) if row.state == "degraded" else []
-        if failing and len(failing) == row.reason.count(", ") + 1:
-            return match._replace(cause=DAEMON, daemons=tuple(_failing(*found) for found in failing))
+        causes = ailments(row.causes) if row.state == "degraded" else []
+        if causes and all(cause.code in DAEMON_CODES for cause in causes):
+            failing = (_failing(name, code == CauseCode.DAEMON_UNHEALTHY) for code, name in causes)
+            return match._replace(cause=DAEMON, daemons=tuple(failing))
         return match
     node, node_id = getattr(row, "node", "") or None, getattr(row, "node_id", "") or None
     if isinstance(row, DaemonRow):
@@ -169,12 +188,12 @@ def make_match(row: Any, now: float) -> Match:
         match = _match(row.name, node, node_id, f"{row.name}{where}: {row.word}", row.reason, row.age_ms(now))
         if row.missing_nodes or not row.node_id:
             return match._replace(missing=row.missing_nodes)
-        return match._replace(
-            cause=DAEMON, daemons=(_failing(row.name, row.health if row.is_unhealthy else ""),)
-        )
+        return match._replace(cause=DAEMON, daemons=(_failing(row.name, row.is_unhealthy),))
     if isinstance(row, FailureRow) and row.source in ("unit", "container"):
         figures = f"{row.target} on {row.node} failed"
-        return _match(row.target, node, node_id, figures, row.reason, row.age_ms(now))
+        return _match(row.target, node, node_id, figures, row.reason, row.age_ms(now))._replace(
+            state="failed"
+        )
     paragraph = getattr(row, "paragraph", None)
     if paragraph is not None:
         subject = getattr(row, "name", "") or getattr(row, "target", "") or row.id
@@ -201,16 +220,14 @@ def with_daemons(alert: Alert, names: list[str]) -> Alert:
     return msgspec.structs.replace(alert, daemons=names[:DAEMONS_MAX], text=text[:1024])
 
 
-def _failing(name: str, how: str = "") -> str:
+def _failing(name: str, is_unhealthy: bool = False) -> str:
     """Returns what fails, so that alerts from different views agree: `api down` or `api unhealthy`."""
-    return f"{name} {'unhealthy' if how in ('unhealthy', 'degraded') else 'down'}"
+    return f"{name} {'unhealthy' if is_unhealthy else 'down'}"
 
 
 def is_passing(row: NodeRow) -> bool:
     """Returns True for a node that is coming or going: it will soon be alive, or dead if it is missed."""
-    return row.state in ("joining", "leaving") or (
-        row.state == "draining" and row.reason.startswith("stopping")
-    )
+    return row.state in ("joining", "leaving") or row.has_cause(CauseCode.STOPPING)
 
 
 def _match(

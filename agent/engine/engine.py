@@ -64,7 +64,7 @@ from agent.process.tasks import Tasks, cause_text
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
-from discovery.lifecycle import State
+from discovery.lifecycle import Cause, CauseCode, State
 from discovery.member import Vitals
 
 ENGINE_TIMEOUT_S = 2.0
@@ -140,7 +140,7 @@ class Engine:
         )
         self._disk_checks = Tasks("vitals")
         self._published_counts = (0, 0, 0)
-        self._failed_services: tuple[str, ...] = ()
+        self._failed_services: tuple[tuple[str, str], ...] = ()
         """Services of this host that failed, and that no daemon of the spec is."""
         self._clock_trouble = ""
         self._history = HistoryWriter(
@@ -385,9 +385,9 @@ class Engine:
             self._pool.flush()
             self._topics.view_changed.publish(())
 
-    def set_failed_services(self, names: Sequence[str]) -> None:
-        """Marks this node with the services of its host that have failed. Its state stays as it is."""
-        self._failed_services = tuple(names)
+    def set_failed_services(self, services: Sequence[tuple[str, str]]) -> None:
+        """Marks this node with kind and name of its host's failed services. Its state stays as it is."""
+        self._failed_services = tuple(services)
         self._publish_counts(self.loop.snapshot)
         self.update_record()
 
@@ -432,22 +432,30 @@ class Engine:
         if life.update is not None:
             deadline_at_ms = life.update.deadline_at_ms
         reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
+        causes = list(state.causes) if life.state is State.DEGRADED else []
         if life.state in (State.ALIVE, State.DEGRADED):
-            failed = self._failed_services
-            more = f" and {len(failed) - 1} more" if failed[1:] else ""
-            services = f"{failed[0]}{more} failed" if failed else ""
-            reason = "; ".join(filter(None, (reason, self._clock_trouble, services)))
+            marks = {}
+            if self._clock_trouble:
+                marks[Cause(CauseCode.CLOCK, self._clock_trouble)] = self._clock_trouble
+            if failed := self._failed_services:
+                (kind, name), more = failed[0], f" and {len(failed) - 1} more" if failed[1:] else ""
+                name = name if kind == "unit" else f"{kind} {name}"
+                marks[Cause(CauseCode.SERVICE)] = f"{name}{more} failed"
+            causes += marks
+            reason = "; ".join(filter(None, (reason, *marks.values())))
         if life.state is State.DRAINING and state.draining:
+            causes += [Cause(CauseCode.STOPPING)] if life.stopping else []
             if left := ", ".join(state.remaining_work()):
                 deadline_at_ms = life.empty_by_ms
                 # the reason of a failed drain names what was left already
                 reason = reason if left in reason else f"{reason}: {left}"
-            elif reason == "drain":
-                reason = "drained"
+            elif life.drain and not life.stopping and not life.after_failed_update:
+                reason, causes = "drained", [Cause(CauseCode.DRAINED)]
         wanted: dict[str, Any] = {
             "state": life.state,
             "cordoned": life.cordoned or record.workstation,
             "reason": _truncate(reason),
+            "causes": causes,
             "maintenance": maintenance.state.value,
             "keeps": share.assignment_bits(cordoned=life.cordoned),
         }

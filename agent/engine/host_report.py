@@ -94,16 +94,16 @@ class HostReporter:
         self._process_rows: list[dict[str, Any]] = []
         self._processes_at, self._processes_load = float("-inf"), Vitals()
         """Time and load of the host when its processes were read."""
-        self._failed: tuple[str, ...] = ()
-        self._lines_of: tuple[str, ...] = ()
+        self._failed: tuple[tuple[str, str], ...] = ()
+        self._lines_of: tuple[tuple[str, str], ...] = ()
         """Failed services whose lines were read."""
         self._service_lines: list[dict[str, Any]] = []
         self._reported = frozenset[str]()
         self._sent_at = float("-inf")
         self._tasks = Tasks("reports")
 
-    def set_failed_services(self, names: Sequence[str]) -> None:
-        """Takes the services of this host that have failed: `nginx.service`, `container web`."""
+    def set_failed_services(self, names: Sequence[tuple[str, str]]) -> None:
+        """Takes kind and name of each failed service of this host."""
         self._failed = tuple(names)
 
     def take_vitals(self, vitals: Vitals) -> None:
@@ -120,7 +120,7 @@ class HostReporter:
             self._tasks.spawn(self._send(vitals))
 
     def _trouble(self, vitals: Vitals) -> frozenset[str]:
-        found = {f"service {name}" for name in self._failed}
+        found = {f"{kind} {name}" for kind, name in self._failed}
         if self._kernel.count:
             found.add(f"kernel {self._kernel.count}")
         if (vitals.mem or 0) >= MEMORY_TIGHT:
@@ -160,18 +160,16 @@ class HostReporter:
         passed_ms = round(1000 * passed_s)
         return [{**row, "since_ms": row["since_ms"] + passed_ms} for row in self._process_rows]
 
-    async def _read_services(self, names: Sequence[str]) -> list[dict[str, Any]]:
+    async def _read_services(self, names: Sequence[tuple[str, str]]) -> list[dict[str, Any]]:
         """Returns the last lines of these services, as far as this user may read them."""
         found = []
-        for name in names[:SERVICES_MAX]:
-            kind, _, plain = name.rpartition(" ")
-            service = FoundService("container" if kind else "unit", plain)
-            lines = self._host_services.read_log(service, LogQuery(LINES_A_SERVICE))
+        for kind, name in names[:SERVICES_MAX]:
+            lines = self._host_services.read_log(FoundService(kind, name), LogQuery(LINES_A_SERVICE))
             with contextlib.suppress(QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(LOG_TIMEOUT_S), contextlib.aclosing(lines):
                     async for line in lines:
                         text = str(line["line"])[:LINE_MAX_CHARS]
-                        found.append({"at_ms": line["at_ms"], "source": plain, "text": text})
+                        found.append({"at_ms": line["at_ms"], "source": name, "text": text})
         return found
 
     async def close(self) -> None:

@@ -91,7 +91,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     )
     stack.add(host_reporter)
 
-    def set_failed_services(names: Sequence[str]) -> None:
+    def set_failed_services(names: Sequence[tuple[str, str]]) -> None:
         engine.set_failed_services(names)
         host_reporter.set_failed_services(names)
 

@@ -115,6 +115,7 @@ class MemberRows(msgspec.Struct):
             **_machine(member.machine_at(now) if isinstance(member, RemoteNode) else self.machine(member.id)),
             "away": False,
             "reason": None if member.state is State.DEAD else self._reason(member),
+            "causes": None if record.causes is None else [] if gone else [c._asdict() for c in record.causes],
             "deadline_ms": deadline_ms,
             "capacity": _capacity(record),
             "workstation": workstation if supports(record, WORKSTATIONS) else None,
@@ -175,6 +176,7 @@ class MemberRows(msgspec.Struct):
                 since_ms=_ms(silent_s),
                 evidence=None,
                 suspect=False,
+                causes=[],
                 reason=f"unreachable: no message from mesh {member.record.mesh}",
                 **dict.fromkeys(("cpu", "mem", "disk", "failures", "deadline_ms", "vitals_age_ms")),
                 daemons={"running": None, "total": None},
@@ -244,6 +246,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "away": False,
         "workstation": None,
         "level": None,
+        "causes": [],
     }
 
 

@@ -48,6 +48,7 @@ class MissingDaemons:
                 intent="run",
                 wanted=missing.wanted,
                 placed=missing.placed,
+                obstacle=missing.obstacle,
                 absent_nodes=[id_text(node) for node in missing.absent],
                 barred_nodes=[id_text(node) for node in missing.barred],
             )

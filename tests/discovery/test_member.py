@@ -10,7 +10,7 @@ import pytest
 
 from discovery.errors import RemoteError
 from discovery.identity import Identity, verify
-from discovery.lifecycle import State
+from discovery.lifecycle import Cause, CauseCode, State
 from discovery.member import (
     DROPPABLE,
     FIXED,
@@ -61,10 +61,17 @@ def test_a_record_too_long_loses_the_end_of_its_reason_and_then_what_it_keeps() 
     assert truncate_to_fit(record(reason="why", keeps=b"k")) == record(reason="why", keeps=b"k")
 
 
+def test_causes_travel_and_are_the_first_to_go_from_a_full_record() -> None:
+    ill = record(reason="daemon api unhealthy", causes=[Cause(CauseCode.DAEMON_UNHEALTHY, "api")])
+    assert open_record(seal_record(truncate_to_fit(ill), ONE.sign), verify) == ill
+    full = msgspec.structs.replace(ill, causes=[Cause("later", "x" * 900)])
+    assert truncate_to_fit(full) == msgspec.structs.replace(ill, causes=None)
+
+
 def test_every_field_of_a_record_has_its_room_reserved_or_may_be_left_out() -> None:
     """A field that is in none of the lists would take the room of others without a word."""
     limits = {field.name: field.type for field in msgspec.inspect.type_info(Record).fields}  # type: ignore[union-attr]
-    named = FIXED | LONGEST.keys() | set(DROPPABLE) | {"reason"}
+    named = FIXED | LONGEST.keys() | set(DROPPABLE) | {"reason", "causes"}
     assert limits.keys() - named == set(), "say in discovery/member.py: FIXED, LONGEST or DROPPABLE"
     assert named - limits.keys() == set()
     for name, longest in LONGEST.items():

@@ -20,7 +20,7 @@ from tui.cli.common import Scope, say
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.client.nearby_agents import attach_nearby
-from tui.deploy.replica_check import able, busy, handed_on, lost
+from tui.deploy.replica_check import able, handed_on, lost
 from tui.deploy.ssh_login import Ssh
 from tui.keys.known_agents import KnownAgents
 from tui.ops.op_result import OpResult
@@ -191,7 +191,10 @@ class MeshMembership:
                 page = await (await self.client()).node(node)
                 if local := page.get("local"):  # else somebody told the page who doesn't know
                     left = (local.get("drain") or {}).get("left") or []
-                    if not busy(left) and await self._handed_on(node, leaving):
+                    busy = any(
+                        daemon["state"] in ("running", "stopping") for daemon in page.get("daemons") or ()
+                    )
+                    if not busy and await self._handed_on(node, leaving):
                         return ""
         return ", ".join(map(str, left))
 

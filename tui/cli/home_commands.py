@@ -28,13 +28,15 @@ def init(scope: Scope) -> None:
     """
     from agent.mesh.admission.bootstrap import create_mesh
     from agent.process.home.permissions import fix_permissions
+    from discovery.identity import check_mesh
 
     if scope.mesh is None:
         raise Fail(USAGE, "init: the new mesh needs a name; add --mesh NAME")
+    check_mesh(scope.mesh)
     try:
         founding = create_mesh(scope.home, scope.mesh)
     except LocalError as why:
-        raise Fail(USAGE if str(why).startswith("mesh ") else FAILED, str(why)) from why
+        raise Fail(FAILED, str(why)) from why
     home = scope.home
     mended = [str(folder) for folder in fix_permissions(home)]
     for folder in mended:

@@ -77,6 +77,11 @@ ANSWERS: dict[str, Answer] = {
             ),
             "since_ms": "time in this state",
             "reason": "why it is in this state, or which services of its host have failed",
+            "causes": (
+                "the same for scripts: an array of `code` (`daemon_down`, `daemon_unhealthy`, `disk`, `memory`, `cpu`, "
+                "`clock`, `service`, `stopping`, `drained` …) and `detail`, such as the daemon's name; null: an older "
+                "version, or its tags leave no room"
+            ),
             "source": (
                 "how the answering node knows: `self`, `gossip`, `directory` (of another mesh), `spawned`"
             ),

@@ -14,6 +14,7 @@ from agent.core.views.formatting import UNKNOWN, age, countdown, date, moment, n
 from agent.core.views.glyphs import UNICODE
 from agent.core.views.plain_text import table_sentence
 from agent.core.views.safe_text import clean, pad, width
+from discovery.lifecycle import CauseCode
 from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ def row_note(row: Row) -> str:
         notes.append("does not answer; other nodes are checking")
     if row.get("source") == "spawned":
         notes.append("started here; no answer yet")
-    if (reason := clean(row.get("reason"))) and reason != "drained":
+    if (reason := clean(row.get("reason"))) and not _whole(row).has_cause(CauseCode.DRAINED):
         notes.append(reason)
     if row.get("cordoned") and row.get("state") != "draining":
         notes.append(f"cordoned {_planned(row)}".rstrip())

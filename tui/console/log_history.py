@@ -15,6 +15,7 @@ from agent.core.views.logs import END_EVENTS, LogLine, LogSource, item_text, run
 from agent.daemons.log_query import LogQuery, Position, next_position, select_lines
 from agent.mesh.network.call_params import LIMIT_MAX
 from discovery.errors import RemoteError
+from discovery.levels import too_old
 
 WINDOW = 2_000
 """Lines that are held, of all logs together."""
@@ -44,7 +45,7 @@ async def read_lines(client: Any, source: LogSource, query: LogQuery) -> list[di
         async with contextlib.aclosing(client.log(source.node_id, source.daemon, query.params())) as lines:
             found = [item async for item in lines]
         if found and "number" not in found[0]:
-            raise RemoteError("its agent is of an older version, which sends no more than its last lines")
+            raise RemoteError(too_old("its node", to="send more than its last lines"))
         return found
 
     async def events() -> AsyncIterator[dict[str, Any]]:

@@ -17,6 +17,7 @@ from agent.core.views.fleet import NodeRow
 from agent.core.views.glyphs import UNSEEN
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import clean
+from discovery.levels import STAND_INS, supports
 
 LEASE_KINDS = ("gateway", "console")
 """Kinds of nodes that may hold a mesh's lease, in the order in which they take it."""
@@ -50,6 +51,8 @@ class Forecast:
     """Reason and planned end that the nodes will show."""
     summary: str = ""
     """Effect on all targets together; empty for a single one."""
+    side_effects: tuple[str, ...] = ()
+    """The parts of `lines` that are about leases, the work of others and copies."""
 
 
 def forecast(
@@ -80,31 +83,22 @@ def forecast(
     }
     struck = {row.id for row in targets}
     leases: dict[str, str] = {}
+    heirs: list[NodeRow | None] = []
     orphaned: list[str] = []
     for row in targets:
         mesh = known_meshes.get(row.mesh)
         if mesh is not None and not mesh.expired and mesh.publisher_id == row.id and row.present:
             heir = next_holder(view, row.mesh, struck)
             leases[row.id] = _lease(verb, heir)
+            heirs += [heir] if verb in ("kill", "update") else []
             left = any(r.mesh == row.mesh and r.present and r.id not in struck for r in view)
             if verb in ("kill", "update") and heir is None and (left or verb == "update"):
                 orphaned.append(row.mesh)
     under, lost, short = _underheld(targets, holdings) if verb == "kill" else ({}, [], 0)
+    effects = {row.id: _effect(row, verb, daemons.get(row.id), chains) for row in targets}
+    notes = {row.id: (_taken_out(row, verb, now), *under.get(row.id, ())) for row in targets}
     lines = [
-        (
-            row.name,
-            "; ".join(
-                filter(
-                    None,
-                    (
-                        leases.get(row.id),
-                        _effect(row, verb, daemons.get(row.id), chains),
-                        _taken_out(row, verb, now),
-                        *under.get(row.id, ()),
-                    ),
-                )
-            ),
-        )
+        (row.name, "; ".join(filter(None, (leases.get(row.id), effects[row.id], *notes[row.id]))))
         for row in targets
     ]
     lines += [(node, "not in this view: its state is not known") for node in unknown]
@@ -135,22 +129,21 @@ def forecast(
     if count > 1:
         running = {row.id: _running(row, daemons.get(row.id)) for row in targets if _receives(row)}
         summary = "; ".join(
-            filter(None, (_stopping(verb, running), _moving(leases.values()), _short(short)))
-        ) or effect_counts(
-            effect for row, (_, effect) in zip(targets, lines, strict=False) if row.id in running
-        )
+            filter(None, (_stopping(verb, running), _moving(heirs), _short(short)))
+        ) or effect_counts(effects[row.id] for row in targets if row.id in running)
         if deaf := count - len(running):
             gone = f"{deaf} can't be reached: dead, leaving or in an unreachable mesh"
             summary = f"{summary}; {gone}" if summary else gone
     return Forecast(
         title, tuple(lines), tuple(warnings), danger, count > 1 or danger, age, count,
         _reach(targets, known_meshes), summary=summary,
+        side_effects=tuple(text for row in targets for text in (leases.get(row.id), *notes[row.id]) if text),
     )  # fmt: skip
 
 
 def effect_counts(effects: Iterable[str]) -> str:
     """Returns the commonest effects with their number, such as `197 × takes nothing new`."""
-    found = Counter(effect.partition("; ")[0] for effect in effects).most_common()
+    found = Counter(effects).most_common()
     phrases = [f"{times} × {effect}" for effect, times in found[:EFFECTS_MAX]]
     if rest := sum(times for _, times in found[EFFECTS_MAX:]):
         phrases.append(f"{rest} other")
@@ -177,11 +170,10 @@ def _stopping(verb: str, running: Mapping[str, int]) -> str:
     return f"{count} daemon{'s' * (count != 1)} {what}{'s' * (count == 1)} on {nodes} of {len(running)} nodes"
 
 
-def _moving(leases: Iterable[str]) -> str:
+def _moving(heirs: Sequence[NodeRow | None]) -> str:
     """Returns the number of leases that move, and of those that nobody takes."""
-    texts = list(leases)
-    moves = sum(text.endswith("then publishes its mesh") for text in texts)
-    silent = sum(text.startswith("no node publishes") for text in texts)
+    silent = heirs.count(None)
+    moves = len(heirs) - silent
     phrases = [f"{moves} mesh{' gets' if moves == 1 else 'es get'} another publisher"] if moves else []
     phrases += [f"no node publishes {silent} mesh{'es' * (silent != 1)} then"] if silent else []
     return ", ".join(phrases)
@@ -240,7 +232,7 @@ def next_holder(view: Iterable[NodeRow], mesh: str, struck: Collection[str] = ()
         row
         for row in view
         if row.mesh == mesh
-        and (row.kind in LEASE_KINDS or row.data.get("fresh") is not None)
+        and (row.kind in LEASE_KINDS or supports(row.data, STAND_INS))
         and row.present
         and row.state != "updating"
         and row.id not in struck

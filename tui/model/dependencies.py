@@ -79,10 +79,7 @@ def dependent_texts(
         daemons=ran if daemons else {},
         holdings=holdings,
     )
-    sentences = [*effects.warnings]
-    for effect in effects.lines[0][1].split("; ") if row.present else ():
-        if "daemon" not in effect and not effect.startswith("its agent"):
-            sentences.append(effect)
+    sentences = [*effects.warnings, *(effects.side_effects if row.present else ())]
     for name in ran[row.id]:
         others = sorted(
             one.node

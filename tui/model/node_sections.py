@@ -117,11 +117,11 @@ def maintenance(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
 def _stands(head: str, document: Doc, passed_ms: float, cells: int, role: str) -> list[Line]:
     by, reason = clean(document.get("by")), clean(document.get("reason"))
     line: Line = [(f" {head}", role)]
-    due = left_text(document.get("deadline_in_ms"), passed_ms)
-    if due.startswith("in "):
-        line.append((f"  {due.removeprefix('in ')} left until its deadline", "hot"))
-    elif due:
-        line.append((f"  {due.replace('past', 'past its deadline', 1)}", "hot"))
+    due_ms = number(document.get("deadline_in_ms"))
+    if due_ms is not None and due_ms > passed_ms:
+        line.append((f"  {formatting.countdown(due_ms - passed_ms)} left until its deadline", "hot"))
+    elif due_ms is not None:
+        line.append((f"  past its deadline by {formatting.age(passed_ms - due_ms)}", "hot"))
     lines = [line]
     if reason:
         lines += _wrapped(reason, cells)
@@ -285,8 +285,8 @@ def avoided(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
     given = doc.get("avoid_list")
     lines: list[Line] = []
     for entry in _maps(given):
-        left = left_text(entry.get("expires_in_ms"), passed_ms)
-        ends = f"; ends {left}" if left.startswith("in ") else ""
+        left_ms = (number(entry.get("expires_in_ms")) or 0.0) - passed_ms
+        ends = f"; ends in {formatting.countdown(left_ms)}" if left_ms > 0 else ""
         lines += _wrapped(f"{clean(entry.get('peer'))}: {clean(entry.get('reason'))}{ends}", cells)
     return lines + _rest(given)
 

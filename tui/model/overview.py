@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -10,10 +9,11 @@ from agent.core.views.alerts import AlertRow
 from agent.core.views.chains import ChainRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.events import EventRow
-from agent.core.views.fleet import NodeRow, only_busy
+from agent.core.views.fleet import NodeRow
 from agent.core.views.fleet_columns import node_detail
 from agent.core.views.glyphs import RANK, UNSEEN
 from agent.core.views.meshes import MeshRow
+from agent.core.views.node_causes import DAEMON_CODES, ailments, only_busy
 from agent.core.views.safe_text import clean, width
 
 NAMES_MAX = 8
@@ -50,10 +50,17 @@ class Trouble:
     """Duration of each trouble; None if nobody saw it begin."""
     wait: str = ""
     """Time until it is tried again, shown where there is room for it."""
+    brief: str = ""
+    """A few words in place of a whole sentence in `what`."""
 
     def count_new(self, looked_ms: float | None) -> int:
         """Returns the number of troubles that began after the user last looked, `looked_ms` ago."""
         return 0 if looked_ms is None else sum(ms is not None and ms < looked_ms for ms in self.since_ms)
+
+
+def notice(rank: int, view: str, sentence: str, brief: str = "") -> Trouble:
+    """Returns a trouble that is about no row."""
+    return Trouble(rank, "", (), sentence, view=view, brief=brief)
 
 
 def overview(
@@ -64,11 +71,11 @@ def overview(
     daemons: Iterable[DaemonRow] = (),
     chains: Iterable[ChainRow] = (),
     alerts: Iterable[AlertRow] = (),
-    notes: Iterable[tuple[int, str, str]] = (),
+    notes: Iterable[Trouble] = (),
 ) -> list[Trouble]:
-    """Returns all troubles, the worst first. `notes`: (rank, view, sentence) for troubles beyond rows."""
+    """Returns all troubles, the worst first. `notes`: troubles beyond rows."""
     services = list(daemons)
-    found = [Trouble(rank, "", (), sentence, view=view) for rank, view, sentence in notes]
+    found = list(notes)
     found += _nodes(list(rows), now, meshes, services)
     found += _services(services, now)
     found += _copies(chains, now)
@@ -127,10 +134,10 @@ def _ails(row: NodeRow, now: float, is_listed: bool) -> tuple[int, str, str] | N
         return DEGRADED, "degraded", "still out of service"
     if row.state != "degraded":
         return None if row.state in RANK else (DEGRADED, "degraded", row.state or "unknown")
-    parts = [part for part in row.reason.split(", ") if not (is_listed and part.startswith("daemon "))]
-    if row.reason and not parts:
+    causes = [cause for cause in ailments(row.causes) if not (is_listed and cause.code in DAEMON_CODES)]
+    if row.causes and not causes:
         return None
-    return (BUSY, "degraded", "busy") if only_busy(", ".join(parts)) else (DEGRADED, "degraded", "degraded")
+    return (BUSY, "degraded", "busy") if only_busy(causes) else (DEGRADED, "degraded", "degraded")
 
 
 def _began(row: NodeRow, now: float, seen_ms: float) -> float | None:
@@ -201,7 +208,7 @@ def _service(rank: int, role: str, word: str, of: list[DaemonRow], now: float) -
         word = "do not run" if first.wanted is not None else word
     elif first.wanted is not None:
         shown_names, word = (first.name,), f"runs on {first.word} nodes"
-        why = re.sub("^no (other )?node can run it: ", "", why)
+        why = clean(first.data.get("obstacle")) or why
     else:
         on = first.node if len(of) == 1 else f"{len(of)} nodes"
         shown_names = (f"{first.name} on {on}",)
@@ -225,7 +232,7 @@ def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
             kinds.setdefault(kind, []).append(chain)
     found = []
     for (rank, role, word), of in kinds.items():
-        why = of[0].detail(now).partition(": ")[2] if len(of) == 1 else ""
+        why = of[0].repair_text(now) if len(of) == 1 else ""
         names, ids = tuple(chain.name for chain in of), tuple(chain.id for chain in of)
         found.append(Trouble(rank, role, names, word, "files", why, "chains", ids))
     return found

@@ -6,14 +6,15 @@ So a faulty update stops at the first node.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.ops.message import VERBS
 from agent.core.views.formatting import number
+from agent.core.views.node_causes import causes_of
 from agent.core.views.safe_text import clean
+from discovery.lifecycle import Cause, CauseCode
 
 NOT_TRIED = "not_tried"
 MOVED_MS = 5_000
@@ -32,7 +33,7 @@ class NodeHealthBefore:
     name: str
     state: str = ""
     incarnation: int | None = None
-    problems: frozenset[str] = frozenset()
+    problems: frozenset[Cause] = frozenset()
     daemon_pids: Mapping[str, Any] = field(default_factory=dict)
     """Running daemons, each with its process id."""
 
@@ -59,8 +60,7 @@ def health_problem(verb: str, before: NodeHealthBefore, page: Page, sent_ms: flo
     if before.name not in (clean(page.get("told_by")), clean(page.get("answered_by"))):
         return f"is {state}, and does not answer"
     if state == "degraded":
-        new = sorted(_ailments(row) - before.problems)
-        if new:
+        if _ailments(row) - before.problems:
             return f"is degraded: {clean(row.get('reason'))}"
     elif state != "alive" and not (state == before.state == "draining"):
         return f"is {state}"
@@ -114,11 +114,10 @@ def _daemons(page: Page) -> dict[str, Mapping[str, Any]]:
     return {clean(row.get("name")): row for row in rows if isinstance(row, Mapping)}
 
 
-def _ailments(row: Mapping[str, Any]) -> frozenset[str]:
-    """Returns the reasons why a node is degraded, without figures, which differ each time."""
-    if clean(row.get("state")) != "degraded":
-        return frozenset()
-    return frozenset(re.sub(r"[\d.]+", "#", part) for part in re.split(r"[,;] ", clean(row.get("reason"))))
+def _ailments(row: Mapping[str, Any]) -> frozenset[Cause]:
+    """Returns the causes by which a node is degraded, and its failed services."""
+    causes = causes_of(row) if clean(row.get("state")) == "degraded" else ()
+    return frozenset(cause for cause in causes if cause.code != CauseCode.CLOCK)
 
 
 def _map(value: Any) -> Mapping[str, Any]:

@@ -11,7 +11,7 @@ from agent.core.views.glyphs import STATES, UNICODE, Glyphs
 from agent.core.views.meshes import MeshRow, impostor_text
 from agent.core.views.safe_text import clean, elide, width
 from agent.core.views.spans import Line
-from tui.model.overview import EXPIRED, IMPOSTOR, NOTED
+from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, Trouble, notice
 
 NOTICE_MS = 600_000
 """Milliseconds for which an incompatible peer or refused input is shown."""
@@ -20,18 +20,19 @@ REJECT_TEXTS = {
     (
         "forged",
         "unknown_key",
-    ): "packets under another key dropped: another mesh uses this port, or a host has an old key",
-    ("login", "rate", "flood"): "ssh logins refused: Events shows whose",
+    ): ("packets under another key dropped", "another mesh uses this port, or a host has an old key"),
+    ("login", "rate", "flood"): ("ssh logins refused", "Events shows whose"),
     (
         "journal_replaced",
         "records_damaged",
         "record_damaged",
-    ): "damaged records in the journal: see `qd doctor`",
-    ("commit_failed", "append_failed", "result_not_durable"): "writes to disk failed: check the disk",
-    (
-        "second_key",
-    ): "reports of one node id with two keys: was one disk copied from the other? Run `qd rekey`",
-    ("log_dropped",): "lines of the agent's log dropped: its reader is too slow",
+    ): ("damaged records in the journal", "see `qd doctor`"),
+    ("commit_failed", "append_failed", "result_not_durable"): ("writes to disk failed", "check the disk"),
+    ("second_key",): (
+        "reports of one node id with two keys",
+        "was one disk copied from the other? Run `qd rekey`",
+    ),
+    ("log_dropped",): ("lines of the agent's log dropped", "its reader is too slow"),
 }
 """Texts for an agent's counters, by their codes: only those about which a person can do something."""
 TEXTS_MAX = 2
@@ -92,17 +93,19 @@ def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.
 
     `now`: the viewer's clock, by which the meshes age.
     """
-    return [sentence for _, _, sentence in ranked_notices(fleet, wall_ms, update_key, now)]
+    return [each.what for each in ranked_notices(fleet, wall_ms, update_key, now)]
 
 
-def ranked_notices(
-    fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0
-) -> list[tuple[int, str, str]]:
-    """Returns the same notices, each with its rank among all troubles and the view that shows more."""
+def ranked_notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0) -> list[Trouble]:
+    """Returns the same notices as troubles."""
     found = []
     meshes = sorted(fleet.directory.rows.values(), key=lambda m: m.name)
     for mesh in meshes:
-        found += [(IMPOSTOR, "meshes", mark.advice) for mark in mesh.marks(now) if mark.word == "IMPOSTOR"]
+        found += [
+            notice(IMPOSTOR, "meshes", mark.advice, f"another key publishes {mesh.name}")
+            for mark in mesh.marks(now)
+            if mark.word == "IMPOSTOR"
+        ]
     incompatible: dict[str, str] = {}
     impostors: dict[str, None] = {}
     for event in reversed(fleet.events.items):
@@ -115,24 +118,33 @@ def ranked_notices(
             )
         elif event.kind == "mesh.impostor" and event.mesh not in fleet.directory.rows:
             impostors.setdefault(event.mesh or "a mesh")
-    found += [(IMPOSTOR, "events", impostor_text(name)) for name in impostors]
+    found += [
+        notice(IMPOSTOR, "events", impostor_text(name), f"another key publishes {name}") for name in impostors
+    ]
     gone = [mesh for mesh in meshes if mesh.expired]
     if len(gone) > 2:
-        sentence = (
-            f"{len(gone)} meshes expired, their nodes are unreachable: {', '.join(m.name for m in gone)}"
-        )
-        found.append((EXPIRED, "meshes", sentence))
+        brief = f"{len(gone)} meshes expired, their nodes are unreachable"
+        found.append(notice(EXPIRED, "meshes", f"{brief}: {', '.join(m.name for m in gone)}", brief))
     else:
-        found += [(EXPIRED, "meshes", f"{mesh.expiry_text(now)}; its nodes are unreachable") for mesh in gone]
-    found += [(NOTED, "alerts", sentence) for sentence in (*fleet.acked, *fleet.silences)]
-    found += [(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
-    fallen = dict.fromkeys(
-        m.advice for mesh in meshes for m in mesh.marks(now) if m.word == mesh.backbone_problem
-    )
-    found += [(NOTED, "meshes", sentence) for sentence in fallen]
+        found += [
+            notice(
+                EXPIRED,
+                "meshes",
+                f"{mesh.expiry_text(now)}; its nodes are unreachable",
+                f"mesh {mesh.name} expired",
+            )
+            for mesh in gone
+        ]
+    found += [notice(NOTED, "alerts", sentence, "an acked alert") for sentence in fleet.acked]
+    found += [notice(NOTED, "alerts", sentence, "a silence") for sentence in fleet.silences]
+    found += [notice(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
+    fallen = {m.advice: m.word for mesh in meshes for m in mesh.marks(now) if m.word == mesh.backbone_problem}
+    found += [notice(NOTED, "meshes", sentence, word) for sentence, word in fallen.items()]
     for where, sentence in incompatible.items():
-        found.append((NOTED, "events", f"incompatible node {where} {sentence}: update the older one"))
-    return found + [(NOTED, "", sentence) for sentence in _of_nodes(fleet, update_key, now, not incompatible)]
+        brief = f"incompatible node {where}"
+        found.append(notice(NOTED, "events", f"{brief} {sentence}: update the older one", brief))
+    of_nodes = _of_nodes(fleet, update_key, now, not incompatible)
+    return found + [notice(NOTED, "", f"{what}: {advice}", what) for what, advice in of_nodes]
 
 
 def unconfirmed_texts(changes: Sequence[Mapping[str, Any]], now: float) -> list[str]:
@@ -151,25 +163,25 @@ def unconfirmed_texts(changes: Sequence[Mapping[str, Any]], now: float) -> list[
     return texts
 
 
-def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[str]:
-    """Returns notices about troubles that several nodes share, and about the attached agent's counters."""
+def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[tuple[str, str]]:
+    """Returns (trouble, advice) for troubles that several nodes share, and for the attached agent's counters."""
     found = []
     rows = fleet.rows.values()
     marked = sum(row.data.get("incompatible") is True for row in rows)
     if marked and unnamed:
-        found.append(f"{marked} incompatible node{'s' * (marked != 1)}: update the older ones")
+        found.append((f"{marked} incompatible node{'s' * (marked != 1)}", "update the older ones"))
     off: dict[str, list[str]] = {}
     for row in rows:
         if skew := row.clock_trouble:
             off.setdefault(skew, []).append(row.name)
     for skew, names in off.items():
         who = ", ".join(sorted(names)) if len(names) <= NODES_MAX else f"{len(names)} nodes"
-        found.append(f"{who}: {skew}: check time synchronisation")
+        found.append((f"{who}: {skew}", "check time synchronisation"))
     stale = sum(row.data.get("fresh") is False and row.present for row in rows)
     if stale:
         nodes, which = ("1 node runs", "it") if stale == 1 else (f"{stale} nodes run", "them")
         found.append(
-            f"{nodes} an older version than installed: :fleet stale shows {which}, {update_key} updates"
+            (f"{nodes} an older version than installed", f":fleet stale shows {which}, {update_key} updates")
         )
     if fleet.counted_at is None or (now - fleet.counted_at) * 1000 <= NOTICE_MS:
         found += reject_text(fleet.counters)
@@ -182,11 +194,11 @@ def silence_text(fleet: Fleet, now: float) -> str:
     return "no data yet" if quiet is None else f"data shown is {formatting.age(quiet)} old"
 
 
-def reject_text(counters: Mapping[str, int]) -> list[str]:
-    """Returns `9 packets under another key dropped: …` for the highest counters."""
+def reject_text(counters: Mapping[str, int]) -> list[tuple[str, str]]:
+    """Returns `9 packets under another key dropped` and an explanation, for the highest counters."""
     found = [
         (sum(counters.get(code, 0) for code in codes), description)
         for codes, description in REJECT_TEXTS.items()
     ]
     counted = sorted((item for item in found if item[0] > 0), key=lambda item: -item[0])
-    return [f"{count} {description}" for count, description in counted[:TEXTS_MAX]]
+    return [(f"{count} {what}", why) for count, (what, why) in counted[:TEXTS_MAX]]

@@ -44,7 +44,7 @@ def trouble_sentence(trouble: Trouble, cells: int, ellipsis: str = "…") -> Lin
 def trouble_words(trouble: Trouble) -> str:
     """Returns a trouble in a few words, for the last line."""
     if not trouble.names:
-        return trouble.what.partition(": ")[0]
+        return trouble.brief or trouble.what
     who = trouble.names[0] if len(trouble.names) == 1 else f"{len(trouble.names)} {trouble.noun}"
     return f"{who} {trouble.what}"
 

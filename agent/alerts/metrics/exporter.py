@@ -126,10 +126,11 @@ class Exporter:
 
     async def _fleet_page(self, accepted: str) -> tuple[str, bytes]:
         await self._table.refresh_vitals()
-        daemons = [*self._local_node.daemons(), *await self._daemons_of_others()]
+        of_others, unlisted = await self._daemons_of_others()
+        daemons = [*self._local_node.daemons(), *of_others]
         missing = [row for row in self._missing_daemons.rows() if row.get("wanted")]
         rows = self._node_rows()
-        found = build_samples(self._context.mesh, rows, daemons, missing, self._firing())
+        found = build_samples(self._context.mesh, rows, daemons, missing, self._firing(), unlisted)
         return (
             await asyncio.to_thread(render_page, found, accepted)
             if len(rows) > NODES_ON_LOOP_MAX
@@ -153,10 +154,12 @@ class Exporter:
             if r["mesh"] == self._context.mesh and r["source"] != "spawned"
         ]
 
-    async def _daemons_of_others(self) -> list[Row]:
-        """Daemons of other nodes. Only nodes that have any, by gossip, are asked."""
+    async def _daemons_of_others(self) -> tuple[list[Row], set[str]]:
+        """Daemons of other nodes, and the names of nodes whose daemons are missing. Only nodes that have any, by
+        gossip, are asked."""
         hosts = [m for m in self._fanout.live_members() if m.vitals is not None and m.vitals.daemons_total]
         if len(hosts) > NODES_ASKED_MAX:
-            return []
+            return [], {member.record.name for member in hosts}
         answers = await self._fanout.ask(hosts, "own_daemons", {})
-        return [{**row, "node_id": id_text(member.id)} for member, row in answers.rows()]
+        rows = [{**row, "node_id": id_text(member.id)} for member, row in answers.rows()]
+        return rows, set(answers.missing.names)

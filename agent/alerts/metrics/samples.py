@@ -6,7 +6,7 @@ mesh.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from discovery.lifecycle import State
@@ -27,6 +27,7 @@ _RESTARTS_OF_0_2_0 = (
     "The same as quarterdeck_service_crash_restarts_total, under the name that version 0.2.0 gave it."
 )
 _MISSING = "Instances of the service that the spec wants and no node runs."
+_UNKNOWN = "1 if the services of the node are missing on this page: it didn't answer, or wasn't asked."
 _FIRING = "Alerts that are firing for it."
 
 
@@ -90,15 +91,19 @@ def build_samples(
     daemons: Iterable[Row],
     missing_daemons: Iterable[Row] = (),
     firing: Mapping[str | None, int] = NO_ALERTS,
+    unlisted: Container[str] = (),
 ) -> list[Sample]:
     """Builds all metrics of a mesh.
 
     `nodes` and `daemons` are rows as in `qd nodes` and `qd daemons`. `missing_daemons` lists daemons that should run but
-    have no node. `firing` counts the firing alerts by node name, with None for alerts about no node. If a present and a
-    departed node have the same labels, only the present one is shown.
+    have no node. `firing` counts the firing alerts by node name, with None for alerts about no node. `unlisted` has
+    the names of nodes whose daemons are not known. If a present and a departed node have the same labels,
+    only the present one is shown.
     """
     samples = _SampleSet()
     labels: dict[Any, tuple[str, ...]] = {}
+    listed = list(daemons)
+    cut = {row.get("node_id") for row in listed[SERVICES_MAX:]}
     for row in sorted(nodes, key=_is_gone):
         label_values = labels[row.get("id")] = tuple(
             _label_value(row.get(key)) for key in ("mesh", "name", "host", "kind")
@@ -106,9 +111,11 @@ def build_samples(
         for name, text, value_of in _NODE_METRICS:
             samples.add(name, text, NODE_LABELS, label_values, value_of(row))
         samples.add("alerts_firing", _FIRING, NODE_LABELS, label_values, firing.get(label_values[1], 0))
+        is_unknown = label_values[1] in unlisted or row.get("id") in cut
+        samples.add("node_services_unknown", _UNKNOWN, NODE_LABELS, label_values, is_unknown)
     if None in firing:
         samples.add("alerts_firing", _FIRING, NODE_LABELS, (mesh, "", "", ""), firing[None])
-    for row in list(daemons)[:SERVICES_MAX]:
+    for row in listed[:SERVICES_MAX]:
         if (node_labels := labels.get(row.get("node_id"))) is not None:
             service, restarts = (*node_labels, _label_value(row.get("name"))), row.get("restarts")
             samples.add("service_up", _UP, SERVICE_LABELS, service, row.get("state") == "running")

@@ -20,6 +20,7 @@ from agent.core.reconciler.inputs import (
     DiskFreed,
     Id,
 )
+from discovery.lifecycle import CauseCode
 
 if TYPE_CHECKING:
     from agent.core.reconciler.node_lifecycle import Transition
@@ -94,14 +95,14 @@ class Daemon:
         self.reset_backoff()
         self.restarts, self.crashed_last = 0, False
 
-    def degraded_reason(self, now_ms: int, config: EngineConfig) -> str | None:
-        """Returns the reason why this daemon makes its node Degraded, or None. A crash loop can end while its backoff lasts:
+    def degraded_reason(self, now_ms: int, config: EngineConfig) -> CauseCode | None:
+        """Returns why this daemon makes its node Degraded, or None. A crash loop can end while its backoff lasts:
         somebody may have started the daemon on its host."""
         runs_ms = now_ms - self.started_ms if self.running and self.started_ms is not None else 0
         if self.backoff.looping and runs_ms < config.loop_over_ms:
-            return "crash-looping"
+            return CauseCode.DAEMON_DOWN
         if self.running and self.health is DaemonHealth.UNHEALTHY:
-            return "unhealthy"
+            return CauseCode.DAEMON_UNHEALTHY
         return None
 
 

@@ -394,7 +394,7 @@ def decode_line(line: bytes | str) -> Event:
         except msgspec.DecodeError:
             event = msgspec.convert(json.loads(line), Event)
     except (ValueError, RecursionError) as why:
-        raise LocalError(f"not an event: {why}") from why
+        raise LocalError(str(why)) from why
     if isinstance(event, DaemonLifecycle) and event.signal == "health" and event.health is None:
-        raise LocalError("not an event: the signal `health` needs a `health`")
+        raise LocalError("the signal `health` needs a `health`")
     return event

@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.core.reconciler.tuning import EngineConfig
+from discovery.lifecycle import Cause, CauseCode
 
 
 class Hysteresis(msgspec.Struct):
@@ -69,24 +70,24 @@ class NodeHealthMonitor(msgspec.Struct):
         self.late = False
         return recovered
 
-    def causes(self, config: EngineConfig) -> list[str]:
-        """Returns the reasons for Degraded, in words, the gravest first; empty if there are none."""
+    def causes(self, config: EngineConfig) -> dict[Cause, str]:
+        """Returns the causes of Degraded, each with its words, the gravest first; empty if there are none."""
         seconds = _seconds(config)
-        causes = [self.problem] if self.problem else []
+        causes = {CauseCode.OTHER: self.problem} if self.problem else {}
         if self.disk.on and self.disk_permille is not None:
             used = f"{self.disk_permille // 10} %"
             budget = config.disk_budget_permille
             over = self.disk_permille > budget
-            causes.append(
+            causes[CauseCode.DISK] = (
                 f"disk {used} full" if over else f"disk was over {_percent(budget)} % full, now {used}"
             )
         if self.mem.on:
-            causes.append(f"memory over {_percent(config.mem_budget_permille)} % for {seconds}")
+            causes[CauseCode.MEMORY] = f"memory over {_percent(config.mem_budget_permille)} % for {seconds}"
         if self.loop.on:
-            causes.append(f"loop late by {config.late_tick_ms} ms or more for {seconds}")
+            causes[CauseCode.LOOP] = f"loop late by {config.late_tick_ms} ms or more for {seconds}"
         if self.cpu.on:
-            causes.append(f"cpu over {_percent(config.cpu_budget_permille)} % for {seconds}")
-        return causes
+            causes[CauseCode.CPU] = f"cpu over {_percent(config.cpu_budget_permille)} % for {seconds}"
+        return {Cause(code): words for code, words in causes.items()}
 
 
 def _seconds(config: EngineConfig) -> str:

@@ -7,6 +7,8 @@ restores the state that the update interrupted. `lifecycle.may_move` decides if 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from agent.core.reconciler.inputs import AdminOp, Leaving, Started, Stopping, UpdateFailed, UpdateStarted
@@ -14,7 +16,7 @@ from agent.core.reconciler.maintenance import DRAINING, EXITED_FROM, Maintenance
 from agent.core.reconciler.maintenance_state import MaintenanceState
 from agent.core.reconciler.tuning import EngineConfig
 from discovery.errors import Refused
-from discovery.lifecycle import State, may_move
+from discovery.lifecycle import Cause, State, may_move
 
 
 class Transition(msgspec.Struct, frozen=True):
@@ -62,6 +64,8 @@ class NodeLifecycle(msgspec.Struct):
     update: Update | None = None
     stopping: Stopping | None = None
     leaving: Leaving | None = None
+    after_failed_update: bool = False
+    """True if a failed update led to this state; its reason then stays."""
 
     @property
     def cordoned(self) -> bool:
@@ -98,7 +102,7 @@ class NodeLifecycle(msgspec.Struct):
 
     def update_state(
         self,
-        causes: list[str],
+        causes: Mapping[Cause, str],
         now_ms: int,
         reason: str = "",
         by: str | None = None,
@@ -106,11 +110,11 @@ class NodeLifecycle(msgspec.Struct):
     ) -> Transition | None:
         """Moves to the state that follows from the facts; returns the transition, or None if the state stays.
 
-        `causes`: the reasons for Degraded. `reason`: the event that led here; if empty, the new state explains itself."""
+        `causes`: those of Degraded. `reason`: the event that led here; if empty, the new state explains itself."""
         new = self.target_state(bool(causes))
         if new is self.state:
             if new is State.DEGRADED:
-                self.reason = _join_words(causes)
+                self.reason = ", ".join(causes.values())
             return None
         if not may_move(self.state, new):
             return None
@@ -118,9 +122,10 @@ class NodeLifecycle(msgspec.Struct):
             order = self.stopping or self.drain or self.maintenance
             reason, by, op_id = self.draining_reason(), order.by, order.op_id
         elif new is State.DEGRADED and self.state is not State.UPDATING:
-            reason = _join_words(causes)
+            reason = ", ".join(causes.values())
         move = Transition(now_ms, self.state, new, reason, by, op_id)
         self.state, self.since_ms, self.reason, self.by, self.op_id = new, now_ms, reason, by, op_id
+        self.after_failed_update = False
         return move
 
     def draining_reason(self) -> str:
@@ -135,7 +140,7 @@ class NodeLifecycle(msgspec.Struct):
 
     def update_reason(self) -> None:
         """Updates the reason if the node stays Draining."""
-        if self.state is State.DRAINING and not self.reason.startswith("update failed"):
+        if self.state is State.DRAINING and not self.after_failed_update:
             self.reason = self.draining_reason()
 
     def apply_admin_op(self, op: AdminOp, now_ms: int, config: EngineConfig) -> str:
@@ -155,12 +160,16 @@ class NodeLifecycle(msgspec.Struct):
         """Starts an update that `refusal` accepted."""
         self.update = Update(now_ms + event.deadline_ms, event.by, event.op_id)
 
-    def update_failed(self, event: UpdateFailed, causes: list[str], now_ms: int) -> Transition | None:
+    def update_failed(
+        self, event: UpdateFailed, causes: Mapping[Cause, str], now_ms: int
+    ) -> Transition | None:
         """Ends a failed update: restores the state before it, with the reason of the failure."""
         update, self.update = self.update, None
         if update is None:
             return None
-        return self.update_state(causes, now_ms, f"update failed: {event.reason}", update.by, update.op_id)
+        move = self.update_state(causes, now_ms, f"update failed: {event.reason}", update.by, update.op_id)
+        self.after_failed_update = move is not None
+        return move
 
 
 def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceState.ACTIVE) -> Refused | None:
@@ -178,7 +187,3 @@ def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceSt
         words = maintenance.value.replace("_", " ")
         return Refused("not_in_maintenance", f"it is not in maintenance: its status is {words}")
     return None
-
-
-def _join_words(causes: list[str]) -> str:
-    return ", ".join(causes)

@@ -116,7 +116,7 @@ def _read_event(number: int, line: bytes) -> Event:
     try:
         return decode_line(line)
     except LocalError as why:
-        raise BadLine(number, f"{envelope.event}: {str(why).removeprefix('not an event: ')}") from why
+        raise BadLine(number, f"{envelope.event}: {why}") from why
 
 
 def _converted(line: bytes, decoder: msgspec.json.Decoder[Any], kind: type[Any]) -> Any:

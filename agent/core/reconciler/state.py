@@ -24,9 +24,11 @@ from agent.core.reconciler.node_lifecycle import NodeLifecycle
 from agent.core.reconciler.peer_state import DEFAULT_MIRROR, AvoidEntry, Mirror, PeerHealth, Rtt
 from agent.core.reconciler.replica_state import Chain
 from agent.core.reconciler.tuning import EngineConfig
+from discovery.lifecycle import Cause, CauseCode
 
 CONTROLS_KEPT = 64
 EQUAL_FAILURES_KEPT = 5
+DAEMON_WORDS = {CauseCode.DAEMON_DOWN: "crash-looping", CauseCode.DAEMON_UNHEALTHY: "unhealthy"}
 MAX_NAMED = 3
 """Maximum of daemons, chains or artifacts that are named in a text."""
 
@@ -145,8 +147,8 @@ class EngineState:
         self.backpressure = False
 
         self.daemons: dict[Id, Daemon] = {}
-        self.unhealthy_daemons: dict[Id, str] = {}
-        """Daemons that make this node Degraded, with the reason."""
+        self.unhealthy_daemons: dict[Id, CauseCode] = {}
+        """Daemons that make this node Degraded, with the cause."""
 
         self.rtt: dict[Id, Rtt] = {}
         self.health: dict[Id, PeerHealth] = {}
@@ -197,13 +199,15 @@ class EngineState:
         return life.stopping is not None or life.drain is not None or life.maintenance.draining
 
     @property
-    def causes(self) -> list[str]:
-        """Reasons why this node is Degraded, the gravest first, because the text may be cut off at the end."""
-        reasons = sorted(f"daemon {key} {why}" for key, why in self.unhealthy_daemons.items())
-        causes = reasons[:MAX_NAMED]
-        if len(reasons) > MAX_NAMED:
-            causes.append(f"{len(reasons) - MAX_NAMED} more daemons in trouble")
-        return causes + self.own_health.causes(self.config)
+    def causes(self) -> dict[Cause, str]:
+        """Causes of Degraded, each with its words, the gravest first, because the text may be cut off at the end."""
+        causes = {
+            Cause(code, str(key)): f"daemon {key} {DAEMON_WORDS[code]}"
+            for key, code in sorted(self.unhealthy_daemons.items(), key=lambda item: str(item[0]))[:MAX_NAMED]
+        }
+        if more := len(self.unhealthy_daemons) - len(causes):
+            causes[Cause(CauseCode.MORE_DAEMONS)] = f"{more} more daemons in trouble"
+        return causes | self.own_health.causes(self.config)
 
     def remaining_work(self) -> list[str]:
         """Returns the daemons, chains and stored files that keep this node from being empty, in words."""

@@ -236,8 +236,7 @@ def _read_one(option: Option, value: Any, where: str) -> Any:
     try:
         return option.read(value)
     except ValueError as why:
-        reason, _, cure = str(why).partition("; ")
-        raise LocalError(f"{where} {_shown(value)}: {reason}" + (f"; {cure}" if cure else "")) from why
+        raise LocalError(f"{where} {_shown(value)}: {why}") from why
     except LocalError as why:
         raise LocalError(f"{where}: {why}") from why
 

@@ -37,11 +37,15 @@ class Unschedulable(msgspec.Struct, frozen=True):
     daemon: str
     wanted: int
     placed: int
-    reason: str
+    obstacle: str
     absent: tuple[int, ...] = ()
     """Ids of the matching nodes that are dead or have left."""
     barred: tuple[int, ...] = ()
     """Ids of the nodes that the reason names."""
+
+    @property
+    def reason(self) -> str:
+        return f"{'no other node' if self.placed else 'no node'} can run it: {self.obstacle}"
 
 
 def unschedulable(spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> list[Unschedulable]:
@@ -58,12 +62,9 @@ def unschedulable(spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> li
             wanted = max(1, sum(not node.gone for node in matching))
         if placed < wanted:
             why = room.get(daemon.name) or _reason(daemon, matching) + _left_out(selector, matching, view)
-            who = "no other node" if placed else "no node"
             absent = tuple(node.id for node in matching if node.absent)
             barred = tuple(node.id for node in _barred(matching))
-            found.append(
-                Unschedulable(daemon.name, wanted, placed, f"{who} can run it: {why}", absent, barred)
-            )
+            found.append(Unschedulable(daemon.name, wanted, placed, why, absent, barred))
     return found
 
 

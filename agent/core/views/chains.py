@@ -111,6 +111,14 @@ class ChainRow:
         """Returns each copy under way with its progress; empty if there is none."""
         return ", ".join(pull.text for pull in self.pulls)
 
+    def repair_text(self, now: float) -> str:
+        """Returns what is done about its missing copies, or what holds that back."""
+        coming, left = self.pulls_text(), self.left_ms(now)
+        again = f"made again in {formatting.countdown(left)}" if left else "about to be made again"
+        soon = again if self.held else "no copy is being made"
+        how = f"being copied to {coming}" if coming else clean(self.data.get("held_back")) or soon
+        return "; ".join(filter(None, (how, self.uncounted_text)))
+
     def detail(self, now: float) -> str:
         """Returns the line below a chain with too few or too many replicas; empty if the number is right."""
         coming, left = self.pulls_text(), self.left_ms(now)
@@ -119,11 +127,7 @@ class ChainRow:
         )
         if self.missing:
             lack = f"{self.missing} more wanted" if self.held else "no node has a copy"
-            back = clean(self.data.get("held_back"))
-            again = f"made again in {formatting.countdown(left)}" if left else "about to be made again"
-            soon = again if self.held else "no copy is being made"
-            how = f"being copied to {coming}" if coming else back or soon
-            return "; ".join(part for part in (f"{lack}: {how}", self.uncounted_text) if part)
+            return f"{lack}: {self.repair_text(now)}"
         if self.surplus:
             return ", ".join(part for part in (f"{self.surplus} more than wanted", waits) if part)
         return f"being copied to {coming}" if coming else ""

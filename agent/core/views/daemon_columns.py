@@ -46,8 +46,8 @@ def _health(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _next(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    text = daemon.restart_text(context.now).removeprefix("in ")
-    return [(text, "hot")] if text else []
+    left = daemon.left_ms(context.now)
+    return [] if left is None else [(formatting.countdown(left) if left > 0 else "now", "hot")]
 
 
 def _restarts(daemon: DaemonRow, context: CellContext, cells: int) -> Line:

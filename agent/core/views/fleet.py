@@ -12,12 +12,13 @@ from typing import Any
 
 import msgspec
 
-from agent.core.reconciler.maintenance_state import BUSY
 from agent.core.views.events import EventRow, RecentEvents
 from agent.core.views.formatting import age, countdown, minute, number
 from agent.core.views.glyphs import RANK, UNICODE, UNSEEN
 from agent.core.views.meshes import Meshes, MeshRow
+from agent.core.views.node_causes import causes_of, only_busy
 from agent.core.views.safe_text import clean
+from discovery.lifecycle import CauseCode
 
 Doc = Mapping[str, Any]
 HISTORY_SAMPLES = 60
@@ -32,6 +33,7 @@ _SELDOM_NEW = (
     "kind",
     "state",
     "reason",
+    "causes",
     "maintenance",
     "expired",
     "away",
@@ -48,6 +50,7 @@ class NodeRow:
         "_seldom_changed",
         "away",
         "began",
+        "causes",
         "data",
         "expired",
         "history",
@@ -105,13 +108,14 @@ class NodeRow:
         """Maintenance state; empty if active or unknown."""
         self.period_ms = number(data.get("period_ms")) or DEFAULT_PERIOD_MS
         """Milliseconds after which a newer row is expected."""
+        self.causes = causes_of(data) if data.get("reason") else ()
         state = UNSEEN if self.expired else clean(data.get("state")) or UNSEEN
         if state != self.state:
             self.state, self.began = state, None
         self.rank: float = RANK.get(self.state, 0)
         if (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
             self.rank = min(self.rank, RANK["degraded"])
-        elif self.state == "degraded" and only_busy(self.text("reason")):
+        elif self.state == "degraded" and only_busy(self.causes):
             self.rank += 0.5
         elif self.away:
             self.rank = RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
@@ -175,8 +179,16 @@ class NodeRow:
         """State as people read it: `drained` for a draining node that has nothing left to stop."""
         if self.away and self.state == "leaving":
             return "left"
-        done = self.maintenance == "maintenance" or self.reason == "drained"
-        return "drained" if self.state == "draining" and done else self.state
+        if self.state != "draining":
+            return self.state
+        return (
+            "drained"
+            if self.maintenance == "maintenance" or self.has_cause(CauseCode.DRAINED)
+            else self.state
+        )
+
+    def has_cause(self, code: CauseCode) -> bool:
+        return any(cause.code == code for cause in self.causes)
 
     @property
     def is_remote(self) -> bool:
@@ -228,10 +240,9 @@ class NodeRow:
     @property
     def clock_trouble(self) -> str:
         """Returns `clock 1h ahead of the others` if its clock is wrong; empty if not."""
-        reason = self.data.get("reason")
-        if not isinstance(reason, str) or "clock " not in reason or not self.present:
+        if not self.causes or not self.present:
             return ""
-        return next((part for part in clean(reason).split("; ") if part.startswith("clock ")), "")
+        return next((cause.detail for cause in self.causes if cause.code == CauseCode.CLOCK), "")
 
     @property
     def runs_old_code(self) -> bool:
@@ -306,11 +317,6 @@ def _sample_of(value: object) -> int | None:
     """Reads a sample that is no plain integer. Nearly all are, and a full frame of a large fleet has 300,000."""
     known = number(value)
     return None if known is None else int(known)
-
-
-def only_busy(reason: str) -> bool:
-    """Returns True if a node is degraded only because it has much to do."""
-    return bool(reason) and all(part.startswith(BUSY) for part in reason.split(", "))
 
 
 _MARKING = frozenset({"incompatible", "suspect", "cordoned", "workstation"})

@@ -22,6 +22,7 @@ from agent.mesh.network.call_params import mapping, text_of
 from agent.mesh.network.router import Router
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.levels import too_old
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -205,8 +206,9 @@ class SnapshotCopies:
             answer, _ = await self._router.call(member, "offer_snapshot", params, FETCH_TIMEOUT_S)
             newest = SnapshotVersion.decode(mapping(answer).get("newest"))
         except QuarterdeckError as why:
-            is_old = isinstance(why, Refused) and why.code == "unknown_method"
-            return f"{member.record.name}: {'has an older version; upgrade it' if is_old else why}"
+            if isinstance(why, Refused) and why.code == "unknown_method":
+                return too_old(member.record.name, to="keep snapshots")
+            return f"{member.record.name}: {why}"
         if version.replaced_by(newest):
             self.replaced.publish(name, member.id)
         else:

@@ -33,8 +33,8 @@ ANSWER_TIMEOUT_S = 0.5
 class FailedServices:
     """Failed units and containers of one host.
 
-    `is_reporter()` is False while another node of the mesh reports this host. `on_change(names)` is called when others
-    have failed than before.
+    `is_reporter()` is False while another node of the mesh reports this host. `on_change` gets their kinds and names when
+    others have failed than before.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class FailedServices:
         host_services: HostServices,
         *,
         is_reporter: Callable[[], bool],
-        on_change: Callable[[Sequence[str]], None],
+        on_change: Callable[[Sequence[tuple[str, str]]], None],
     ) -> None:
         self._host_services = host_services
         self.is_reporter = is_reporter
@@ -108,7 +108,7 @@ class FailedServices:
                 "from_replica": None,
             }
         if before.keys() != self._failed.keys():
-            self._on_change([name if kind == "unit" else f"{kind} {name}" for kind, name in self._failed])
+            self._on_change(list(self._failed))
 
 
 def _containers_changed_ns() -> int | None:

@@ -13,6 +13,7 @@ import msgspec
 from agent.core.ops.message import Service as ServiceArgs
 from agent.core.spec.unit_names import possible_names
 from agent.daemons.log_query import LogQuery, select_lines
+from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
 from agent.host.services.process_table import (
     Process,
@@ -77,6 +78,7 @@ class HostServices:
         self._node_fields = {**who, **host}
         self._node = str(who["node"])
         self._daemons = daemons
+        self._stopped_by = stopped_by
         self._adopted = adopted
         self._units = SystemdServices(lambda: self._adopted_names("unit"))
         self._containers = Containers(
@@ -92,7 +94,7 @@ class HostServices:
         (units, unit_notes), (containers, ids, more_notes, _), scan = await asyncio.gather(
             self._units.rows(every), self._containers.rows(), self._processes.sample()
         )
-        daemons = [_daemon_service(row) for row in self._daemons()]
+        daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         reasons = {daemon.name: daemon.reason for daemon in daemons}
         adopted = [
             msgspec.structs.replace(row, reason=row.reason or reasons.get(row.wanted_as or ""))
@@ -111,7 +113,7 @@ class HostServices:
     async def processes(self, by: str, limit: int) -> HostRows:
         """Lists the processes that use most CPU time or memory."""
         scan, (_, ids, notes, _) = await asyncio.gather(self._processes.sample(), self._containers.rows())
-        owners = ProcessOwners(scan, ids, [_daemon_service(row) for row in self._daemons()])
+        owners = ProcessOwners(scan, ids, [_daemon_service(row, self._stopped_by) for row in self._daemons()])
 
         def weight(process: Process) -> tuple[float, float]:
             cpu, memory = scan.cpu.get(process.pid, 0.0), process.private + process.shared
@@ -235,7 +237,7 @@ def own_unit() -> str | None:
     return None if unit is None else unit.rpartition("/")[2]
 
 
-def _daemon_service(row: Mapping[str, Any]) -> Service:
+def _daemon_service(row: Mapping[str, Any], stopped_by: Callable[[str], str | None]) -> Service:
     """Converts a row of `qd daemons` to a `Service`."""
     state = str(row.get("state"))
     hold_reason = row.get("held_back")
@@ -247,7 +249,7 @@ def _daemon_service(row: Mapping[str, Any]) -> Service:
         since_ms=row.get("age_ms"),
         pid=row.get("pid"),
         restarts=row.get("restarts"),
-        enabled=row.get("intent") == "run" and not str(hold_reason or "").startswith("stopped"),
+        enabled=row.get("intent") == "run" and hold_reason != STOPPED_ON_HOST and not stopped_by(row["name"]),
         health=row.get("health"),
     )
 

@@ -290,11 +290,11 @@ class NodeBackbone:
         what = f"NATS credentials {path}"
         if not path.exists():
             raise LocalError(f"{what}: missing; name another file with --nats-credentials")
+        text = read_private(path, "NATS credentials").decode("ascii", "replace")
         try:
-            return parse_login(read_private(path, "NATS credentials").decode("ascii", "replace"))
+            return parse_login(text)
         except LocalError as why:
-            text = str(why)
-            raise LocalError(text if text.startswith(what) else f"{what}: {text}") from why
+            raise LocalError(f"{what}: {why}") from why
 
     def _on_summary(self, signed: SignedSummary, age_s: float) -> None:
         self._federation.receive_summary(signed, age_s, None)

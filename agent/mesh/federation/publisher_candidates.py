@@ -16,6 +16,7 @@ from agent.core.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.router import relays_among
 from agent.process.shutdown import Shutdown
+from discovery import levels
 from discovery.lease_claim import STAND_INS, TIERS
 from discovery.lifecycle import State
 from discovery.member import Member
@@ -100,13 +101,12 @@ class PublisherCandidates:
         return {member.id: member.record.kind for member in candidates}
 
     def _may_hold(self, member: Member) -> bool:
-        """Returns True if this member may hold the lease. A plain node must say in its record whether its code is
-        fresh: older builds don't, and can't stand in."""
+        """Returns True if this member may hold the lease."""
         if not member.present or member.state is State.UPDATING:
             return False
         if member is self._swim.local:
             return not self._shutdown.stopping and self._federation.identity is not None
-        return member.record.kind in TIERS or member.record.fresh is not None
+        return member.record.kind in TIERS or levels.supports(member.record, levels.STAND_INS)
 
     def set_publishing(self, mine: bool) -> None:
         """Starts or stops following the other meshes, when a stand-in gets or loses the lease."""

@@ -19,6 +19,7 @@ from agent.core.spec import compat
 from agent.core.spec.alert_rules import check_mesh, for_ms, needs_of, reminder_ms
 from agent.core.spec.parser import read_spec
 from agent.core.views.alerts import AlertRow
+from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
 from agent.core.views.locator import compile_filter
@@ -163,6 +164,39 @@ def test_alert_on_a_figure_contains_the_figure() -> None:
     assert speaks.make_match(row, 0.0).text == "web-1: disk 94%"
 
 
+API_ILL = [{"code": "daemon_unhealthy", "detail": "api"}]
+
+
+@pytest.mark.parametrize(
+    ("when", "given", "folded"),
+    [
+        ("fleet state:degraded", {"causes": API_ILL}, True),
+        ("fleet state:degraded", {"causes": [*API_ILL, {"code": "service"}]}, True),
+        ("fleet state:degraded", {"reason": "daemon api unhealthy"}, True),  # a node of 0.3.0
+        ("fleet state:degraded", {"causes": [*API_ILL, {"code": "disk"}]}, False),
+        ("fleet state:degraded", {"reason": "daemon api unhealthy", "causes": [{"code": "later"}]}, False),
+        ("fleet disk>90", {"causes": API_ILL}, False),
+        ("fleet state:degraded disk>90", {"causes": API_ILL}, False),
+        ("fleet stale", {"causes": API_ILL, "fresh": False}, False),
+        ("daemons errors>5", {}, False),
+    ],
+)
+def test_only_an_alert_with_the_same_cause_is_folded_into_that_of_a_daemon(
+    when: str, given: dict[str, object], folded: bool
+) -> None:
+    node = {"id": "n1", "name": "web-1", "mesh": "alpha", "state": "degraded", "disk": 0.95, "reason": "any"}
+    api = {"name": "api", "node": "web-1", "node_id": "n1", "state": "running", "health": "unhealthy"}
+    daemon = DaemonRow({**api, "errors_per_min": 9}, 0.0)
+    row = NodeRow(node | given, 0.0) if given else daemon
+    first, second = (
+        RuleMatcher(read_spec(alert(when=f'"{text}"')).alert[0], "alpha")
+        for text in ("daemons health:unhealthy", when)
+    )
+    assert first.matches(daemon, 0.0) and second.matches(row, 0.0)
+    one, other = first.make_match(daemon, 0.0), second.make_match(row, 0.0)
+    assert ((one.cause, one.daemons) == (other.cause, other.daemons)) is folded
+
+
 def test_failed_service_and_its_end_are_told_by_name() -> None:
     speaks = RuleMatcher(read_spec(alert(when='"failures source:unit"')).alert[0], "alpha")
     failure = {
@@ -182,6 +216,7 @@ def test_failed_service_and_its_end_are_told_by_name() -> None:
         subject=found.subject,
         node="web-1",
         text=found.text,
+        state=found.state,
         began_ms=0,
         over_ms=30_000,
     )

@@ -35,7 +35,7 @@ from tui.deploy.on_host import first_lines, with_ssh_port
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import own_python
-from tui.deploy.replica_check import busy, handed_on, lost
+from tui.deploy.replica_check import handed_on, lost
 from tui.deploy.ssh_login import _why, destination
 
 OLD = Platform((3, 11), "x86_64", ("glibc", 2, 31))
@@ -239,7 +239,6 @@ def test_host_may_go_once_as_many_have_its_copies_as_the_mesh_has_room_for() -> 
     assert not handed_on("web-1", [chain_row("a", "web-1", "web-2")], {"web-2", "web-3"})
     assert handed_on("web-1", [chain_row("a", "web-1", "web-2", desired=None)], {"web-2", "web-3"})
     assert handed_on("web-1", [chain_row("b", "web-3")], {"web-2"}), "it holds none"
-    assert busy(["1 replica held (a)", "2 daemons running (b, c)"]) and not busy(["1 replica held (daemon)"])
 
 
 def test_undeploy_of_nothing_names_the_agent_of_another_user(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,7 +16,7 @@ from agent.core.views.spans import line_text, line_width
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
-from tui.model.overview import NOTED, overview, recovered
+from tui.model.overview import NOTED, notice, overview, recovered
 from tui.model.trouble_text import trouble_lines, trouble_words
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
@@ -104,7 +104,7 @@ def test_reason_that_does_not_fit_gets_its_own_line_unless_another_trouble_needs
     proxy = daemon("proxy", "web-2", 1, state="crash_looping", reason=reason)
     first, second = overview_lines(daemons=Daemons.read([proxy]), cells=80)
     assert "proxy on web-2 crash looping" in first and second.strip() == reason
-    notes = [(NOTED, "", f"note {number}") for number in range(4)]
+    notes = [notice(NOTED, "", f"note {number}") for number in range(4)]
     told = overview_lines(daemons=Daemons.read([proxy]), cells=80, notes=notes)
     assert len(told) == 5 and "exit status 1" in told[0] and "note 3" in told[4]
 
@@ -120,7 +120,11 @@ def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
         row("web-4", 4, state="degraded", reason="cpu over 95 % for 15 s"),
         row("web-3", 3, since_ms=12_000, **DEAD),
         daemons=Daemons.read(services),
-        notes=[(NOTED, "", "1 node runs stale code: u takes the code on its disk")],
+        notes=[
+            notice(
+                NOTED, "", "1 node runs stale code: u takes the code on its disk", "1 node runs stale code"
+            )
+        ],
     )
     assert told[0].startswith(" ✕ web-3 dead 12s: ran ledger; process gone") and told[0].endswith("  fleet ")
     assert told[1].startswith(" ✕ redis runs on 0 of 1 nodes") and "no node has 4G memory" in told[1]
@@ -244,5 +248,5 @@ def test_overview_leaves_room_for_nodes_at_80_columns() -> None:
 
 
 def test_short_words_of_a_note_keep_its_countdown() -> None:
-    sentence = "copy /etc/motd on web-1 is undone in 0:42 unless confirmed"
-    assert [trouble_words(each) for each in overview([], 0.0, notes=[(0, "", sentence)])] == [sentence]
+    sentence = "run echo a: b on web-1 is undone in 0:42 unless confirmed"
+    assert [trouble_words(each) for each in overview([], 0.0, notes=[notice(0, "", sentence)])] == [sentence]

@@ -199,14 +199,14 @@ class AdminFold:
         """Returns the reason why an event would not count if it were committed now, or None. It changes
         nothing."""
         if event.defect is not None:
-            return _refusal_of(event.defect)
+            return Refused(*event.defect)
         if event.op is not None and is_too_far_ahead(event.op.message.issued_at_ms, now_ms):
             by_s = (event.op.message.issued_at_ms - now_ms) / 1000
             return Refused("not_yet", f"the command is dated {by_s:.0f} s ahead of this node's clock")
         try:
             self._rules.fold(self._state.copy(), event, self)
         except VoidRecord as why:
-            return _refusal_of(str(why))
+            return why
         return None
 
     def authority_check(self) -> AuthorityCheck:
@@ -337,7 +337,7 @@ class AuthorityCheck:
             _check_order_stamp(event, last)
             self._rules.fold(self.state, event, self._ids)
         except VoidRecord as why:
-            return str(why)
+            return f"{why.code}: {why}"
         if event.op is not None:
             self._ids.add([event.op.op_id])
         return None
@@ -390,7 +390,7 @@ def _check_order_stamp(event: AdminEvent, before: Position) -> None:
     """Voids a record that claims a place later than its date without standing right behind another record. No
     node can move itself further than that, so there is always a place behind every record."""
     if event.position.wall_ms > event.dated_ms and event.position.stamp > stamp_after(before):
-        raise VoidRecord("out_of_place: the command before it is missing")
+        raise VoidRecord("out_of_place", "the command before it is missing")
 
 
 def _cuts_leave(end: Position, state: Folded, cuts: Mapping[str, Cut]) -> bool:
@@ -404,8 +404,3 @@ def _is_revocation(event: AdminEvent) -> bool:
 
 def _order_key(event: AdminEvent) -> tuple[Position, bytes]:
     return event.position, event.digest
-
-
-def _refusal_of(text: str) -> Refused:
-    code, _, sentence = text.partition(": ")
-    return Refused(code, sentence or code)

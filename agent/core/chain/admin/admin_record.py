@@ -93,8 +93,8 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     message: bytes | None = None
     signature: str | None = None
     fields: dict[str, Any] = {}
-    defect: str | None = None
-    """Reason why the record can't count, whoever signed it, or None if its bytes and signatures are valid."""
+    defect: tuple[str, str] | None = None
+    """Code and reason why the record can't count, whoever signed it, or None if its bytes and signatures are valid."""
 
 
 def read_event(
@@ -116,7 +116,7 @@ def read_event(
             dated_ms=stamp.wall_ms,
             digest=digest,
             kind=record.kind,
-            defect="malformed: no stamp",
+            defect=("malformed", "no stamp"),
         )
     facts: dict[str, Any] = {
         "position": Position(*order_stamp(body), node, record.id),
@@ -129,7 +129,7 @@ def read_event(
     }
     if record.kind != OP:
         own = record.kind in (OWN, RESULT)
-        wrong = None if own else f"unsupported: kind {ascii(record.kind)[1:40]}"
+        wrong = None if own else ("unsupported", f"kind {ascii(record.kind)[1:40]}")
         return AdminEvent(**facts, targets=(id_text(node),), fields=body, defect=wrong)
     try:
         return _read_op(facts, body, node, mesh, checked)
@@ -140,7 +140,7 @@ def read_event(
             **facts,
             message=message if isinstance(message, bytes) else None,
             signature=signature if isinstance(signature, str) else None,
-            defect=f"{code}: {why}",
+            defect=(code, str(why)),
         )
 
 

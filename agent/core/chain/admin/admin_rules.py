@@ -53,8 +53,8 @@ JOBS_KEPT = 50
 """Number of the last jobs that stay listed."""
 
 
-class VoidRecord(Exception):
-    """Raised for a record that does not count; the text begins with a stable code."""
+class VoidRecord(Refused):
+    """Raised for a record that does not count."""
 
 
 class Rules:
@@ -68,12 +68,12 @@ class Rules:
         """Folds a record into the state. Raises VoidRecord and changes nothing if the record does not count.
         `counted` holds the ids of the valid ops before it."""
         if event.defect is not None:
-            raise VoidRecord(event.defect)
+            raise VoidRecord(*event.defect)
         position = event.position
         fork = self.forks.get(position.node)
         if fork is not None and position.number >= fork:
             raise VoidRecord(
-                f"forked: two records {fork} by node {id_text(position.node)}; later ones are ignored"
+                "forked", f"two records {fork} by node {id_text(position.node)}; later ones are ignored"
             )
         if event.kind == OWN:
             _apply_own_state(state, event)
@@ -89,13 +89,13 @@ class Rules:
         for key in event.keys:
             cut = state.cuts.get(key)
             if cut is not None and position > cut.upto and position != cut.set_at:
-                raise VoidRecord(f"revoked: the key was revoked by {cut.by}")
+                raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
         if message.op_id in counted:
-            raise VoidRecord("op_id_reused: an earlier command has the same id")
+            raise VoidRecord("op_id_reused", "an earlier command has the same id")
         if event.dated_ms > message.expires_at_ms + FUTURE_MAX_MS:
-            raise VoidRecord("expired: committed after it had expired")
+            raise VoidRecord("expired", "committed after it had expired")
         if message.issued_at_ms > event.dated_ms + FUTURE_MAX_MS:
-            raise VoidRecord("not_yet: committed before it was issued")
+            raise VoidRecord("not_yet", "committed before it was issued")
         at_host = not op.mesh_wide and message.target == id_text(position.node)
         try:
             lines = [self._line(grant) for grant in state.roster.values()]
@@ -105,9 +105,11 @@ class Rules:
             if at_host:
                 # the operators file of that host accepts the key, and the node confirms this by its commit
                 return
-            raise VoidRecord(f"{why.code}: {why}") from None
+            raise VoidRecord(why.code, why.sentence) from None
         if not role_suffices(operator.role, op.role) and not at_host:
-            raise VoidRecord(f"role: {op.verb} needs role {op.role}, {operator.comment} has {operator.role}")
+            raise VoidRecord(
+                "role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}"
+            )
 
     def _fold(self, state: Folded, event: AdminEvent, op: Op, counted: Container[str]) -> None:
         by, args, message = event.by or event.fingerprint or "", op.args, op.message
@@ -160,7 +162,7 @@ class Rules:
             )
         elif isinstance(args, OrderRef):
             if (orders := with_end(state.orders, args.order, "withdrawn", f"by {by}")) is None:
-                raise VoidRecord(f"ended: no order {args.order} waits")
+                raise VoidRecord("ended", f"no order {args.order} waits")
             state.orders = orders
         elif op.verb == "kill":
             was = state.nodes.get(message.target, Desired())
@@ -173,13 +175,13 @@ class Rules:
         try:
             grant, _ = parse_grant(args.line, by=by, at_ms=event.dated_ms, op_id=event.op_id)
         except LocalError as why:
-            raise VoidRecord(f"bad_line: {why}") from None
+            raise VoidRecord("bad_line", str(why)) from None
         cut = state.cuts.get(grant.fingerprint)
         if cut is not None and cut.at < event.position:
-            raise VoidRecord("revoked_key: that key was revoked; a new one is needed")
+            raise VoidRecord("revoked_key", "that key was revoked; a new one is needed")
         roster = {**state.roster, grant.fingerprint: grant}
         if not _has_admin(roster):
-            raise VoidRecord("last_admin: no operator with the role admin would be left")
+            raise VoidRecord("last_admin", "no operator with the role admin would be left")
         state.roster = roster
 
     def _revoke(self, state: Folded, event: AdminEvent, args: Revoke, by: str) -> None:
@@ -191,7 +193,7 @@ class Rules:
         held = state.roster.get(key)
         roster = {name: grant for name, grant in state.roster.items() if name != key}
         if not _has_admin(roster):
-            raise VoidRecord("last_admin: no operator with the role admin would be left")
+            raise VoidRecord("last_admin", "no operator with the role admin would be left")
         state.roster = roster
         known = state.cuts.get(key)
         if known is None:
@@ -244,10 +246,10 @@ def _end_order(state: Folded, event: AdminEvent) -> None:
     order = state.orders.get(op_id) if isinstance(op_id, str) else None
     node = id_text(event.position.node)
     if order is None or order.args.node != node or result not in ("done", "refused"):
-        raise VoidRecord("malformed: no such order for this node")
+        raise VoidRecord("malformed", "no such order for this node")
     orders = with_end(state.orders, str(op_id), result, event.fields.get("reason"))
     if orders is None:
-        raise VoidRecord("ended: this order has ended before")
+        raise VoidRecord("ended", "this order has ended before")
     state.orders = orders
     if result == "done" and order.args.op in _DESIRED:
         _change_desired(state, event, node, order.args.op, order.args.args, order.by, str(op_id))
@@ -257,9 +259,9 @@ def _undo_spec(state: Folded, event: AdminEvent) -> None:
     """Puts the spec before in force again. The node says so that had committed the unconfirmed one."""
     spec = state.spec
     if spec is None or spec.confirm is None or event.fields.get("spec") != spec.op_id:
-        raise VoidRecord("malformed: no such spec waits to be confirmed")
+        raise VoidRecord("malformed", "no such spec waits to be confirmed")
     if event.position.node != spec.position.node:
-        raise VoidRecord("malformed: another node committed that spec")
+        raise VoidRecord("malformed", "another node committed that spec")
     state.spec = spec.before
     state.specs = tuple(
         msgspec.structs.replace(each, undone=True) if each.op_id == spec.op_id else each
@@ -304,7 +306,7 @@ def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     node = id_text(event.position.node)
     outcome, reason = event.fields.get("state"), event.fields.get("reason")
     if event.verb != "maintenance" or outcome not in MAINTENANCE_STATES:
-        raise VoidRecord("malformed: not a valid record of a node about itself")
+        raise VoidRecord("malformed", "not a valid record of a node about itself")
     state.nodes[node] = msgspec.structs.replace(
         state.nodes.get(node, Desired()),
         maintenance_state=outcome,

@@ -59,6 +59,8 @@ def test_daemon_samples_have_node_labels_and_missing_ones_do_not() -> None:
 
 
 def test_firing_alerts_are_counted_by_node_and_separately_without_node() -> None:
+    unknown = samples_of([node("a"), node("b")], [], unlisted={"b"})["quarterdeck_node_services_unknown"]
+    assert {labels[1]: value for labels, value in unknown.items()} == {"a": 0, "b": 1}
     firing = samples_of([node("a"), node("b")], [], firing={"a": 2, None: 1})["quarterdeck_alerts_firing"]
     assert {labels[1]: value for labels, value in firing.items()} == {"a": 2, "b": 0, "": 1}
 

@@ -181,7 +181,7 @@ def test_recorded_events_have_the_documented_names_and_fields() -> None:
     ],
 )
 def test_line_that_is_no_event_is_refused(line: str) -> None:
-    with pytest.raises(LocalError, match="not an event"):
+    with pytest.raises(LocalError):
         decode_line(line)
 
 

@@ -52,7 +52,7 @@ def test_memory_counts_like_cpu_with_its_own_reason() -> None:
     health = NodeHealthMonitor()
     for _ in range(3):
         health.sample(0, 990, CONFIG)
-    assert health.causes(CONFIG) == ["memory over 95 % for 15 s"]
+    assert health.causes(CONFIG) == {("memory", ""): "memory over 95 % for 15 s"}
 
 
 def test_loads_that_cannot_be_measured_never_degrade() -> None:
@@ -93,7 +93,10 @@ def test_recovery_names_the_cause() -> None:
     for _ in range(3):
         health.record_tick(700, CONFIG)
         assert health.sample(0, 990, CONFIG) == []
-    assert health.causes(CONFIG) == ["memory over 95 % for 15 s", "loop late by 500 ms or more for 15 s"]
+    assert [*health.causes(CONFIG).values()] == [
+        "memory over 95 % for 15 s",
+        "loop late by 500 ms or more for 15 s",
+    ]
     said = [health.sample(0, 0, CONFIG) for _ in range(3)]
     assert said == [[], [], ["memory back under 90 % for 15 s", "loop on time for 15 s"]]
 

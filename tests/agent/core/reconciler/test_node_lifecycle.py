@@ -220,7 +220,10 @@ def test_degraded_for_another_reason_changes_only_the_reason() -> None:
 def test_gravest_cause_comes_first_however_busy_the_node_is() -> None:
     state, _ = walk(Synced(), HOT, HOT, HOT)
     state.unhealthy_daemons["web"] = "crash-looping"
-    assert state.causes == ["daemon web crash-looping", "cpu over 95 % for 15 s"]
+    assert [*state.causes.items()] == [
+        (("daemon_down", "web"), "daemon web crash-looping"),
+        (("cpu", ""), "cpu over 95 % for 15 s"),
+    ]
 
 
 def test_full_disk_degrades_with_its_usage_until_there_is_room() -> None:

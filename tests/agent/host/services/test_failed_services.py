@@ -20,7 +20,7 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
     monkeypatch.setattr(failed_services, "FRESH_S", 0.0)
     monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: None)
-    changes: list[list[str]] = []
+    changes: list[list[tuple[str, str]]] = []
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     failed = FailedServices(
         services, is_reporter=lambda: True, on_change=lambda names: changes.append([*names])
@@ -42,4 +42,4 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
             assert await failed.rows() == []
 
     asyncio.run(main())
-    assert changes == [["container box"], []]
+    assert changes == [[("container", "box")], []]
