@@ -18,6 +18,7 @@ from typing import Any
 import psutil
 
 from agent.mesh.admission.bootstrap import create_mesh
+from agent.mesh.federation.directory_frame import Frame
 from agent.process.home import Home, read_identity, read_secret
 from agent.process.system.addresses import host_fingerprint
 from bench.figures import Figure
@@ -143,7 +144,7 @@ class Publisher:
                 frame |= {"summary": pack_summary(self._summary()), "age_ms": 0}
             yield frame
 
-    def _frame(self, entries: list[NodeEntry], *, full: bool) -> dict[str, Any]:
+    def _frame(self, entries: list[NodeEntry], *, full: bool) -> Frame:
         return {
             "mesh": self.mesh,
             "full": full,

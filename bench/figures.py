@@ -5,7 +5,6 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ class Figure:
         """Returns the line that is printed meanwhile."""
         return " · ".join(cell for cell in self.cells() if cell)
 
-    def document(self) -> dict[str, Any]:
+    def document(self) -> dict[str, object]:
         return {
             "what": self.what,
             "unit": self.unit,

@@ -33,6 +33,11 @@ STAGGER_S = 0.35
 """Time between two starts: about the processor time that one start takes."""
 
 
+class Step(msgspec.Struct):
+    step: str
+    ms: float
+
+
 class Line(msgspec.Struct):
     """The fields of an event that are used here."""
 
@@ -40,7 +45,7 @@ class Line(msgspec.Struct):
     node: str | None = None
     to: str | None = None
     source: str | None = None
-    steps: list[dict[str, Any]] | None = None
+    steps: list[Step] | None = None
 
 
 @dataclass(frozen=True)
@@ -65,7 +70,7 @@ class Agent:
     """Every time it found another one Dead."""
     firsts: dict[str, float] = field(default_factory=dict)
     """When this node was first in each state, and `ready`."""
-    steps: list[dict[str, Any]] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
     words: list[bytes] = field(default_factory=list)
     """The last lines of its log."""
     rest: bytes = b""

@@ -51,4 +51,4 @@ def _took(agents: list[Agent], what: str) -> list[float]:
 def _steps(agents: list[Agent]) -> str:
     """Returns the steps of the median run, each with the time since the node began, which is after the imports."""
     middle = sorted(agents, key=lambda a: a.firsts["ready"] - a.began)[len(agents) // 2]
-    return "of which " + ", ".join(f"{step['step']} {step['ms']:.0f} ms" for step in middle.steps)
+    return "of which " + ", ".join(f"{step.step} {step.ms:.0f} ms" for step in middle.steps)

@@ -14,9 +14,10 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from agent.daemons import safe_files
+from agent.daemons.log_query import SentLine
 from agent.daemons.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.daemons.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
 from agent.process.host_text import host_text
@@ -45,10 +46,10 @@ class LogLine(NamedTuple):
     number: int | None = None
     """Its place in the log, where that was asked for."""
 
-    def data(self) -> dict[str, Any]:
+    def data(self) -> SentLine:
         """Returns the line as it is sent."""
-        data = {"at_ms": self.at_ms, "line": self.line}
-        return data if self.number is None else data | {"number": self.number}
+        data: SentLine = {"at_ms": self.at_ms, "line": self.line}
+        return data if self.number is None else {**data, "number": self.number}
 
 
 def escaped(text: str) -> str:

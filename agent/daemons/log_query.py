@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
@@ -28,6 +28,19 @@ YIELD_EVERY = 200
 Position = int | str
 """Place of a line in its log: its number, the oldest being 0. In the journal of a systemd service, which can't count its
 lines, it is `CURSOR#K`: line K of a message."""
+
+
+class SentLine(TypedDict):
+    """A line of any log, as it is sent."""
+
+    at_ms: int | None
+    line: str
+    number: NotRequired[Position | None]
+    """Its place, where places were asked for."""
+    by: NotRequired[str | None]
+    """The program that wrote it to a journal."""
+    kept_by: NotRequired[str]
+    """The node that has kept it for one that is away."""
 
 
 def next_position(position: Position) -> Position:
@@ -102,10 +115,10 @@ class LogQuery(msgspec.Struct, frozen=True):
             given.get("grouped") is True,
         )
 
-    def params(self) -> dict[str, Any]:
+    def params(self) -> dict[str, int | str]:
         """Returns the parameters of a call. A node of 0.2.0 reads `limit` and `follow` alone."""
         limit = LIMIT_MAX if self.limit is None else self.limit
-        asked: dict[str, Any] = {"limit": limit, "follow": self.follow}
+        asked: dict[str, int | str] = {"limit": limit, "follow": self.follow}
         if self.limit is None:
             asked["all"] = True
         more = {
@@ -163,11 +176,9 @@ class LogQuery(msgspec.Struct, frozen=True):
         return not self.level or is_as_loud(line, self.level)
 
 
-async def select_lines(
-    lines: AsyncIterator[Mapping[str, Any]], query: LogQuery
-) -> AsyncGenerator[dict[str, Any], None]:
+async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:
     """Yields the wanted ones of lines that come oldest first."""
-    last: deque[dict[str, Any]] = deque(maxlen=query.limit)
+    last: deque[SentLine] = deque(maxlen=query.limit)
     number = sent = 0
     first, end = query.lines_between()
     known_ms = query.first_known_ms
@@ -180,7 +191,7 @@ async def select_lines(
         known_ms = known_ms if item["at_ms"] is None else item["at_ms"]
         if number <= first or not query.matches(known_ms, item["line"]):
             continue
-        found = dict(item) if query.from_line is None else {**item, "number": number - 1}
+        found: SentLine = item if query.from_line is None else {**item, "number": number - 1}
         if query.follow or query.oldest or query.limit is None:
             yield found
             sent += 1
@@ -192,9 +203,11 @@ async def select_lines(
         yield item
 
 
-async def messages(lines: AsyncIterator[dict[str, Any]], query: LogQuery) -> AsyncIterator[dict[str, Any]]:
+async def messages(
+    lines: AsyncIterator[SentLine], query: LogQuery
+) -> AsyncIterator[SentLine | dict[str, list[SentLine]]]:
     """Yields the lines as they are sent: each by itself, or in groups."""
-    group: list[dict[str, Any]] = []
+    group: list[SentLine] = []
     chars = 0
     async for line in lines:
         if not query.grouped or query.follow:

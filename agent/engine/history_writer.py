@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import msgspec
 
 from agent.core.chain.journal.journal import Journal
 from agent.core.chain.journal.load_records import sample_of
 from agent.core.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
-from agent.core.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, fold_postmortem
+from agent.core.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.core.chain.record import FAILURE_KIND_PREFIX, Failed
 from agent.core.reconciler.failure_record import FailureRecord
 from agent.core.reconciler.snapshot import Snapshot
@@ -46,7 +45,7 @@ class HistoryWriter:
         self._hour = 0
         """Hour of the last stored sample."""
         self._last_rollup: Rollup | None = None
-        self._daemons: dict[str, dict[str, Any]] = {}
+        self._daemons: dict[str, dict[str, Scalar]] = {}
         """Last stored record of each daemon."""
         self._compared = False
         """True once the daemons that the process before had stored were compared with the present ones."""
@@ -101,7 +100,7 @@ class HistoryWriter:
         present = {str(key) for key in snapshot.daemons}
         for key, view in snapshot.daemons.items():
             name = str(key)
-            row: dict[str, Any] = {"name": name, "state": view.state}
+            row: dict[str, Scalar] = {"name": name, "state": view.state}
             row["health"] = view.health and view.health.value
             row |= {"reason": view.reason, "restarts": view.restarts}
             if not row.items() <= self._daemons.get(name, {}).items():

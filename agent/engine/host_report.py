@@ -11,12 +11,12 @@ import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
 from agent.daemons.log_query import LogQuery
-from agent.host.disk_usage import fullest_disks
+from agent.host.disk_usage import DiskUse, fullest_disks
 from agent.host.kernel_log import KernelLog
 from agent.host.services.host_services import HostServices
 from agent.host.services.largest_processes import LargestProcesses
@@ -43,6 +43,12 @@ LOAD_CHANGE = 100
 """Change of the host's memory or processor load, in permille, after which the largest processes may be others."""
 
 
+class ReportedLine(TypedDict):
+    at_ms: int | None
+    source: str
+    text: str
+
+
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     """Condition of a host at a time of its own clock. Loads are shares of the host from 0 to 1."""
 
@@ -52,12 +58,12 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     disk: float | None = None
     load: float | None = None
     """Load average of the last minute."""
-    disks: list[dict[str, Any]] = []
-    """Fullest file systems, `{path, used}`."""
+    disks: list[DiskUse] = []
+    """Fullest file systems."""
     processes: list[dict[str, Any]] = []
     """Largest processes, as in `qd top`."""
-    lines: list[dict[str, Any]] = []
-    """Last lines of failed services and errors of the kernel, `{at_ms, source, text}`, oldest first."""
+    lines: list[ReportedLine] = []
+    """Last lines of failed services and errors of the kernel, oldest first."""
 
 
 def is_due(now: float, sent_at: float, trouble: frozenset[str], reported: frozenset[str]) -> bool:
@@ -97,7 +103,7 @@ class HostReporter:
         self._failed: tuple[tuple[str, str], ...] = ()
         self._lines_of: tuple[tuple[str, str], ...] = ()
         """Failed services whose lines were read."""
-        self._service_lines: list[dict[str, Any]] = []
+        self._service_lines: list[ReportedLine] = []
         self._reported = frozenset[str]()
         self._sent_at = float("-inf")
         self._tasks = Tasks("reports")
@@ -133,7 +139,7 @@ class HostReporter:
         if self._lines_of != self._failed:
             self._lines_of, self._service_lines = self._failed, await self._read_services(self._failed)
         shares = {key: getattr(vitals, key) for key in ("cpu", "mem", "disk")}
-        kernel = [
+        kernel: list[ReportedLine] = [
             {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
         ]
         report = HostReport(
@@ -160,9 +166,9 @@ class HostReporter:
         passed_ms = round(1000 * passed_s)
         return [{**row, "since_ms": row["since_ms"] + passed_ms} for row in self._process_rows]
 
-    async def _read_services(self, names: Sequence[tuple[str, str]]) -> list[dict[str, Any]]:
+    async def _read_services(self, names: Sequence[tuple[str, str]]) -> list[ReportedLine]:
         """Returns the last lines of these services, as far as this user may read them."""
-        found = []
+        found: list[ReportedLine] = []
         for kind, name in names[:SERVICES_MAX]:
             lines = self._host_services.read_log(FoundService(kind, name), LogQuery(LINES_A_SERVICE))
             with contextlib.suppress(QuarterdeckError, TimeoutError):

@@ -363,7 +363,7 @@ class NodeChains:
                     "mesh": self._context.mesh,
                     "from_replica": self._context.name,
                 }
-                until_ms = row.get("until_ms")
+                until_ms = failure["until_ms"]
                 row["until_ms"] = None if until_ms is None else max(0, until_ms - wall_ms())
                 rows.append(row)
         return rows

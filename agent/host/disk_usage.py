@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from agent.process.host_text import host_text
 from agent.process.system.mounts import disk_kinds, read_mounts
@@ -21,9 +21,15 @@ NETWORK_TYPES = frozenset(
 """Types of file systems that never answer if their server is gone."""
 
 
-async def fullest_disks() -> list[dict[str, Any]]:
-    """Returns `{"path", "used"}` of the fullest file systems, with the used share from 0 to 1. Returns none if a disk
-    doesn't answer in time; once that disk is known to hang, only it is left out."""
+class DiskUse(TypedDict):
+    path: str
+    used: float
+    """Share from 0 to 1."""
+
+
+async def fullest_disks() -> list[DiskUse]:
+    """Returns the fullest file systems. Returns none if a disk doesn't answer in time;
+    once that disk is known to hang, only it is left out."""
     try:
         return await call_on_path("the list of disks", lambda: disk_use(mounted_disks()), limit_s=TIMEOUT_S)
     except OSError:
@@ -59,9 +65,9 @@ def on_local_disks(paths: list[Path]) -> list[Path]:
     ]
 
 
-def disk_use(paths: list[str]) -> list[dict[str, Any]]:
-    """Returns `{"path", "used"}` of the fullest of these file systems."""
-    found = list[dict[str, Any]]()
+def disk_use(paths: list[str]) -> list[DiskUse]:
+    """Returns the fullest of these file systems."""
+    found = list[DiskUse]()
     seen = set[int]()
     for path in paths:
         with contextlib.suppress(OSError):

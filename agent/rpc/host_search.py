@@ -13,7 +13,7 @@ import msgspec
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.node_context import NodeContext
 from agent.daemons.log_files import read_log
-from agent.daemons.log_query import YIELD_EVERY, LogQuery
+from agent.daemons.log_query import YIELD_EVERY, LogQuery, SentLine
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.host.services.host_services import HostServices
@@ -157,17 +157,17 @@ class HostSearch:
         if not may_read_journal(own=False):
             found.notes.append(f"the logs of its services are not searched: {no_permission()}")
             return
-        newest_first: list[dict[str, Any]] = []
+        newest_first: list[tuple[str, SentLine]] = []
         try:
             async with contextlib.aclosing(search_journal(found.query.text, found.query.since_ms)) as lines:
-                async for line in lines:
+                async for unit, line in lines:
                     if found.query.matches(line["at_ms"], line["line"]):
-                        newest_first.append(line)
+                        newest_first.append((unit, line))
                     if len(newest_first) > HITS_MAX:
                         break
         finally:  # also when the time is over
-            for line in reversed(newest_first):
-                found.add("log", line["at_ms"], line["unit"], line["line"])
+            for unit, line in reversed(newest_first):
+                found.add("log", line["at_ms"], unit, line["line"])
 
     async def _search_container(self, found: Hits, name: str) -> None:
         query = LogQuery(limit=None, since_ms=found.query.since_ms)

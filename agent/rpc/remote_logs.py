@@ -14,7 +14,7 @@ from agent.core.rights import CARRIERS
 from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
 from agent.daemons.former_daemons import DAEMON_NAME
-from agent.daemons.log_query import LogQuery, messages, select_lines
+from agent.daemons.log_query import LogQuery, SentLine, messages, select_lines
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.copies.log_copies import decode_lines, log_part
 from agent.mesh.network.call_params import text_of
@@ -125,14 +125,14 @@ class RemoteLogs:
             gone = Refused("gone", f"{text if member is None else member.record.name}: dead")
         return Refused("gone", f"{gone.sentence}; no other node has lines of {program[:64]}")
 
-    async def _copied_lines(self, node: int, program: str) -> list[dict[str, Any]]:
+    async def _copied_lines(self, node: int, program: str) -> list[SentLine]:
         """Returns the lines that others kept of a program. Of systemd services and containers there are only the last
         lines before a failure."""
         kind, _, plain = program.rpartition(":")
         if kind in ("", "daemon") and DAEMON_NAME.fullmatch(plain):
             copy = await self._copies.find(node, log_part(plain))
             if copy is not None:
-                return [line.data() | {"kept_by": copy.kept_by} for line in decode_lines(copy.data)]
+                return [{**line.data(), "kept_by": copy.kept_by} for line in decode_lines(copy.data)]
         if (seen := await self._copies.find(node, LAST_SEEN)) is None:
             return []
         names = {plain, unit_name(plain)}
@@ -162,6 +162,6 @@ def _service_lines(data: bytes) -> list[_ServiceLine]:
         return []
 
 
-async def _each(lines: list[dict[str, Any]]) -> AsyncGenerator[dict[str, Any], None]:
+async def _each(lines: list[SentLine]) -> AsyncGenerator[SentLine, None]:
     for line in lines:
         yield line

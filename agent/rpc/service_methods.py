@@ -13,7 +13,7 @@ from agent.core.ops.message import Service
 from agent.core.rights import ADMIN, require_max_role, require_role
 from agent.daemons import failed_commands
 from agent.daemons.log_files import read_log
-from agent.daemons.log_query import LogQuery, messages, select_lines
+from agent.daemons.log_query import LogQuery, SentLine, messages, select_lines
 from agent.daemons.supervisor import Supervisor
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
@@ -161,7 +161,7 @@ class ServiceMethods:
             async for message in messages(lines, query):
                 yield message
 
-    async def _command_lines(self, name: str) -> AsyncGenerator[dict[str, Any], None]:
+    async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         me = self._context
         lines = failed_commands.kept_lines(me.place.path, name.removeprefix(failed_commands.LOG_PREFIX))
         if not lines:

@@ -13,7 +13,7 @@ import datetime
 import logging
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -84,8 +84,8 @@ class _Answer(msgspec.Struct):
     error: _Error | None = None
     seq: int = 0
     message: _Message | None = None
-    config: dict[str, Any] | None = None
-    cluster: dict[str, Any] | None = None
+    config: dict[str, object] | None = None
+    cluster: dict[str, object] | None = None
     state: _State = _State()
 
 
@@ -108,7 +108,7 @@ class _Client(Client):
         if self.login is None or not isinstance(nonce, str):
             return command
         verb, _, options = command.partition(b" ")
-        answered = msgspec.json.decode(options, type=dict[str, Any]) | self.login.answer(nonce)
+        answered = msgspec.json.decode(options, type=dict[str, object]) | self.login.answer(nonce)
         return verb + b" " + msgspec.json.encode(answered) + b"\r\n"
 
 
@@ -141,7 +141,7 @@ class Connection:
             connection._end()
 
         connection = cls(server, client, ended)
-        options: dict[str, Any] = {"tls_hostname": server.tls_name} if server.tls_name else {}
+        options: dict[str, str] = {"tls_hostname": server.tls_name} if server.tls_name else {}
         try:
             async with asyncio.timeout(CONNECT_S):
                 await client.connect(
@@ -302,7 +302,7 @@ class Connection:
         elif there.get("max_age") != wanted["max_age"]:
             fixed = {**there, **{key: wanted[key] for key in ("max_age", "duplicate_window")}}
             await self._api(f"STREAM.UPDATE.{bucket.stream}", fixed, within_s=CREATE_S)
-        elif answer.cluster and there.get("num_replicas", 1) < COPIES:
+        elif answer.cluster and there.get("num_replicas", 1) in range(COPIES):
             grown = {**there, "num_replicas": COPIES}
             await self._api(f"STREAM.UPDATE.{bucket.stream}", grown, within_s=CREATE_S, refusable=True)
 
@@ -324,7 +324,7 @@ class Connection:
     async def _api(
         self,
         what: str,
-        body: dict[str, Any] | None,
+        body: Mapping[str, object] | None,
         *,
         within_s: float = ANSWER_S,
         spare: int = 0,
@@ -390,7 +390,7 @@ class Connection:
             ) from why
 
 
-def _config(bucket: Bucket, copies: int) -> dict[str, Any]:
+def _config(bucket: Bucket, copies: int) -> dict[str, object]:
     ttl_ns = bucket.ttl_s * _NS
     return {
         "name": bucket.stream,

@@ -111,7 +111,7 @@ class FrameSplitter:
             del buffer[:at]
 
 
-def encode_error(why: BaseException) -> dict[str, Any]:
+def encode_error(why: BaseException) -> dict[str, str | bool]:
     """Returns a handler's exception as the body for the caller: one line of text; for a bug of ours only the type."""
     match why:
         case Refused():

@@ -80,7 +80,7 @@ class Link:
         self.dialled = dialled
         self.methods = methods
         self.counters = counters
-        self.opened_at = self.last_answer_at = time.monotonic()
+        self.last_answer_at = time.monotonic()
         """Times in monotonic seconds: of the opening, and of the last proof of life, which is the other side's key or
         its last answer to a call, even a late one."""
         self.close_reason = ""
@@ -427,7 +427,7 @@ class Link:
             self._write(out)
 
     async def _serve_tunnel(self, frame: Frame, method: TunnelMethod, tunnel: Tunnel) -> None:
-        error: dict[str, Any] | None = None
+        error: dict[str, str | bool] | None = None
         try:
             await method.serve(self, frame.body, tunnel)
         except Exception as why:

@@ -148,7 +148,7 @@ class Tunnel:
         """Grants the first window."""
         self._send(self._grant, self._id, self._window)
 
-    def shut(self, error: dict[str, Any] | None) -> None:
+    def shut(self, error: dict[str, str | bool] | None) -> None:
         """Sends, once, that this side has closed the tunnel, with an error if there was one."""
         self._closed = True
         if not self._shut_sent:

@@ -263,9 +263,9 @@ class Fleet:
                 f"demo: stale code: {', '.join(stale)}, the disk holds {self.build}; start it again"
             )
 
-    def document(self) -> dict[str, Any]:
+    def document(self) -> dict[str, object]:
         """Returns the JSON document of `--headless --json`."""
-        meshes: dict[str, Any] = {mesh: {"nodes": []} for mesh, _ in self.plan}
+        meshes: dict[str, dict[str, list[object]]] = {mesh: {"nodes": []} for mesh, _ in self.plan}
         for node in self.nodes:
             meshes[node.mesh]["nodes"].append(
                 {

@@ -182,7 +182,7 @@ async def allowed_roles(signer: Any, client: Any, target: str) -> tuple[str, str
     return here, mesh
 
 
-async def _by_roster(client: Any, choices: Sequence[KeySigner]) -> list[dict[str, Any]]:
+async def _by_roster(client: Any, choices: Sequence[KeySigner]) -> list[dict[str, str | None]]:
     try:
         rows = (await client.ask("operators", {})).get("operators") or []
         found = {row.get("fingerprint"): row.get("role") for row in rows if isinstance(row, dict)}

@@ -6,7 +6,7 @@ again. `document` returns the fields that recordings and replays show.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, TypeAlias
+from typing import ClassVar, TypeAlias
 
 import msgspec
 
@@ -199,11 +199,10 @@ def key_of(action: Action) -> Key:
     return action.KIND, action.target
 
 
-def document(action: Action) -> dict[str, Any]:
+def document(action: Action) -> dict[str, object]:
     """Returns the action as JSON fields: `kind` and its own fields."""
-    shown: dict[str, Any] = msgspec.to_builtins(action)
-    shown.pop("by_score", None)
-    shown.pop("overtaken_ms", None)
-    if "exclude" in shown:
-        shown["exclude"] = list(shown["exclude"])
-    return shown
+    return {
+        key: list(value) if key == "exclude" else value
+        for key, value in msgspec.to_builtins(action).items()
+        if key not in ("by_score", "overtaken_ms")
+    }

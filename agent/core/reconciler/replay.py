@@ -40,7 +40,7 @@ class RunHeader(msgspec.Struct, frozen=True):
     """Line 1 of a recorded run."""
 
     this_node: Id
-    config: dict[str, Any] = {}
+    config: dict[str, object] = {}
     scores: dict[str, dict[str, float | None]] = {}
 
 
@@ -188,7 +188,7 @@ class _SimulatedExecutor:
         self._outbox = Outbox(config, Admission(config, state.gate_of))
         self._deferred: dict[Any, tuple[int, str]] = {}
 
-    def judge(self, actions: list[Action], now_ms: int) -> list[dict[str, Any]]:
+    def judge(self, actions: list[Action], now_ms: int) -> list[dict[str, object]]:
         """Returns the actions of a tick with their verdicts, after all deferred ones that were due before."""
         outbox = self._outbox
         while (due_ms := outbox.due_ms()) is not None and due_ms <= now_ms:
@@ -226,7 +226,7 @@ class _SimulatedExecutor:
         return key, step.verdict
 
 
-def _with_verdict(action: Action, verdict: Verdict) -> dict[str, Any]:
+def _with_verdict(action: Action, verdict: Verdict) -> dict[str, object]:
     """Returns the fields of an action with those of its verdict; `until_ms` and `reason` of the action win."""
     fields = msgspec.to_builtins(verdict)
     fields.pop("slot", None)

@@ -112,7 +112,7 @@ def _stopped_by_node(snapshot: Snapshot) -> str | None:
 
 def _daemon(
     key: Id, view: DaemonView, now_ms: int, shown: Callable[[Id | None], Any], away: str | None
-) -> dict[str, Any]:
+) -> dict[str, object]:
     if view.intent != "run" or view.state in ("running", "stopping"):
         away = None
     return {
@@ -141,7 +141,7 @@ def _held_by(view: DaemonView) -> str | None:
     return None if view.waits_for is None else f"waits for {view.waits_for}"
 
 
-def _replica(key: Id, view: ReplicaView, now_ms: int, shown: Callable[[Id | None], Any]) -> dict[str, Any]:
+def _replica(key: Id, view: ReplicaView, now_ms: int, shown: Callable[[Id | None], Any]) -> dict[str, object]:
     return {
         "chain": key,
         "holders": [shown(node) for node in view.holders],
@@ -153,7 +153,7 @@ def _replica(key: Id, view: ReplicaView, now_ms: int, shown: Callable[[Id | None
     }
 
 
-def _maintenance(view: MaintenanceView, now_ms: int) -> dict[str, Any]:
+def _maintenance(view: MaintenanceView, now_ms: int) -> dict[str, object]:
     deadline_ms = view.deadline_at_ms
     return {
         "state": view.state.value,
@@ -167,9 +167,9 @@ def _maintenance(view: MaintenanceView, now_ms: int) -> dict[str, Any]:
     }
 
 
-def _held_back(snapshot: Snapshot, now_ms: int) -> list[dict[str, Any]]:
+def _held_back(snapshot: Snapshot, now_ms: int) -> list[dict[str, str | int | None]]:
     """Returns wanted steps that have to wait: which, why, and for how long (None: until the reason is gone)."""
-    found: list[dict[str, Any]] = []
+    found: list[dict[str, str | int | None]] = []
     for key, view in _sorted(snapshot.daemons):
         if view.intent != "run":
             continue
@@ -190,7 +190,7 @@ def _held_back(snapshot: Snapshot, now_ms: int) -> list[dict[str, Any]]:
     return found
 
 
-def _local(local: LocalView, now_ms: int) -> dict[str, Any]:
+def _local(local: LocalView, now_ms: int) -> dict[str, object]:
     drain = local.drain
     return {
         "state": local.state.word,

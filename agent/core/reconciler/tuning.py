@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -112,7 +112,7 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     health_sample_interval_ms: Count = 5_000
     late_tick_ms: Count = 500
 
-    def overrides(self) -> dict[str, Any]:
+    def overrides(self) -> dict[str, object]:
         """Returns the fields that differ from the defaults, by name."""
         fields = msgspec.structs.asdict(self)
         return {name: value for name, value in fields.items() if value != getattr(_DEFAULTS, name)}
@@ -121,7 +121,7 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 _DEFAULTS = EngineConfig()
 
 
-def with_overrides(overrides: dict[str, Any]) -> EngineConfig:
+def with_overrides(overrides: dict[str, object]) -> EngineConfig:
     """Returns a config with these fields changed; raises LocalError for unknown fields and invalid values."""
     for name in overrides:
         if name not in EngineConfig.__struct_fields__:

@@ -249,7 +249,7 @@ def _shown(value: Any) -> str:
     return text if len(text) <= 80 else text[:77] + "…" + text[-1]
 
 
-def _check_section(path: Path, name: str, value: Any) -> dict[str, Any]:
+def _check_section(path: Path, name: str, value: Any) -> dict[str, object]:
     if not isinstance(value, dict):
         raise LocalError(f"{path}: {name}: not a table; write [{name}] and its keys below")
     legal = [option.name for option in SECTIONS[name]]

@@ -85,7 +85,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
         → reason, `stopped`: daemon → node name → operator."""
         found: dict[str, Any] = {what: [] for what in ("added", "removed", "changed", "unchanged")}
         for entry in self.entries:
-            row: dict[str, Any] = {"table": entry.table, "name": entry.name}
+            row: dict[str, object] = {"table": entry.table, "name": entry.name}
             if entry.what == "changed":
                 row["keys"] = [{"key": c.key, "old": c.old, "new": c.new} for c in entry.changes]
             found[entry.what].append(row)
@@ -230,9 +230,9 @@ def _changes(old: Entry, new: Entry) -> Iterable[Change]:
             yield Change(key, before.get(key), after.get(key))
 
 
-def _flat(entry: Entry) -> dict[str, Any]:
+def _flat(entry: Entry) -> dict[str, object]:
     """Returns the values by key; inner tables become `health.tcp`, single variables `env.PORT`."""
-    flat: dict[str, Any] = {}
+    flat: dict[str, object] = {}
     for key, value in msgspec.to_builtins(entry).items():
         if isinstance(value, dict):
             flat.update({f"{key}.{inner}": inner_value for inner, inner_value in value.items()})

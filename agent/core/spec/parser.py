@@ -180,7 +180,7 @@ def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> 
     return found
 
 
-def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
+def _convert(entry: dict[str, object], form: type[_T], what: str) -> _T:
     _check_keys(entry, form, what, "")
     for key, inner in _INNER.items():
         if form is DaemonSpec and isinstance(entry.get(key), dict):
@@ -198,7 +198,7 @@ def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
         raise LocalError(f"{what}: {_error_text(why)}") from why
 
 
-def _parse_memory(needs: dict[str, Any], what: str, prefix: str) -> dict[str, Any]:
+def _parse_memory(needs: dict[str, object], what: str, prefix: str) -> dict[str, object]:
     """Returns the needs with `memory` in bytes."""
     if isinstance(memory := needs.get("memory"), str):
         return {**needs, "memory": _checked(what, f"{prefix}memory", lambda: parse_size(memory))}

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.daemon_log import escaped
+from agent.daemons.log_query import SentLine
 from agent.host.services.container_state import (
     PODMAN_CLEANUP_MS,
     container_health,
@@ -304,7 +305,7 @@ class Containers:
 
     async def read_log(
         self, name: str, limit: int, follow: bool, since_ms: int | None = None
-    ) -> AsyncIterator[dict[str, Any]]:
+    ) -> AsyncIterator[SentLine]:
         """Log lines of a container, oldest first: `{"at_ms", "line"}`."""
         container, notes, _ = await self.look_up(name)
         if container is None:
@@ -432,7 +433,7 @@ def age_ms(text: object) -> int | None:
     return None if at_ms is None else max(0, wall_ms() - at_ms)
 
 
-def parse_log_line(raw: bytes) -> dict[str, Any]:
+def parse_log_line(raw: bytes) -> SentLine:
     """Parses a line of a container's log, which begins with its time."""
     stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None

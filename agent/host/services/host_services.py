@@ -12,7 +12,7 @@ import msgspec
 
 from agent.core.ops.message import Service as ServiceArgs
 from agent.core.spec.unit_names import possible_names
-from agent.daemons.log_query import LogQuery, select_lines
+from agent.daemons.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
 from agent.host.services.process_table import (
@@ -217,7 +217,7 @@ class HostServices:
             raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
         return await self.find(ServiceArgs(name))
 
-    async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[dict[str, Any], None]:
+    async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the wanted lines of a unit or container, oldest first."""
         if found.kind == "unit":
             lines = self._units.read_log(found.name, query)

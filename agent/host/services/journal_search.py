@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncGenerator
-from typing import Any
 
+from agent.daemons.log_query import SentLine
 from agent.host.services.journalctl import ENTRY_MAX_BYTES, parse_entry
 from agent.process.host_text import host_json
 from agent.process.system.path_calls import find_program
@@ -16,8 +16,8 @@ UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Fields that name the service of a line. The first two are in lines of systemd itself about a service."""
 
 
-async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[dict[str, Any], None]:
-    """Yields the lines of services that have `text`, newest first: `{"at_ms", "line", "unit"}`. Like journalctl it finds
+async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, SentLine], None]:
+    """Yields the lines of services that have `text`, newest first, each with its unit. Like journalctl it finds
     capitals, too, if `text` has none. Lines of containers are left out, which have logs of their own. Yields nothing
     where there is no journalctl."""
     argv = ["journalctl", "--output=json", "--no-pager", "--quiet", "--all", "--reverse"]
@@ -45,7 +45,7 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[dict
                 return
             if (unit := _service_of(raw)) is not None:
                 for line in reversed(parse_entry(raw)):
-                    yield {"at_ms": line["at_ms"], "line": line["line"], "unit": unit}
+                    yield unit, line
     finally:
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):

@@ -9,10 +9,9 @@ import re
 from collections.abc import AsyncGenerator, Iterable
 from math import inf
 from pathlib import Path
-from typing import Any
 
 from agent.daemons.daemon_log import escaped
-from agent.daemons.log_query import LogQuery, Position, next_position, split_position
+from agent.daemons.log_query import LogQuery, Position, SentLine, next_position, split_position
 from agent.host.services.process_table import user_of
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
@@ -40,7 +39,7 @@ MESSAGE_MAX_CELLS = 160
 
 async def read_journal(
     name: str, query: LogQuery, *, own: bool, namespace: str = ""
-) -> AsyncGenerator[dict[str, Any], None]:
+) -> AsyncGenerator[SentLine, None]:
     """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line", "by"}`, with `number` where places are
     asked for. Reads no more of the journal than that needs. With `own` the unit belongs to this user's manager. `namespace`
     names the journal that the unit writes to beside the usual one.
@@ -51,7 +50,7 @@ async def read_journal(
     options = [f"--{'user-' if own else ''}unit={name}", *_options(query, backwards)]
     if namespace:
         options.append(f"--namespace=+{namespace}")
-    newest: list[dict[str, Any]] = []
+    newest: list[SentLine] = []
     async with contextlib.aclosing(_matching(_read_messages(name, options), query, backwards)) as lines:
         async for line in lines:
             if backwards:
@@ -63,8 +62,8 @@ async def read_journal(
 
 
 async def _matching(
-    messages: AsyncGenerator[list[dict[str, Any]], None], query: LogQuery, backwards: bool
-) -> AsyncGenerator[dict[str, Any], None]:
+    messages: AsyncGenerator[list[SentLine], None], query: LogQuery, backwards: bool
+) -> AsyncGenerator[SentLine, None]:
     """Yields the wanted lines in the order in which they are read, and stops when there are enough."""
     left = inf if query.limit is None or query.follow else query.limit
     async with contextlib.aclosing(messages):
@@ -103,7 +102,7 @@ def _options(query: LogQuery, backwards: bool) -> list[str]:
     return options
 
 
-def _between(lines: list[dict[str, Any]], query: LogQuery) -> list[dict[str, Any]]:
+def _between(lines: list[SentLine], query: LogQuery) -> list[SentLine]:
     """Returns the lines of a message that are between the places of a query."""
     first, end = 0, len(lines)
     if isinstance(query.from_line, str) and lines[0]["number"] == _message_place(query.from_line):
@@ -118,7 +117,7 @@ def _message_place(place: str) -> str:
     return f"{split_position(place)[0]}#0"
 
 
-async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[dict[str, Any]], None]:
+async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[SentLine], None]:
     """Yields the lines of each message that journalctl prints."""
     argv = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
     # without --all, fields over 4 KiB are null
@@ -150,7 +149,7 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[d
                 break
             if lines := parse_entry(raw):
                 any_line, in_long_entry = True, False
-                place = lines[-1]["number"]
+                place = lines[-1]["number"] or place
                 yield lines
         if not any_line and (message := host_text(await process.stderr.read()).strip()):
             reason = no_permission() if "permission" in message else message.splitlines()[0][:200]
@@ -185,7 +184,7 @@ def no_permission() -> str:
     )
 
 
-def parse_entry(raw: bytes) -> list[dict[str, Any]]:
+def parse_entry(raw: bytes) -> list[SentLine]:
     """Lines of one message from `journalctl --output=json`; a message may have several."""
     try:
         entry = host_json(raw)
@@ -213,7 +212,7 @@ def _cut(line: str) -> str:
     return line if len(line) <= LINE_MAX_CHARS else line[:LINE_MAX_CHARS] + "…"
 
 
-def failure_line(lines: list[dict[str, Any]]) -> str:
+def failure_line(lines: list[SentLine]) -> str:
     """Reason that a failed unit gave since its last start: its first error line, or else its last line."""
     messages: list[str] = []
     # systemd's process for the program may log its error before the manager logs "Started"
@@ -250,7 +249,7 @@ class FailureMessages:
         """Message of the failure at `failed_at`, the time by its manager. Empty if there is none."""
         key = (name, failed_at)
         if key not in self._messages:
-            lines: list[dict[str, Any]] = []
+            lines: list[SentLine] = []
             with contextlib.suppress(Refused, TimeoutError):
                 async with asyncio.timeout(MESSAGE_TIMEOUT_S):
                     lines = [line async for line in read_journal(name, LogQuery(LINES_READ), own=own)]

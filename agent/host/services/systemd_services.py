@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.core.spec.unit_names import OTHER_SUFFIXES, SUFFIX
-from agent.daemons.log_query import LogQuery
+from agent.daemons.log_query import LogQuery, SentLine
 from agent.host.services.journalctl import FailureMessages, may_read_journal, no_permission, read_journal
 from agent.host.services.process_table import user_of
 from agent.host.services.service import (
@@ -300,7 +300,7 @@ class SystemdServices:
             raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")
         return result, state, reason
 
-    async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[dict[str, Any], None]:
+    async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line"}`, with `number` where places are
         asked for."""
         bus, own_name = await self.find_unit(name) or (None, name)

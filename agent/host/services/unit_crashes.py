@@ -11,10 +11,9 @@ import contextlib
 import os
 import re
 from pathlib import Path
-from typing import Any
 
 from agent.core.spec.unit_names import SUFFIX
-from agent.daemons.log_query import LogQuery
+from agent.daemons.log_query import LogQuery, SentLine
 from agent.host.services.journalctl import LINES_READ, MESSAGE_TIMEOUT_S, failure_line, read_journal
 from agent.host.services.service import CRASH_SHOWN_MS, unit_reason
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
@@ -74,7 +73,7 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
 async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
     """Returns the reason of a service's last crash since that time; None if its journal has none, or can't be read."""
 
-    async def read(query: LogQuery) -> list[dict[str, Any]]:
+    async def read(query: LogQuery) -> list[SentLine]:
         return [line async for line in read_journal(name, query, own=own)]
 
     with contextlib.suppress(Refused, TimeoutError):
@@ -84,7 +83,7 @@ async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
     return None
 
 
-def crash_reason(lines: list[dict[str, Any]]) -> str | None:
+def crash_reason(lines: list[SentLine]) -> str | None:
     """Returns the exit status and the error line of the last crash in these journal lines; None if they have none."""
     reason = status = code = None
     for at, line in enumerate(lines):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from agent.core.node_context import NodeContext
 from agent.mesh.admission.bootstrap import SEEDS_MAX, make_join_bundle
@@ -27,7 +26,7 @@ class JoinBundles:
         self._keys = keys
         self._whereabouts = whereabouts
 
-    def preview(self) -> dict[str, Any]:
+    def preview(self) -> dict[str, object]:
         """Returns the facts that let a new host check whether it can join. Refused `incomplete`."""
         backbone = self._context.home.backbone_key_file
         try:

@@ -302,7 +302,7 @@ class KeyRotation:
             raise Refused("login", "not a member")
         return self.answer(node, params)
 
-    def answer(self, node: int, params: Mapping[str, Any]) -> dict[str, Any]:
+    def answer(self, node: int, params: Mapping[str, Any]) -> dict[str, object]:
         """Returns the answer to a member's `{note, ring}`. Refused if its ring can't be accepted."""
         if isinstance(ring := params.get("ring"), bytes):
             self._receive(ring)
@@ -369,7 +369,7 @@ class KeyRotation:
 
     # --- status
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> dict[str, object]:
         """Returns the progress of the rotation as this node knows it."""
         waiting = {m.id for m in self._lacking()} if self._ring.spreading or self._retires_at else set()
         members = [

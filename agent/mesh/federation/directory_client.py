@@ -12,13 +12,14 @@ import base64
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from agent.core.node_context import NodeContext
+from agent.mesh.federation.directory_frame import Frame, PackedSummary
 from agent.mesh.network.router import Router
 from agent.process.home import RunEntry
 from agent.process.system.addresses import host_fingerprint
@@ -255,12 +256,13 @@ class DirectoryClient:
                 updates: dict[str, PartialUpdate] = {}
                 async for frame in _frames(link.stream("directory", {"scope": "all"}), SOURCE_TIMEOUT_S):
                     tried.clear()
-                    if frame.get("mesh") is not None:
-                        await self._apply_frame(
-                            frame, updates.setdefault(str(frame["mesh"]), PartialUpdate())
-                        )
-                    self._take_mesh_rows(frame.get("rows"))
-                    self._take_summaries(frame.get("summaries"))
+                    if "mesh" in frame:
+                        await self._apply_frame(frame, updates.setdefault(frame["mesh"], PartialUpdate()))
+                    if rows := [row for row in frame.get("rows", ()) if "mesh" in row]:
+                        self.mesh_rows = {str(row["mesh"]): (time.monotonic(), row) for row in rows}
+                        self._context.topics.view_changed.publish(())
+                    for summary in frame.get("summaries", ()):
+                        self._take_summary(summary, of_member=True)
                     if frame.get("whole"):
                         self._complete.set()
                     if not self._readers and time.monotonic() - self._last_read_at >= LINGER_S:
@@ -270,60 +272,44 @@ class DirectoryClient:
             tried.add(member.id)
         self._complete.clear()
 
-    def _take_mesh_rows(self, rows: Any) -> None:
-        if not isinstance(rows, list):
-            return
-        now = time.monotonic()
-        found = {str(row["mesh"]): (now, row) for row in rows if isinstance(row, dict) and "mesh" in row}
-        if found:
-            self.mesh_rows = found
-            self._context.topics.view_changed.publish(())
-
-    def _take_summaries(self, summaries: Any) -> None:
-        for item in summaries if isinstance(summaries, list) else ():
-            if isinstance(item, dict):
-                self._take_summary(item, of_member=True)
-
     # --- frames
 
-    def _take_summary(self, frame: Mapping[str, Any], *, of_member: bool) -> None:
+    def _take_summary(self, frame: PackedSummary, *, of_member: bool) -> None:
         body, age_ms = frame.get("summary"), frame.get("age_ms", 0)
-        if isinstance(body, bytes) and isinstance(age_ms, int) and age_ms >= 0:
+        if body is not None:
             self._federation.receive_summary(unpack_summary(body), age_ms / 1000, None, of_member=of_member)
 
-    async def _apply_frame(
-        self, frame: Mapping[str, Any], update: PartialUpdate, mesh: str | None = None
-    ) -> None:
+    async def _apply_frame(self, frame: Frame, update: PartialUpdate, mesh: str | None = None) -> None:
         """Puts one frame into the directory. Raises RemoteError when it is malformed."""
         meshes = self._federation
         frame_mesh = frame.get("mesh")
-        if not isinstance(frame_mesh, str) or (mesh is not None and frame_mesh != mesh):
+        if frame_mesh is None or (mesh is not None and frame_mesh != mesh):
             raise RemoteError(f"a directory of {str(frame_mesh)[:64]!r}, not of {mesh}")
         self._take_summary(frame, of_member=mesh is None)
         body = frame.get("entries")
         now = time.monotonic()
-        if isinstance(body, bytes):
+        if body is not None:
             entries = decode_entries(body)
             if len(entries) > VERIFY_BATCH:
                 await self._verify_entries(entries)
             if frame.get("full"):
                 update.full, update.entries, update.gone = True, [], {}
             update.entries += entries
-            update.gone |= _parse_gone(frame.get("gone"))
+            update.gone |= dict(frame.get("gone", ()))
             if len(update.entries) > ROWS_MAX:
                 raise RemoteError("a directory without end")
             if not frame.get("more"):
                 meshes.feed(frame_mesh, update.entries, update.gone, now, full=update.full)
                 update.full, update.entries, update.gone = False, [], {}
         meshes.refresh(frame_mesh, now)
-        if isinstance(missing := frame.get("away"), bytes):
+        if (missing := frame.get("away")) is not None:
             entries = decode_entries(missing)
             await self._verify_entries(entries)
             if meshes.missing_nodes.update(frame_mesh, entries):
                 meshes.mark_changed()
                 meshes.flush_soon()
         seen = frame.get("seen")
-        if isinstance(seen, bytes) and len(seen) <= 1 << 20:
+        if seen is not None:
             try:
                 meshes.update_last_seen(frame_mesh, _last_seen_decoder.decode(seen)[:ROWS_MAX], now)
             except (msgspec.MsgspecError, ValueError) as why:
@@ -341,33 +327,22 @@ class DirectoryClient:
         self._closing = True
 
 
-async def _frames(
-    stream: AsyncIterator[Any], timeout_s: float = FRAME_TIMEOUT_S
-) -> AsyncIterator[dict[str, Any]]:
-    """Yields the items of a stream, which must be maps. Raises RemoteError for anything else, and PublisherSilent when
+async def _frames(stream: AsyncIterator[Any], timeout_s: float = FRAME_TIMEOUT_S) -> AsyncIterator[Frame]:
+    """Yields the frames of a stream. Raises RemoteError for anything else, and PublisherSilent when
     nothing comes for `timeout_s`."""
     items: Any = stream
     async with contextlib.aclosing(items):
         while True:
             try:
                 async with asyncio.timeout(timeout_s):
-                    item = await anext(items)
+                    frame = msgspec.convert(await anext(items), Frame)
             except StopAsyncIteration:
                 return
             except TimeoutError as why:
                 raise PublisherSilent(f"no message for {timeout_s:g} s") from why
-            if not isinstance(item, dict):
-                raise RemoteError("a frame that is not a map")
-            yield item
-
-
-def _parse_gone(value: Any) -> dict[int, str]:
-    """Returns the departed nodes in a frame, as id → evidence."""
-    found: dict[int, str] = {}
-    for item in value if isinstance(value, list) else ():
-        if isinstance(item, list) and len(item) == 2 and isinstance(item[0], int):
-            found[item[0]] = str(item[1])
-    return found
+            except msgspec.ValidationError as why:
+                raise RemoteError(f"an invalid frame: {why}") from why
+            yield frame
 
 
 def publisher_member(summary: Summary) -> Member:

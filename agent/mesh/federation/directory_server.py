@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core.node_context import NodeContext
+from agent.mesh.federation.directory_frame import Frame
 from agent.mesh.federation.missing_nodes import MISSING_MAX, encode_missing, from_inventory
 from discovery.directory import NodeEntry, encode_entries, entry_of
 from discovery.errors import Refused, RemoteError
@@ -255,7 +256,7 @@ class DirectoryServer:
         else:
             raise RemoteError(f"no directory of scope {str(scope)[:20]!r} for a {kind} login")
 
-    async def _own_frames(self) -> AsyncIterator[dict[str, Any]]:
+    async def _own_frames(self) -> AsyncIterator[Frame]:
         mesh, summary_fields = self._context.mesh, self._federation.summary_publisher.document
         if self.own_log.followers:
             self._update()  # sends earlier changes to the present followers
@@ -304,7 +305,7 @@ class DirectoryServer:
                     yield frame
                     sent_at = now
 
-    async def _remote_frames(self) -> AsyncIterator[dict[str, Any]]:
+    async def _remote_frames(self) -> AsyncIterator[Frame]:
         meshes = self._federation
         with self.remote_log.follow() as follower:
             for frame in self._full_frames():
@@ -329,7 +330,7 @@ class DirectoryServer:
                         yield {"mesh": mesh, "away": encode_missing(meshes.missing_nodes.in_mesh(mesh))}
                 yield {"rows": meshes.rows(), "summaries": meshes.packed_summaries()}
 
-    def _full_frames(self) -> Iterator[dict[str, Any]]:
+    def _full_frames(self) -> Iterator[Frame]:
         meshes, now = self._federation, time.monotonic()
         gone = meshes.departures.by_mesh()
         for mesh, listing in list(meshes.directory.meshes.items()):
@@ -363,7 +364,7 @@ def _load_changed(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: f
 
 def _row_frames(
     mesh: str, entries: Iterable[NodeEntry], gone: Iterable[tuple[int, str]], *, full: bool
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[Frame]:
     """Yields frames of at most ENTRIES_PER_FRAME rows. All but the last have `more`; the last one lists the departed
     nodes."""
     rows = list(entries)
@@ -374,7 +375,7 @@ def _row_frames(
             "full": full and start == 0,
             "more": more,
             "entries": encode_entries(rows[start : start + ENTRIES_PER_FRAME]),
-            "gone": [] if more else [list(g) for g in gone],
+            "gone": [] if more else list(gone),
         }
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.directory_client import DirectoryClient
+from agent.mesh.federation.directory_frame import PackedSummary
 from agent.mesh.federation.directory_server import Delta, DirectoryServer
 from agent.mesh.federation.known_meshes import PINS_KEY, KnownMeshes
 from agent.mesh.federation.mesh_rows import MeshRows
@@ -438,14 +439,14 @@ class Federation:
         listing = self.directory.meshes.get(mesh)
         return listing.summary if listing is not None else None
 
-    def packed_summary(self, mesh: str) -> dict[str, Any]:
+    def packed_summary(self, mesh: str) -> PackedSummary:
         """Returns the signed summary of a mesh with its age, for members that follow this node."""
         listing = self.directory.meshes.get(mesh)
         if listing is None:
             return {}
         return {"summary": pack_summary(listing.signed), "age_ms": _ms(time.monotonic() - listing.made_at)}
 
-    def packed_summaries(self) -> list[dict[str, Any]]:
+    def packed_summaries(self) -> list[PackedSummary]:
         """Returns the signed summaries of all other meshes."""
         return [found for mesh in self.directory.meshes if (found := self.packed_summary(mesh))]
 

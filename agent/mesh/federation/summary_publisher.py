@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from agent.mesh.federation.directory_frame import PackedSummary
 from agent.mesh.federation.mesh_rows import summary_load
 from agent.process.tasks import Tasks
 from discovery.directory import is_material_change
@@ -55,7 +56,7 @@ class SummaryPublisher:
         """The summary that was published last, and its age in seconds; None while another node publishes."""
         return None if self._summary is None else (self._summary, time.monotonic() - self._sealed_at)
 
-    def document(self) -> dict[str, Any]:
+    def document(self) -> PackedSummary:
         """Returns the newest summary for the wire, `{summary, age_ms}`, or {} while another node publishes."""
         if self._summary is None:
             return {}

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any
+from typing import TypedDict
 
 from agent.core.ops.endpoint import Endpoint
 from agent.process.event_log import plain
@@ -30,9 +30,18 @@ Outcome = tuple[str, str | None]
 """Result of a step, and its detail."""
 
 
-async def check_endpoint(endpoint: Endpoint, limit_s: float = CHECK_S) -> dict[str, Any]:
-    """Returns `{"result", "address", "addresses", "took_ms", "detail"}`. `address` is the one that answered, or the first
-    one; `addresses` has all that the name has here."""
+class Reach(TypedDict):
+    result: str
+    address: str | None
+    """The address that answered, or the first one."""
+    addresses: list[str]
+    """All addresses that the name has here."""
+    took_ms: float
+    detail: str | None
+
+
+async def check_endpoint(endpoint: Endpoint, limit_s: float = CHECK_S) -> Reach:
+    """Returns how far this host gets to an endpoint."""
     began = time.monotonic()
     addresses, address = list[str](), None
     try:

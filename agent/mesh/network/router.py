@@ -403,7 +403,7 @@ class Router:
         """Returns a link to the target through this relay. If the relay dialled a wrong host, it is asked for the link
         that the target itself keeps to it."""
         name = relay.record.name
-        request: dict[str, Any] = {"target": id_text(target.id)}
+        request: dict[str, object] = {"target": id_text(target.id)}
         try:
             carrier = await self._direct_link(relay)
             tunnel = await carrier.tunnel("relay", request, RELAY_TIMEOUT_S)

@@ -39,10 +39,12 @@ ONE_TIME_VERBS = frozenset(name for name, verb in VERBS.items() if verb.once)
 """Verbs that the target executes once. The fold only lists them; all others change the desired state."""
 
 
-def op_body(op: Op, message: bytes, signature: str, by: str, content: bytes | None = None) -> dict[str, Any]:
+def op_body(
+    op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
+) -> dict[str, object]:
     """Returns the body of an OP record without its stamp. `by` is the name of the signer at the committing
     node."""
-    body: dict[str, Any] = {
+    body: dict[str, object] = {
         "op_id": op.message.op_id,
         "verb": op.verb,
         "targets": [op.message.target],
@@ -57,12 +59,12 @@ def op_body(op: Op, message: bytes, signature: str, by: str, content: bytes | No
     return body
 
 
-def own_body(verb: str, **fields: Any) -> dict[str, Any]:
+def own_body(verb: str, **fields: Any) -> dict[str, object]:
     """Returns the body of an OWN record without its stamp: a node's statement about itself."""
     return {"verb": verb, **fields}
 
 
-def result_body(op_id: str, verb: str | None, result: str, reason: str | None) -> dict[str, Any]:
+def result_body(op_id: str, verb: str | None, result: str, reason: str | None) -> dict[str, object]:
     """Returns the body of a RESULT record without its stamp: the result of an op at its target."""
     return {"op_id": op_id, "verb": verb, "result": result, "reason": reason}
 

@@ -42,8 +42,6 @@ Outcome = tuple[str | None, str | None]
 """Result and reason of an op."""
 OutcomeLookup = Callable[[int, str], Outcome]
 """Returns the outcome of an op at a node. Only the op's target reports it."""
-PUT_OP = "put"
-"""Name of the op that stores an artifact."""
 REACH = "reach"
 """Name under which the audit lists `qd reach`, which nobody signs."""
 ACCEPTED_KIND = "control.op"

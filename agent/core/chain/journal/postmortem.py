@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
+from typing import TypedDict
 
 import msgspec
 
@@ -30,20 +30,42 @@ running daemons, and the daemons that run or should run."""
 DAEMON_KIND = "daemon.changed"
 """Kind of a record about a daemon. Body: `{name, state, health, reason, restarts, pid, since_ms}`; the state
 `gone` removes the daemon. `since_ms` is the Unix time of its last start or end; versions up to 0.2.0 leave it out."""
+Scalar = str | int | float | bool | None
+"""A value from the record of another node, which may be of any version."""
+
+
+class LastDaemon(TypedDict):
+    at_ms: int
+    name: str
+    state: Scalar
+    health: Scalar
+    reason: Scalar
+    restarts: Scalar
+    pid: Scalar
+
+
+class LastFailure(TypedDict):
+    at_ms: int
+    source: str
+    action: str | None
+    target: Scalar
+    reason: str
+    retry_after_ms: int | None
+    until_ms: int | None
 
 
 class Postmortem(msgspec.Struct, kw_only=True):
     """Summary of one node's action chain. Times are Unix milliseconds by that node's clock."""
 
-    trail: list[dict[str, Any]] = []
+    trail: list[dict[str, Scalar]] = []
     """Last state changes, `{at_ms, from, to, reason, by, op_id}`, oldest first. A stop is a change to
     `leaving`."""
-    vitals: dict[str, Any] | None = None
+    vitals: dict[str, float | None] | None = None
     """Last recorded load, `{at_ms, cpu, mem, disk}`."""
-    daemons: list[dict[str, Any]] = []
-    failures: list[dict[str, Any]] = []
+    daemons: list[LastDaemon] = []
+    failures: list[LastFailure] = []
     """Last failures as `qd failures` shows them, oldest first."""
-    commands: list[dict[str, Any]] = []
+    commands: list[dict[str, Scalar]] = []
     """Last signed commands that the node accepted, `{at_ms, by, text}`, oldest first. Versions up to 0.2.0 send none."""
     last_at_ms: int | None = None
     """Time of the newest record."""
@@ -78,8 +100,8 @@ def failures_of(records: Iterable[Record], capacity: int = 256) -> deque[Failure
 def fold_postmortem(records: Iterable[Record]) -> Postmortem:
     """Folds a node's records, oldest first, into a summary of limited size."""
     box = Postmortem()
-    trail: deque[dict[str, Any]] = deque(maxlen=TRAIL_MAX)
-    daemons: dict[str, dict[str, Any]] = {}
+    trail: deque[dict[str, Scalar]] = deque(maxlen=TRAIL_MAX)
+    daemons: dict[str, LastDaemon] = {}
     failed: deque[Record] = deque(maxlen=FAILURES_MAX)
     commands: deque[Record] = deque(maxlen=COMMANDS_MAX)
     for record in records:
@@ -103,14 +125,17 @@ def fold_postmortem(records: Iterable[Record]) -> Postmortem:
         elif record.kind == VITALS_KIND:
             box.vitals = at | {key: _share(body.get(key)) for key in ("cpu", "mem", "disk")}
         elif record.kind == DAEMON_KIND and isinstance(name := body.get("name"), str):
-            keys = ("state", "health", "reason", "restarts", "pid")
             daemons.pop(name, None)
             if body.get("state") != "gone" and len(daemons) < DAEMONS_MAX:
                 since_ms = body.get("since_ms")
-                daemons[name] = (
-                    {"at_ms": since_ms if isinstance(since_ms, int) else record.emitted_at_ms}
-                    | {"name": name[:TEXT_MAX]}
-                    | {key: _shorten(body.get(key)) for key in keys}
+                daemons[name] = LastDaemon(
+                    at_ms=since_ms if isinstance(since_ms, int) else record.emitted_at_ms,
+                    name=name[:TEXT_MAX],
+                    state=_shorten(body.get("state")),
+                    health=_shorten(body.get("health")),
+                    reason=_shorten(body.get("reason")),
+                    restarts=_shorten(body.get("restarts")),
+                    pid=_shorten(body.get("pid")),
                 )
     box.trail = list(trail)
     box.daemons = list(daemons.values())
@@ -130,7 +155,7 @@ def fold_postmortem(records: Iterable[Record]) -> Postmortem:
     return box
 
 
-def _command(record: Record) -> dict[str, Any]:
+def _command(record: Record) -> dict[str, Scalar]:
     """Returns a command in words: `run systemctl restart nginx`, `restart nginx.service`, `drain`."""
     body = record.body or {}
     what = body.get("command")
@@ -142,12 +167,12 @@ def _command(record: Record) -> dict[str, Any]:
     return {"at_ms": record.emitted_at_ms, "by": _shorten(body.get("operator")), "text": text[:TEXT_MAX]}
 
 
-def _shorten(value: Any) -> Any:
+def _shorten(value: object) -> Scalar:
     """Returns a value of another node, cut to a length that can be shown."""
     if isinstance(value, str):
         return value[:TEXT_MAX]
     return value if isinstance(value, int | float | bool) else None
 
 
-def _share(value: Any) -> float | None:
+def _share(value: object) -> float | None:
     return float(value) if isinstance(value, int | float) and 0 <= value <= 1 else None

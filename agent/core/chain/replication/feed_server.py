@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict
 
 import msgspec
 
@@ -73,6 +73,23 @@ class _Trace(msgspec.Struct, frozen=True):
     last: int
 
 
+class _Answer(TypedDict, total=False):
+    heads: Sequence[Head]
+    parcels: Sequence[RecordRun]
+    diverged: Sequence[bytes]
+    more: bool
+    hashes: Sequence[Link]
+    page: Postmortem | None
+
+
+class _FeedRow(TypedDict):
+    node: str
+    records: int
+    newest: int
+    missing: int
+    frozen_at: int | None
+
+
 class _Source(Protocol):
     def heads(self, chain: str) -> dict[bytes, Head]: ...
     def checksum(self, chain: str) -> bytes: ...
@@ -127,7 +144,7 @@ class FeedServer:
         names = ("chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest")
         return {name: handler(name) for name in names}
 
-    async def serve(self, method: str, params: Any) -> dict[str, Any]:
+    async def serve(self, method: str, params: Any) -> _Answer:
         """Answers a call of a member. Refused `malformed`, `not_held`, or with the store's reason."""
         try:
             match method:
@@ -150,14 +167,14 @@ class FeedServer:
             raise Refused("malformed", f"{method}: invalid request") from why
         raise Refused("unknown_method", f"{method}: no method of chains")
 
-    def _serve_vectors(self, asked: _Vectors) -> dict[str, Any]:
+    def _serve_vectors(self, asked: _Vectors) -> _Answer:
         heads = self._source(asked.chain).heads(asked.chain)
         if asked.writers is not None:
             return {"heads": [heads[w] for w in asked.writers if w in heads], "more": False}
         found = sorted((h for w, h in heads.items() if w > asked.after), key=lambda h: h.writer)
         return {"heads": found[:HEADS_PER_FRAME], "more": len(found) > HEADS_PER_FRAME}
 
-    def _serve_pull(self, asked: _Pull) -> dict[str, Any]:
+    def _serve_pull(self, asked: _Pull) -> _Answer:
         source = self._source(asked.chain)
         wants = [FetchRequest(writer, link) for writer, link in asked.wants[:REQUESTS_PER_FRAME]]
         given = source.fetch(asked.chain, wants, PULL_BYTES)
@@ -170,7 +187,7 @@ class FeedServer:
                 break
         return {"parcels": parcels, "diverged": given.diverged, "more": given.more}
 
-    async def _serve_push(self, push: _Push) -> dict[str, Any]:
+    async def _serve_push(self, push: _Push) -> _Answer:
         if not self.is_kept(push.chain) or self._is_own(push.chain):
             raise Refused("not_held", f"chain {push.chain}: this node keeps no copy")
         taken = await self.store.take(push.chain, push.parcels, durable=True)
@@ -187,7 +204,7 @@ class FeedServer:
         return sorted(found, key=lambda row: str(row["chain"]))
 
     def _row(self, chain: str, feeds: Sequence[Feed]) -> dict[str, Any]:
-        listed: list[dict[str, Any]] = [
+        listed: list[_FeedRow] = [
             {
                 "node": id_text(feed.node),
                 "records": self._count(chain, feed),

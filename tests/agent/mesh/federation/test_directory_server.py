@@ -109,17 +109,17 @@ def test_new_follower_gets_recent_departures() -> None:
         back.id: SimpleNamespace(evidence=Evidence.LEFT, at=now),
     }
     frame = first_frame(mesh)
-    assert frame["full"] and frame["gone"] == [[left, "left"], [lost, "exited"]]
+    assert frame["full"] and frame["gone"] == [(left, "left"), (lost, "exited")]
 
 
 def test_follower_of_leaving_node_gets_its_goodbye() -> None:
     mesh = Mesh()
     mesh.server.announce_leave()
     frame = first_frame(mesh)
-    assert frame["gone"] == [[mesh.local.id, "left"]] and decode_entries(frame["entries"]) == []
+    assert frame["gone"] == [(mesh.local.id, "left")] and decode_entries(frame["entries"]) == []
 
 
 def test_long_update_lists_departed_nodes_in_last_frame() -> None:
     entry = NodeEntry(member("b").signed, State.ALIVE, 0, 0, 0)
     frames = list(_row_frames("alpha", [entry] * (ENTRIES_PER_FRAME + 1), [(1, "left")], full=True))
-    assert [(frame["more"], frame["gone"]) for frame in frames] == [(True, []), (False, [[1, "left"]])]
+    assert [(frame["more"], frame["gone"]) for frame in frames] == [(True, []), (False, [(1, "left")])]
