@@ -170,7 +170,8 @@ class HostReporter:
         """Returns the last lines of these services, as far as this user may read them."""
         found: list[ReportedLine] = []
         for kind, name in names[:SERVICES_MAX]:
-            lines = self._host_services.read_log(FoundService(kind, name), LogQuery(LINES_A_SERVICE))
+            service = FoundService("unit" if kind == "unit" else "container", name)
+            lines = self._host_services.read_log(service, LogQuery(LINES_A_SERVICE))
             with contextlib.suppress(QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(LOG_TIMEOUT_S), contextlib.aclosing(lines):
                     async for line in lines:

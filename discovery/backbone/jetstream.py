@@ -141,7 +141,7 @@ class Connection:
             connection._end()
 
         connection = cls(server, client, ended)
-        options: dict[str, str] = {"tls_hostname": server.tls_name} if server.tls_name else {}
+        options: dict[str, Any] = {"tls_hostname": server.tls_name} if server.tls_name else {}
         try:
             async with asyncio.timeout(CONNECT_S):
                 await client.connect(

@@ -12,7 +12,7 @@ import msgspec
 
 from agent.core.views.formatting import number as number_of
 from agent.core.views.logs import END_EVENTS, LogLine, LogSource, item_text, run_event
-from agent.daemons.log_query import LogQuery, Position, next_position, select_lines
+from agent.daemons.log_query import LogQuery, Position, SentLine, next_position, select_lines
 from agent.mesh.network.call_params import LIMIT_MAX
 from discovery.errors import RemoteError
 from discovery.levels import too_old
@@ -48,11 +48,11 @@ async def read_lines(client: Any, source: LogSource, query: LogQuery) -> list[di
             raise RemoteError(too_old("its node", to="send more than its last lines"))
         return found
 
-    async def events() -> AsyncIterator[dict[str, Any]]:
+    async def events() -> AsyncIterator[SentLine]:
         async for event in all_lines(client, source):
-            yield {**event, "at_ms": event.get("at_ms"), "line": item_text(source, event)}
+            yield cast("SentLine", {**event, "at_ms": event.get("at_ms"), "line": item_text(source, event)})
 
-    return [item async for item in select_lines(events(), query)]
+    return [dict(item) async for item in select_lines(events(), query)]
 
 
 class Wanted(msgspec.Struct, frozen=True):

@@ -34,3 +34,13 @@ def lost(rows: Iterable[Row], chains: Iterable[Row], leaving: Collection[str]) -
     return [
         chain.name for chain in kept if not chain.is_system and chain.holders and going >= {*chain.holders}
     ]
+
+
+def handed_on(node: str, chains: Iterable[Row], takers: Collection[str]) -> bool:
+    """Returns True if as many takers hold each chain of the node as there are to hold it. In a mesh that is smaller
+    than a chain's count, a drain would otherwise wait forever."""
+    return all(
+        len({*chain.holders} & {*takers}) >= min(int(chain.desired or 1), len(takers))
+        for chain in (ChainRow(data, 0.0) for data in chains)
+        if not chain.is_system and node in chain.holders
+    )

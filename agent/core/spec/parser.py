@@ -180,7 +180,7 @@ def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> 
     return found
 
 
-def _convert(entry: dict[str, object], form: type[_T], what: str) -> _T:
+def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
     _check_keys(entry, form, what, "")
     for key, inner in _INNER.items():
         if form is DaemonSpec and isinstance(entry.get(key), dict):

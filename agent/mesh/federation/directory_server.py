@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -283,7 +283,7 @@ class DirectoryServer:
                     now = time.monotonic()
                     entries_now = [self._entry(m, now) for m in self._members().values()]
                     deltas = [Delta(mesh, tuple(entries_now), self._departed(now), full=True)]
-                frame = {"mesh": mesh, **summary_fields()}
+                frame = cast("Frame", {"mesh": mesh, **summary_fields()})
                 for delta in deltas:
                     for rows in _row_frames(mesh, delta.entries, delta.gone, full=delta.full):
                         yield {**frame, **rows}

@@ -50,6 +50,7 @@ def test_cause_is_on_a_narrow_screen_without_a_key() -> None:
         daemon(
             "late", "", 0, state=None, wanted=1, placed=0,
             reason="no node can run it: web-1 is cordoned, web-2 is cordoned",
+            obstacle="web-1 is cordoned, web-2 is cordoned",
         ),
     ]  # fmt: skip
     files = [

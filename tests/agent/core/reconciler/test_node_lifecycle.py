@@ -25,7 +25,7 @@ from agent.core.reconciler.inputs import (
 from agent.core.reconciler.node_lifecycle import Transition, refusal
 from agent.core.reconciler.state import EngineState
 from agent.core.reconciler.tuning import EngineConfig
-from discovery.lifecycle import State, may_move
+from discovery.lifecycle import CauseCode, State, may_move
 
 ME = 100
 HOT, COLD = SelfHealth(990, 400), SelfHealth(100, 400)
@@ -219,7 +219,7 @@ def test_degraded_for_another_reason_changes_only_the_reason() -> None:
 
 def test_gravest_cause_comes_first_however_busy_the_node_is() -> None:
     state, _ = walk(Synced(), HOT, HOT, HOT)
-    state.unhealthy_daemons["web"] = "crash-looping"
+    state.unhealthy_daemons["web"] = CauseCode.DAEMON_DOWN
     assert [*state.causes.items()] == [
         (("daemon_down", "web"), "daemon web crash-looping"),
         (("cpu", ""), "cpu over 95 % for 15 s"),
