@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 LEVEL = 4
 """Level of this version. Raise it with a release that can do something which others have to know of."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
-STAND_INS = 2
+STANDING_IN = 2
 """A node of any kind may hold the lease of its mesh."""
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""

@@ -17,7 +17,7 @@ from agent.core.views.fleet import NodeRow
 from agent.core.views.glyphs import UNSEEN
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import clean
-from discovery.levels import STAND_INS, supports
+from discovery.levels import STANDING_IN, supports
 
 LEASE_KINDS = ("gateway", "console")
 """Kinds of nodes that may hold a mesh's lease, in the order in which they take it."""
@@ -232,7 +232,7 @@ def next_holder(view: Iterable[NodeRow], mesh: str, struck: Collection[str] = ()
         row
         for row in view
         if row.mesh == mesh
-        and (row.kind in LEASE_KINDS or supports(row.data, STAND_INS))
+        and (row.kind in LEASE_KINDS or supports(row.data, STANDING_IN))
         and row.present
         and row.state != "updating"
         and row.id not in struck

@@ -16,8 +16,8 @@ from agent.core.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.router import relays_among
 from agent.process.shutdown import Shutdown
-from discovery import levels
 from discovery.lease_claim import STAND_INS, TIERS
+from discovery.levels import STANDING_IN, supports
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
@@ -106,7 +106,7 @@ class PublisherCandidates:
             return False
         if member is self._swim.local:
             return not self._shutdown.stopping and self._federation.identity is not None
-        return member.record.kind in TIERS or levels.supports(member.record, levels.STAND_INS)
+        return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
     def set_publishing(self, mine: bool) -> None:
         """Starts or stops following the other meshes, when a stand-in gets or loses the lease."""
