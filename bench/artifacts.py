@@ -38,7 +38,7 @@ PULLER = """
     place, port, hash, size, digest = Path(sys.argv[1]), *sys.argv[2:]
 
     async def run():
-        store = BlobStore(place, 0)
+        store = BlobStore(place, 0).load()
         connection = await dial_as_client(("127.0.0.1", int(port)), {})
         async def link():
             return connection
@@ -68,7 +68,7 @@ def _filled(place: Path, size: int) -> tuple[BlobStore, str, str]:
     """Returns a store with one blob of that size, the blob's hash, and the digest of its chunk list."""
     block = bytes(range(256)) * (CHUNK_BYTES // 256)
     chunks = chunk_count(size)
-    store = BlobStore(place, 0)
+    store = BlobStore(place, 0).load()
     sums = hash_chunks(block for _ in range(chunks))
     part = store.partial_file(sums.hash, size, sums.list)
     part.open()

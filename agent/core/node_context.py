@@ -29,6 +29,10 @@ class NodeContext(msgspec.Struct, frozen=True):
     local_addr: Addr
     """Address at which processes of this host reach the node."""
     topics: NodeTopics
+    system_name: str
+    """Such as `Debian GNU/Linux 12`."""
+    awaited_name: str | None
+    """The host name of `bind`, if it had no address at the start. The node listens on loopback then."""
 
     @property
     def id(self) -> int:

@@ -133,6 +133,9 @@ class Supervisor:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         await asyncio.to_thread(self._lock.acquire)
         runs = [run for path in sorted(folder.glob("*/run.json")) if (run := read_run(path)) is not None]
+        runs = [
+            run for run in runs if run.daemon not in self._processes
+        ]  # an earlier try may have failed halfway
         await self._find_leaders([run for run in runs if run.leader is None])
         ended = []
         for run in runs:

@@ -77,6 +77,8 @@ class Assignments:
         self._required_resources: dict[str, Resources] = {}
         """Resources that daemon classes loaded here declare themselves."""
         self._stopped: Mapping[str, Mapping[int, str]] = {}
+        self._adopted = False
+        """True once the daemons of an earlier process are known. Until then a start might run one twice."""
         self._on_hold = False
         """True while this node starts nothing, because it may have orders that it doesn't know yet."""
         self._timer: asyncio.TimerHandle | None = None
@@ -99,6 +101,7 @@ class Assignments:
         journal, specs = self._context.journal, {daemon.name: daemon for daemon in self.spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
         adopted = await self._engine.begin_daemons(specs)
+        self._adopted = True
         for name in adopted:
             if name not in specs and not self._chains.spec_missing:
                 self._publish_intent(DaemonIntent(name, "stop"))
@@ -106,7 +109,11 @@ class Assignments:
         self._publish_services(frozenset(name for name in noted if specs[name].count is not None))
         ran = [name for name, was_running in noted.items() if was_running]
         self._reserve(
-            {name: specs[name] for name in (*adopted, *ran, *journal.get(TAKEN_ON, ())) if name in specs}
+            {
+                name: specs[name]
+                for name in (*adopted, *ran, *journal.get(TAKEN_ON, [], list[str]))
+                if name in specs
+            }
         )
         journal.set(TAKEN_ON, None)
         self._publish_counts()
@@ -272,7 +279,7 @@ class Assignments:
             self._timer.cancel()
             self._timer = None
         engine = self._engine
-        waits = self._on_hold or not engine.loop.life.joined
+        waits = self._on_hold or not self._adopted or not engine.loop.life.joined
         if waits or self._life.stopping or self._chains.spec_missing:
             return
         began = time.monotonic()

@@ -39,9 +39,8 @@ class BackoffStore:
 
     def load(self) -> list[BackoffRestored]:
         """Returns the backoffs that the last process stored, in loop times of this one."""
-        try:
-            kept = msgspec.convert(self._journal.get(CRASHES), _Kept)
-        except msgspec.ValidationError:
+        kept: _Kept | None = self._journal.get(CRASHES, kind=_Kept)
+        if kept is None:
             return []
         shift_ms = 0
         if kept.boot != self._boot:

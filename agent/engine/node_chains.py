@@ -142,11 +142,19 @@ class NodeChains:
         self._tasks = Tasks("chains", expected=(Refused,))
 
     async def begin(self) -> None:
-        """Folds the chains that are on disk."""
-        state = await self.admin.load()
-        self._topics.admin_state_changed.publish(state)
-        self._apply_spec(state)
-        if state.spec is None and (kept := self._spec_backup.fallback(lost=self.store.lost)) is not None:
+        """Folds the chains that are on disk. If that fails, daemons go on by this node's own copy of the spec."""
+        try:
+            state = await self.admin.load()
+            self._topics.admin_state_changed.publish(state)
+            self._apply_spec(state)
+        except Exception:
+            self._use_own_spec(lost=True)
+            raise
+        if state.spec is None:
+            self._use_own_spec(lost=self.store.lost)
+
+    def _use_own_spec(self, *, lost: bool) -> None:
+        if (kept := self._spec_backup.fallback(lost=lost)) is not None and kept != self.spec:
             self.spec = kept
             reason = "the chain with this spec was lost; this node uses its own copy: apply the spec again"
             self._context.events.emit("spec.kept", reason=reason)

@@ -34,10 +34,8 @@ def merge_tags(given: Mapping[str, str], changes: Mapping[str, Change]) -> dict[
 
 def _stored_changes(context: NodeContext) -> dict[str, Change]:
     """Returns the changes in the journal."""
-    try:
-        return msgspec.convert(context.journal.get(TAGS) or {}, dict[str, Change])
-    except msgspec.ValidationError:
-        return {}
+    changes: dict[str, Change] = context.journal.get(TAGS, {}, dict[str, Change])
+    return changes
 
 
 class NodeTags:

@@ -27,10 +27,8 @@ class OperatorState(msgspec.Struct, frozen=True):
 
 def read_operator_state(journal: Journal) -> OperatorState:
     """Returns the settings that the last process stored."""
-    try:
-        return msgspec.convert(journal.get(STANDING) or {}, OperatorState)
-    except msgspec.ValidationError:
-        return OperatorState()
+    state: OperatorState = journal.get(STANDING, OperatorState())
+    return state
 
 
 def restored_events(journal: Journal, me: int) -> list[Event]:
@@ -52,8 +50,8 @@ def restored_events(journal: Journal, me: int) -> list[Event]:
             op_id=standing.op_id,
         )
         found.append(restored)
-    override = journal.get(OVERRIDE)
-    if isinstance(override, dict) and override.get("op") == "drain":
+    override = journal.get(OVERRIDE, {})
+    if override.get("op") == "drain":
         began_ms = int(override.get("since_ms", 0))
         left_ms = max(0, int(override.get("until_ms", 0)) - max(now, began_ms))
         found.append(Admin(admin=AdminOp("drain", me, left_ms, override.get("by"), override.get("op_id"))))

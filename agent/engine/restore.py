@@ -67,8 +67,8 @@ class SpecBackup:
     def fallback(self, *, lost: bool) -> FleetSpec | None:
         """Returns the stored spec, to use while the chain has none. Returns None unless the chain was `lost`, now or at an
         earlier start."""
-        kept = self._journal.get(SPEC) or {}
-        if not (lost or kept.get("alone")) or "text" not in kept:
+        kept = self._journal.get(SPEC, {})
+        if not (lost or kept.get("alone")) or not isinstance(kept.get("text"), str):
             return None
         self._journal.set(SPEC, {**kept, "alone": True})
         with contextlib.suppress(LocalError):

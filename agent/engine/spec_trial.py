@@ -45,9 +45,7 @@ class SpecTrial:
         self._timer: asyncio.TimerHandle | None = None
         self._spec: Spec | None = None
         """The spec on trial, also after the end of its time."""
-        self._trial: Trial | None = None
-        with contextlib.suppress(msgspec.ValidationError):
-            self._trial = msgspec.convert(journal.get(TRIAL), Trial | None)
+        self._trial: Trial | None = journal.get(TRIAL, kind=Trial)
 
     def spec_in_force(self, spec: Spec | None) -> Spec | None:
         """Returns the spec that counts here, for the one that is in force by the admin chain: that one, or the one before it

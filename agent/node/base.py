@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import time
@@ -24,8 +25,10 @@ from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Home
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
+from agent.process.system.os_info import read_system_name
 from agent.process.tasks import Tasks
 from discovery.errors import LocalError
+from discovery.ip_mapping import ANY_ADDRESS
 from discovery.udp_mux import bind_pair
 
 DEFAULT_PORT = 7420
@@ -59,7 +62,9 @@ class Base(msgspec.Struct, frozen=True):
     run_files: RunFiles
 
 
-def open_base(settings: Settings, home: Home, life: Shutdown, times: StartTimes, stack: PartStack) -> Base:
+async def open_base(
+    settings: Settings, home: Home, life: Shutdown, times: StartTimes, stack: PartStack
+) -> Base:
     """Opens the files and sockets of a node. LocalError when one can't be used, or the node runs already."""
     build = build_id.running_build()
     key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
@@ -75,6 +80,12 @@ def open_base(settings: Settings, home: Home, life: Shutdown, times: StartTimes,
     stack.add(folder.journal)
     times.end_step("journal")
 
+    awaited_name = None
+    if settings.kind != "console" and settings.bind not in ANY_ADDRESS:
+        address = await asyncio.to_thread(addresses.numeric_host, settings.bind)
+        if not addresses.is_numeric((address, 0)):
+            awaited_name, address = address, "127.0.0.1"
+        settings = msgspec.structs.replace(settings, bind=address)
     udp, tcp = _bind(settings, folder.journal)
     port = tcp.getsockname()[1]
     folder.journal.set(LAST_PORT, port)
@@ -89,6 +100,8 @@ def open_base(settings: Settings, home: Home, life: Shutdown, times: StartTimes,
         start_ms=folder.journal.next_start_ms(wall_ms()),
         local_addr=addresses.local_address(settings.bind, port),
         topics=NodeTopics(),
+        system_name=await read_system_name(),
+        awaited_name=awaited_name,
     )
     events.restore(folder.load_events())
     for problem in folder.journal.problems:
@@ -117,7 +130,7 @@ def _bind(settings: Settings, journal: Journal) -> tuple[socket.socket, socket.s
         return bind(settings.port)
     wanted = [] if settings.port == 0 else [DEFAULT_PORT]
     if settings.port is None or journal.handover() is not None:
-        wanted.insert(0, int(journal.get(LAST_PORT, 0)))
+        wanted.insert(0, journal.get(LAST_PORT, 0))
     for port in filter(None, wanted):
         with contextlib.suppress(LocalError):
             return bind(port)

@@ -40,8 +40,7 @@ def make_data_service(
     router: Router,
     ops: OpProcessor,
 ) -> DataService:
-    """Returns the `DataService` of a node, not started yet: the engine has to run first. LocalError when its directory can't
-    be used."""
+    """Returns the `DataService` of a node, not started yet: the engine has to run first."""
 
     async def link_to(node: int) -> Link:
         member = swim.members.get(node)

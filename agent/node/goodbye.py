@@ -36,7 +36,7 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
         await parts.api.methods.alerts.close()
     if reason == "update":
         assignments.hand_over()
-        if not context.place.read_only:  # else this is a new start for the disk's sake, which nobody ordered
+        if not (context.place.read_only or context.awaited_name):  # else nobody ordered this new start
             await engine.hand_over_daemons()
     else:
         with contextlib.suppress(QueueFull, LoopClosed):

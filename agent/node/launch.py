@@ -14,7 +14,7 @@ from agent.node.part_stack import PartStack
 from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
 from agent.node.sync_notes import ContainedNotes
-from agent.node.upkeep import keep_up, stop_at_end_of_stdin
+from agent.node.upkeep import stop_at_end_of_stdin, upkeep_loops
 from agent.process.tasks import Tasks
 from discovery.member import addr_text
 
@@ -58,9 +58,10 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     base.tasks.of("seeds").retrying(network.seeds.start)()
     base.times.end_step("gossip")
     workload.vitals.start()
+    for loop in upkeep_loops(parts, member_events):
+        base.tasks.of("upkeep").keep_running(loop)
     for name, work in (
-        ("upkeep", partial(keep_up, parts, member_events)),
-        ("addresses", network.advertised.await_bind),
+        ("addresses", partial(network.advertised.await_bind, base.life)),
         ("addresses", network.advertised.watch),
         ("names", network.name_conflicts.run),
         ("keys", network.keys.run),
@@ -125,9 +126,9 @@ async def _begin_work(parts: Parts, stack: PartStack) -> None:
     parts.base.failures.begin(engine)
     own_addrs, link_auth = parts.gossip.swim.local.record.addrs, parts.api.link_auth
     await refuse_duplicate(context, own_addrs, lambda: link_auth.own_calls)
-    await chains.begin()
-    await assignments.begin()
     tasks = parts.base.tasks
+    await tasks.of("chains").begin(chains.begin)
+    await tasks.of("placement").begin(assignments.begin)
     tasks.of("copies").retrying(data.start)()
     tasks.of("copies").retrying(chains.users.begin)(data)
     tasks.of("jobs").retrying(workload.jobs.begin)()

@@ -44,7 +44,7 @@ class Node:
         nothing is left behind. After a defect systemd starts it again, by the status."""
         manager = ServiceManager()
         async with PartStack() as stack:
-            base = open_base(self._settings, self._home, self.life, self._times, stack)
+            base = await open_base(self._settings, self._home, self.life, self._times, stack)
             parts = make_parts(base, stack)
             await launch(parts, stack)
             self.parts = parts

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 
 from agent.daemons import failed_commands
 from agent.node.parts import Parts
+from agent.process.tasks import contained
 
 CLEAN_S = 3600.0
 
@@ -17,12 +19,17 @@ CLEAN_S = 3600.0
 def delete_expired(parts: Parts) -> None:
     """Deletes the old output of commands, the files of former daemons, old copies and downloads, and old jobs."""
     workload, chains = parts.workload, parts.workload.chains
-    failed_commands.delete_old(parts.base.context.place.path)
-    workload.jobs.forget_unlisted()
-    with contextlib.suppress(OSError):
-        workload.last_copies.delete_old()
-    with contextlib.suppress(OSError):
-        workload.data.store.delete_abandoned(time.time())
+    steps: list[Callable[[], object]] = [
+        lambda: failed_commands.delete_old(parts.base.context.place.path),
+        workload.jobs.forget_unlisted,
+        workload.last_copies.delete_old,
+        lambda: workload.data.store.delete_abandoned(time.time()),
+    ]
     if not chains.spec_missing:  # else every daemon would seem to have left
-        workload.engine.daemons.delete_former()
-        workload.snapshots.delete_old(chains.spec)
+        steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
+    for step in steps:
+        with (
+            contained("upkeep"),
+            contextlib.suppress(OSError),
+        ):  # the node's state says what is wrong with its disk
+            step()

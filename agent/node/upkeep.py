@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
@@ -19,33 +22,49 @@ UPKEEP_S = 5.0
 SAVE_MEMBERS_S = 60.0
 
 
-async def keep_up(parts: Parts, member_events: MemberEvents) -> None:
-    """Checks the code on disk, closes idle links, greets new nodes of this home, saves the members, gives freed
-    memory back, and deletes what has expired, for ever."""
-    seeds, swim = parts.network.seeds, parts.gossip.swim
-    saved_at = greeted_at = time.monotonic()
-    kept_at = cleaned_at = 0.0
+def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[], Awaitable[None]]]:
+    """Returns a loop for each step of the upkeep, so that one that fails holds up no other."""
+    network, workload = parts.network, parts.workload
+
+    async def check_code() -> None:
+        await parts.api.code.check()
+        member_events.judge_own_code()
+
+    frequent = (
+        check_code,
+        network.connections.close_idle,
+        network.router.close_idle,
+        lambda: workload.snapshots.check(workload.engine.daemons.names()),
+        partial(_look_after_disk, parts),
+    )
+    return [
+        partial(_greet_new_nodes, parts),
+        *(partial(_repeat, step, UPKEEP_S) for step in frequent),
+        *(
+            partial(_repeat, step, SAVE_MEMBERS_S, at_once=False)
+            for step in (network.seeds.save_members, heap.trim)
+        ),
+        partial(_repeat, partial(delete_expired, parts), CLEAN_S),
+    ]
+
+
+async def _repeat(step: Callable[[], object], every_s: float, *, at_once: bool = True) -> None:
+    if not at_once:
+        await tick(every_s)
     while True:
-        alone = not swim.present
-        now = time.monotonic()
+        if inspect.isawaitable(result := step()):
+            await result
+        await tick(every_s)
+
+
+async def _greet_new_nodes(parts: Parts) -> None:
+    """Greets the nodes of this home, often while this one is alone."""
+    greeted_at = time.monotonic()
+    while True:
+        alone, now = not parts.gossip.swim.present, time.monotonic()
         if now - greeted_at >= (GREET_ALONE_S if alone else GREET_S):
             greeted_at = now
-            seeds.greet_new(again=alone)
-        if now - kept_at >= 0.9 * UPKEEP_S:
-            kept_at = now
-            await parts.api.code.check()
-            member_events.judge_own_code()
-            parts.network.connections.close_idle()
-            parts.network.router.close_idle()
-            parts.workload.snapshots.check(parts.workload.engine.daemons.names())
-            _look_after_disk(parts)
-        if now - saved_at >= SAVE_MEMBERS_S:
-            saved_at = now
-            seeds.save_members()
-            heap.trim()
-        if cleaned_at == 0.0 or now - cleaned_at >= CLEAN_S:
-            cleaned_at = now
-            delete_expired(parts)
+            parts.network.seeds.greet_new(again=alone)
         await tick(GREET_ALONE_S if alone else UPKEEP_S)
 
 

@@ -30,7 +30,7 @@ PEER_ERRORS = (QuarterdeckError, ConnectionError, TimeoutError)
 
 def cause_text(why: BaseException) -> str:
     """Returns an error as one short line that can be stored and sent, whatever its message holds."""
-    message = plain(" ".join(str(why).encode("utf-8", "backslashreplace").decode().split()))
+    message = plain(" ".join(str(why).split()))
     text = f"{type(why).__name__}: {message}".removesuffix(": ")
     return text if len(text) <= CAUSE_MAX else text[: CAUSE_MAX - 1] + "…"
 
@@ -105,6 +105,13 @@ class Tasks:
     def keep_running(self, work: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
         """Starts `work()`, and again after each error, until it returns."""
         return self.spawn(run_with_restarts(self._part, work), self._part)
+
+    async def begin(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Waits for the first try of a part's start. If that fails, it is repeated in the background."""
+        with contained(self._part):
+            await work()
+            return
+        self.keep_running(work)
 
     def guard(self, callback: Callable[P, object]) -> Callable[P, None]:
         """Returns the callback without its errors: they are reported, and that call is lost."""

@@ -15,17 +15,20 @@ BROKEN = {
     "agent.alerts.alert_manager:AlertManager.apply_spec": "alerts",
     "agent.alerts.alert_manager:AlertManager.members_changed": "alerts",
     "agent.alerts.metrics.exporter:Exporter.serve": "metrics",
+    "agent.core.chain.admin.admin_chain:AdminChain.load": "chains",
     "agent.core.chain.replication.replicator:Replicator.members_changed": "chains",
     "agent.engine.copies.data_service:DataService.start": "copies",
     "agent.engine.copies.data_service:DataService.note": "copies",
     "agent.engine.host_report:HostReporter.take_vitals": "reports",
     "agent.exec.exec_sessions:ExecSessions.begin_changes": "undo",
+    "agent.exec.running_commands:RunningCommands.adopt": "commands",
     "agent.exec.jobs.job_manager:JobManager.begin": "jobs",
     "agent.host.changes.tracker:ChangeTracker.run": "changes",
     "agent.host.services.failed_services:FailedServices.run": "services",
     "agent.mesh.admission.key_rotation:KeyRotation.run": "keys",
     "agent.mesh.federation.name_conflict:NameConflicts.run": "names",
     "agent.mesh.network.advertise:AdvertisedAddrs.watch": "addresses",
+    "agent.mesh.network.connections:ConnectionPool._keep_sentinel": "links",
     "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
     "agent.node.group_socket:GroupSocket.begin": "group socket",
     "agent.process.build_id:CodeWatch.check": "upkeep",
@@ -33,6 +36,7 @@ BROKEN = {
 }
 BROKEN_ONCE = {
     "agent.engine.assignments:Assignments.apply_spec": "placement",
+    "agent.engine.engine:Engine.begin_daemons": "placement",
     "agent.engine.handlers.order_pickup:OrderPickup.admin_changed": "orders",
     "agent.engine.node_chains:NodeChains.follow_admin_chain": "chains",
     "agent.host.vitals:VitalsSampler._look_at_disk": "vitals",
@@ -42,6 +46,9 @@ BROKEN_ONCE = {
     "agent.rpc.member_rows:MemberRows.keep_admin_state": "members",
 }
 """Parts that the test's node needs in order to join and to start its daemon."""
+NOT_REPEATED = {"RunningCommands.adopt"}
+WORKING = "agent.mesh.network.router:Router.close_idle"
+"""A step of the upkeep behind the broken one. It leaves its file while that one still fails."""
 
 
 def short_name(method: str) -> str:
@@ -58,7 +65,11 @@ def _break(method: str, folder: Path) -> None:
     def broken(*args: Any, **kwargs: Any) -> Any:
         nonlocal calls
         calls += 1
-        if calls == failing_call if method in BROKEN_ONCE else not (folder / "mended").exists():
+        if (
+            calls == failing_call
+            if method in BROKEN_ONCE
+            else method in BROKEN and not (folder / "mended").exists()
+        ):
             raise RuntimeError(f"{short_name(method)} in caf\udce9")
         if calls > failing_call:
             (folder / short_name(method)).touch()
@@ -73,6 +84,6 @@ if __name__ == "__main__":
 
     tasks.LONGEST_PAUSE_S = 2.0
     place = Path(sys.argv.pop(1))
-    for one in BROKEN | BROKEN_ONCE:
+    for one in (*BROKEN, *BROKEN_ONCE, WORKING):
         _break(one, place)
     main()

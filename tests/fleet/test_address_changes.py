@@ -94,3 +94,22 @@ def test_agent_bound_to_an_address_that_comes_later_runs_its_daemons_and_joins_t
         a.wait("address.arrived")
         b.wait("node.joined", node="a")
         assert one.qd("nodes", "--via", "a").returncode == 0 and not a.of("node.defect")
+
+
+def test_agent_bound_to_a_name_that_comes_later_runs_its_daemons_and_binds_it_then(tmp_path: Path) -> None:
+    spec, hosts = tmp_path / "fleet.toml", tmp_path / "hosts"
+    spec.write_text('[[daemon]]\nname = "web"\ncommand = ["sleep", "600"]\n')
+    hosts.touch()
+    with lan(tmp_path) as net:
+        one = net.host()
+        a = one.agent("a")
+        a.argv[a.argv.index("--bind") + 1] = "late.invalid"
+        own_hosts = ["unshare", "-m", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
+        a.argv[len(one.inside) : len(one.inside)] = own_hosts
+        assert "late.invalid" in a.start().wait("address.awaited")["reason"]
+        assert one.qd("apply", str(spec), "--yes", "--via", "a").returncode == 0
+        a.wait("daemon.started", daemon="web")
+        hosts.write_text("127.0.0.9 late.invalid\n")
+        a.wait("node.ready", addr=f"127.0.0.9:{one.port}")
+        a.wait("daemons.adopted", reason="web")
+        assert not a.of("node.defect")

@@ -2,19 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import signal
+import sqlite3
 import sys
 from pathlib import Path
 
 import pytest
 
+from agent.core.chain.journal.journal import FACTS_KEPT_ON_REKEY, HANDOVER, TAKEN_ON, read_facts
+from agent.engine.restore import SPEC as SPEC_FACT
+from agent.engine.spec_trial import TRIAL
+from agent.mesh.admission.invitations import INVITATIONS_FACT
+from agent.mesh.federation.federation import EPOCH_KEY
+from agent.mesh.federation.known_meshes import PINS_KEY
+from agent.mesh.inventory.inventory import NAME_FACT_PREFIX
 from tests.fleet import broken_parts
-from tests.fleet.broken_parts import BROKEN, BROKEN_ONCE, short_name
+from tests.fleet.broken_parts import BROKEN, BROKEN_ONCE, NOT_REPEATED, WORKING, short_name
 from tests.fleet.harness import Fleet, wait_for
 
 pytestmark = pytest.mark.fleet
 
+ODD_FACTS = (
+    *FACTS_KEPT_ON_REKEY,
+    HANDOVER,
+    TAKEN_ON,
+    TRIAL,
+    INVITATIONS_FACT,
+    EPOCH_KEY,
+    PINS_KEY,
+    f"{NAME_FACT_PREFIX}x",
+)
 SPEC = """
 [[daemon]]
 name = "web"
@@ -43,7 +63,7 @@ def test_agent_with_an_error_in_each_part_goes_on_shows_them_and_starts_them_aga
     assert cordoned.returncode == 0, cordoned.stderr
 
     methods = BROKEN | BROKEN_ONCE
-    causes = {(part, f"RuntimeError: {short_name(one)} in caf\\udce9") for one, part in methods.items()}
+    causes = {(part, f"RuntimeError: {short_name(one)} in caf\\xe9") for one, part in methods.items()}
     for part, cause in causes:
         b.wait("node.defect", part=part, reason=f"{part}: {cause}")
 
@@ -57,9 +77,44 @@ def test_agent_with_an_error_in_each_part_goes_on_shows_them_and_starts_them_aga
     b.wait("node.defect", part="changes", retry_ms=2000)
     assert not a.of("node.defect") and not a.of("node.evicted")
 
+    wait_for((folder / short_name(WORKING)).exists, "the other steps of the upkeep go on")
+
     (folder / "mended").touch()
-    for method in methods:
-        wait_for((folder / short_name(method)).exists, f"{method} runs again")
+    for name in set(map(short_name, methods)) - NOT_REPEATED:
+        wait_for((folder / name).exists, f"{name} runs again")
     b.wait("metrics.ready")
     b.signal(signal.SIGTERM)
     assert b.wait_exit() == 0
+
+
+def test_agent_with_odd_stored_data_and_chains_that_fail_to_load_keeps_its_daemon(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    spec, pids = tmp_path / "fleet.toml", tmp_path / "pids"
+    pids.touch()
+    spec.write_text(SPEC.format(pids=pids))
+    (b,) = fleet.boot("b")
+    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+    pid = int(wait_for(pids.read_text, "the daemon runs"))
+    (journal,) = fleet.home.glob("state/*/b/journal.db")
+    wait_for(lambda: SPEC_FACT in read_facts(journal), "the node has its own copy of the spec")
+    b.signal(signal.SIGKILL)
+    b.wait_exit()
+
+    odd = {*read_facts(journal), *ODD_FACTS} - {SPEC_FACT}
+    with contextlib.closing(sqlite3.connect(journal)) as db, db:
+        db.executemany("REPLACE INTO facts VALUES (?, '1.5')", [(key,) for key in odd])
+    shutil.rmtree(journal.with_name("artifacts"))
+    journal.with_name("artifacts").touch()
+    b.argv = [sys.executable, "-P", broken_parts.__file__, str(tmp_path), *b.argv[1:]]
+    b.start().wait("spec.kept")
+    b.wait("daemons.adopted", reason="web")
+    (tmp_path / "mended").touch()
+
+    def reasons() -> str:
+        return "\n".join(row["reason"] for row in fleet.qd_json("failures"))
+
+    b.wait("node.ready")
+    wait_for(lambda: "artifacts: Not a directory" in reasons(), "the folder is named")
+    assert f"journal fact '{TAKEN_ON}': not readable" in fleet.qd("doctor").stdout
+    assert [row["pid"] for row in fleet.qd_json("daemons")] == [pid]

@@ -79,9 +79,7 @@ class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BlobStore:
-    """Stores artifacts in the folder `place`; LocalError if the folder can't be used. `reserve_bytes` of the disk stay
-    free.
-    """
+    """Stores artifacts in the folder `folder`. `reserve_bytes` of the disk stay free."""
 
     def __init__(self, folder: Path, reserve_bytes: int = RESERVE_BYTES) -> None:
         self.folder = folder
@@ -93,14 +91,18 @@ class BlobStore:
         """Size of each complete blob by hash."""
         self._names_lock = threading.Lock()
         """Lock for changes of names, because two threads may save the same entry at the same moment."""
+
+    def load(self) -> BlobStore:
+        """Reads the folder and returns the store, which is empty until then. LocalError if the folder can't be used."""
         try:
             for kind in ("blobs", "lists", "parts", "names", "quarantine"):
-                (folder / kind).mkdir(parents=True, exist_ok=True, mode=0o700)
+                (self.folder / kind).mkdir(parents=True, exist_ok=True, mode=0o700)
             self._load()
         except OSError as why:
             raise LocalError(
-                f"artifacts {folder}: {why.strerror or why}; it needs a disk that you can write to"
+                f"artifacts {self.folder}: {why.strerror or why}; it needs a disk that you can write to"
             ) from why
+        return self
 
     def _load(self) -> None:
         for folder in ("names", "lists"):

@@ -116,7 +116,7 @@ def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
 def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str | None]:
     """Returns the first roster of the mesh, and a message for people if its file was lost. The node's journal
     has a copy, from which the file is written again."""
-    path, copy = home.mesh_genesis_file(mesh), journal.get(GENESIS_FACT)
+    path, copy = home.mesh_genesis_file(mesh), journal.get(GENESIS_FACT, "")
     there = path.exists() and path.read_bytes().strip() != b""
     if there:
         problem = None

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
+
 from agent.core.chain.journal.journal import Journal
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
@@ -60,4 +64,5 @@ def _mesh_identity(context: NodeContext) -> Identity | None:
 
 def _read_pins(journal: Journal) -> dict[str, bytes]:
     """Returns the key that was first seen for each mesh name, at earlier starts too."""
-    return {str(name): bytes.fromhex(pub) for name, pub in dict(journal.get(PINS_KEY, {})).items()}
+    pins = journal.get(PINS_KEY, {}, dict[str, Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]])
+    return {name: bytes.fromhex(pub) for name, pub in pins.items()}

@@ -64,7 +64,7 @@ class Inventory:
         me = self._context = context
         self._swim = swim
         self._name_of = name_of
-        self._card = HostCard(me.start_ms, host_facts())
+        self._card = HostCard(me.start_ms, host_facts(me.system_name))
         self._machines: dict[int, tuple[HostFacts, float]] = {me.id: (self._card.machine, time.monotonic())}
         """Host facts of the present nodes, with the time of each by this host's monotonic clock."""
         self.changed_machines: set[int] = set()
@@ -107,7 +107,8 @@ class Inventory:
                 self._expected.add(entry.id)
 
         for key in journal.keys(NAME_FACT_PREFIX):
-            self._forgotten_names[int(key.removeprefix(NAME_FACT_PREFIX), 16)] = journal.get(key)
+            with contextlib.suppress(ValueError):
+                self._forgotten_names[int(key.removeprefix(NAME_FACT_PREFIX), 16)] = journal.get(key, "")
 
     def last_name(self, node: int) -> str | None:
         """Returns the name of a node that was met once, even if it is forgotten, because old records mention

@@ -10,7 +10,8 @@ import asyncio
 import time
 
 from agent.core.node_context import NodeContext
-from agent.process.system.addresses import advertised_addresses, is_loopback, is_missing, is_numeric
+from agent.process.shutdown import Shutdown
+from agent.process.system.addresses import advertised_addresses, is_loopback, is_missing, is_numeric, resolve
 from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
@@ -31,7 +32,7 @@ class AdvertisedAddrs:
         me = self._context = context
         self._pool = pool
         self._configured = me.settings.advertise
-        self._local_only = all(
+        self._local_only = me.awaited_name is None and all(
             host.startswith(LOOPBACK) for host in me.settings.advertise or (me.settings.bind,)
         )
         self.addrs: list[Addr] = [(host, port) for host, port in pool.swim.local.record.addrs]
@@ -41,10 +42,12 @@ class AdvertisedAddrs:
         self.awaited: str | None = None
         """The address of `bind`, until the host has it."""
 
-    async def await_bind(self) -> None:
-        """Waits until the host has the address that the node is bound to, and then makes the node known."""
-        context, host = self._context, self._context.local_addr[0]
-        if not is_missing(host):
+    async def await_bind(self, life: Shutdown) -> None:
+        """Waits until the host has the address that the node is bound to, and then makes the node known. A node that waits
+        for a host name starts again to bind its address; its daemons run on."""
+        context, name = self._context, self._context.awaited_name
+        host = name or context.local_addr[0]
+        if name is None and not is_missing(host):
             return
         self.awaited = host
         reason = (
@@ -52,10 +55,12 @@ class AdvertisedAddrs:
             "If the address is wrong, correct `bind`"
         )
         context.events.emit("address.awaited", reason=reason)
-        while is_missing(host):  # noqa: ASYNC110
+        while not await asyncio.to_thread(resolve, (name, 0)) if name else is_missing(host):  # noqa: ASYNC110
             await asyncio.sleep(BIND_CHECK_S)
         self.awaited = None
         context.events.emit("address.arrived", reason=host)
+        if name is not None:
+            life.request_stop("update")
         context.topics.addrs_changed.publish(self.addrs)
         self.changed.set()
 

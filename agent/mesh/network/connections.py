@@ -12,6 +12,7 @@ import contextlib
 import random
 import time
 from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 from agent.mesh.network.happy_eyeballs import AllFailed, dial_any, first_success, is_refusal, shared_task
@@ -179,7 +180,7 @@ class ConnectionPool:
             self._sentinels.pop(node).cancel()
         for node in nodes:
             if node not in self._sentinels and not self._closing:
-                self._sentinels[node] = self._tasks.spawn(self._keep_sentinel(node))
+                self._sentinels[node] = self._tasks.keep_running(partial(self._keep_sentinel, node))
 
     def keep_gateway_link(self, nodes: tuple[int, ...]) -> None:
         """Keeps a link open to one of these gateways: the first that can be dialled, and the next one when that link
@@ -189,7 +190,7 @@ class ConnectionPool:
         self._gateways = nodes
         self._gateways_changed.set()
         if self._gateway_task is None:
-            self._gateway_task = self._tasks.spawn(self._run_gateway_link())
+            self._gateway_task = self._tasks.keep_running(self._run_gateway_link)
 
     def push_pull(self, node: int) -> None:
         """Starts a push/pull with one member, in the background."""

@@ -39,7 +39,7 @@ async def refuse_duplicate(me: NodeContext, addrs: Sequence[Addr], own_calls: Ca
     """
     identity, journal, name = me.identity, me.journal, me.name
     own_addrs = [(str(host), int(port)) for host, port in addrs]
-    last_addrs = [(str(host), int(port)) for host, port in journal.get(LAST_ADDRS) or []]
+    last_addrs = journal.get(LAST_ADDRS, [], list[Addr])
     old_addrs = [addr for addr in last_addrs if addr not in own_addrs]
     answered = await asyncio.gather(*(_has_own_key(addr, identity) for addr in old_addrs))
     for addr in [addr for addr, has_key in zip(old_addrs, answered, strict=True) if has_key]:

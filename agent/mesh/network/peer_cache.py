@@ -79,4 +79,7 @@ class PeerCache:
             self._journal.set(self._key, sorted([*addr, at] for addr, at in times.items()))
 
     def _times(self) -> dict[Addr, int]:
-        return {(str(host), int(port)): int(at) for host, port, at in self._journal.get(self._key, [])}
+        return {
+            (host, port): at
+            for host, port, at in self._journal.get(self._key, [], list[tuple[str, int, int]])
+        }

@@ -51,7 +51,7 @@ class SshJoin:
         self._ring = keys
         self._tasks = tasks
         self._in_progress: set[Addr] = set()
-        pool.ssh_hellos.subscribe(self._start)
+        pool.ssh_hellos.subscribe(tasks.guard(self._start))
 
     def _keys(self) -> list[Identity]:
         return [derive_login_key(secret, self._context.mesh) for secret in self._ring.secrets()]
@@ -63,7 +63,8 @@ class SshJoin:
     def _start(self, effect: SshHello) -> None:
         if effect.addr not in self._in_progress and len(self._in_progress) < CONCURRENT_MAX:
             self._in_progress.add(effect.addr)
-            self._tasks.spawn(self._introduce(effect))
+            task = self._tasks.spawn(self._introduce(effect))
+            task.add_done_callback(lambda _: self._in_progress.discard(effect.addr))
 
     async def _introduce(self, effect: SshHello) -> None:
         params = {"node": self._context.id.to_bytes(8, "big"), "body": effect.body}
@@ -82,4 +83,3 @@ class SshJoin:
             assert link.login.node is not None
             self._pool.swim.merge_ssh_hello_answer(body, link.login.node, effect.addr, time.monotonic())
             self._pool.flush()
-        self._in_progress.discard(effect.addr)

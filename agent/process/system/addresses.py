@@ -31,7 +31,7 @@ def advertised_addresses(bind: str, port: int, advertise: tuple[str, ...] = ()) 
     if advertise:
         return [split_advertised(text, port) for text in advertise][:MAX_ADDRS]
     if bind != EVERY_IPV4 and bind not in ANY_ADDRESS:
-        return [(_numeric(bind), port)]
+        return [(numeric_host(bind), port)]
     passing = flagged_addresses(UNSTABLE_FLAGS)
     found: list[Addr] = []
     for name, address in sorted(interface_addresses(), key=lambda each: each[0]):
@@ -62,15 +62,15 @@ def split_advertised(text: str, port: int) -> Addr:
     """Parses `HOST` or `HOST:PORT`; without a port, the node's own is used."""
     host, sep, tail = text.rpartition(":")
     if sep and tail.isdigit() and (":" not in host or host.startswith("[")):
-        return _numeric(host.strip("[]")), int(tail)
-    return _numeric(text.strip("[]")), port
+        return numeric_host(host.strip("[]")), int(tail)
+    return numeric_host(text.strip("[]")), port
 
 
 def local_address(bind: str, port: int) -> Addr:
     """Returns the address at which a client on this host reaches a node bound to `bind`."""
     if bind == EVERY_IPV4 or bind in ANY_ADDRESS:
         return "127.0.0.1", port
-    return _numeric(bind), port
+    return numeric_host(bind), port
 
 
 def is_missing(host: str) -> bool:
@@ -103,7 +103,8 @@ def host_fingerprint() -> bytes:
     return hashlib.sha256(seed.encode()).digest()[:8]
 
 
-def _numeric(host: str) -> str:
+def numeric_host(host: str) -> str:
+    """Returns the address of a host name, or the name if it has none. Blocks for a name."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from agent.process.host_text import host_text
 from agent.process.process_id import TICKS_A_S, stat_of
+from agent.process.system.path_calls import call_on_path
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
 
 OS_RELEASE = (Path("/etc/os-release"), Path("/usr/lib/os-release"))
@@ -19,9 +20,9 @@ _ASSIGNMENT = re.compile(rb"""(\w+)=(["']?)(.*)\2""")
 _ESCAPED = re.compile(rb"""\\([\\$"'`])""")
 
 
-def host_facts() -> HostFacts:
-    """Returns the current facts."""
-    return HostFacts(_printable(host_name())[:HOSTNAME_MAX], system_name()[:OS_MAX], uptime_ms())
+def host_facts(system: str) -> HostFacts:
+    """Returns the current facts of a host with this `system_name`."""
+    return HostFacts(_printable(host_name())[:HOSTNAME_MAX], system[:OS_MAX], uptime_ms())
 
 
 def host_name() -> str:
@@ -36,6 +37,13 @@ def uptime_ms() -> int:
     if first is not None:
         up_s = min(up_s, max(0.0, up_s - first.start / TICKS_A_S))
     return round(up_s * 1000)
+
+
+async def read_system_name() -> str:
+    """Returns `system_name`, or the kernel's name if its file doesn't answer."""
+    with contextlib.suppress(OSError):
+        return await call_on_path(OS_RELEASE[0], system_name)
+    return system_name(())
 
 
 def system_name(files: Iterable[Path] = OS_RELEASE) -> str:

@@ -77,7 +77,9 @@ class Host:
             update_record=self._update_record,
         )
         self.surveyed = 0
-        journal = SimpleNamespace(get=self.facts.get, set=self.facts.__setitem__)
+        journal = SimpleNamespace(
+            get=lambda key, default, kind: self.facts.get(key) or default, set=self.facts.__setitem__
+        )
         self.wanted = Assignments(
             cast(Any, SimpleNamespace(id=ME.id, journal=journal, topics=NodeTopics())),
             cast(Any, self.swim),

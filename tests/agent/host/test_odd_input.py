@@ -226,7 +226,7 @@ def test_names_of_host_users_and_groups_are_text(name: bytes) -> None:
         patch.setattr(socket, "gethostname", lambda: given_name)
         patch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_name=given_name))
         patch.setattr(grp, "getgrgid", lambda gid: SimpleNamespace(gr_name=given_name))
-        facts, user, owner = host_facts(), user_of.__wrapped__(1), owner_name.__wrapped__(1, 1)
+        facts, user, owner = host_facts(system_name()), user_of.__wrapped__(1), owner_name.__wrapped__(1, 1)
     assert (user, owner) == (host_text(name), f"{user}:{user}")
     assert_sendable(facts)
 

@@ -124,7 +124,7 @@ def test_pause_doubles_to_a_limit_and_begins_anew_after_a_good_run(
 
 
 def test_cause_is_one_short_line_of_text() -> None:
-    assert cause_text(OSError("caf\udce9\n\x1bis odd")) == "OSError: caf\\udce9 is odd"
+    assert cause_text(OSError("caf\udce9\n\x1bis odd")) == "OSError: caf\\xe9 is odd"
     assert cause_text(TimeoutError()) == "TimeoutError"
     assert len(cause_text(ValueError("x" * 9000))) == tasks_module.CAUSE_MAX
 

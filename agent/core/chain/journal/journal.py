@@ -87,10 +87,17 @@ class Journal(JournalLog):
 
     # -- facts: small values that outlive the process
 
-    def get(self, key: str, default: Any = None) -> Any:
-        """Returns the JSON value stored under a key."""
-        text = self._facts.get(key)
-        return default if text is None else msgspec.json.decode(text)
+    def get(self, key: str, default: Any = None, kind: object = None) -> Any:
+        """Returns the JSON value stored under a key, as the type `kind` or that of `default`. A value of another type is
+        one of `problems`, and gives the default."""
+        if (text := self._facts.get(key)) is None:
+            return default
+        try:
+            return msgspec.json.decode(text, type=kind or (Any if default is None else type(default)))
+        except msgspec.ValidationError:
+            if (problem := f"journal fact {key!r}: not readable, ignored") not in self.problems:
+                self.problems.append(problem)
+            return default
 
     def keys(self, prefix: str) -> list[str]:
         """Returns the stored keys with a prefix."""
@@ -141,10 +148,8 @@ class Journal(JournalLog):
 
     def handover(self) -> Handover | None:
         """Returns the state that an update left, if one was in progress when the last process ended."""
-        try:
-            return msgspec.convert(self.get(HANDOVER), Handover)
-        except msgspec.ValidationError:
-            return None
+        handover: Handover | None = self.get(HANDOVER, kind=Handover)
+        return handover
 
     def set_handover(self, handover: Handover | None) -> None:
         """Stores or deletes the state for the next process, on disk when this returns."""

@@ -390,7 +390,7 @@ PULLER = """
     place, port, hash, size, digest = Path(sys.argv[1]), *sys.argv[2:]
 
     async def run():
-        store = BlobStore(place, 0)
+        store = BlobStore(place, 0).load()
         async def link():
             return await dial_as_client(("127.0.0.1", int(port)), {})
         await fetch(WantedBlob(hash, int(size), digest), [LinkSource("server", link)],

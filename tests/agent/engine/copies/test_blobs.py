@@ -29,7 +29,7 @@ LIST = hash_chunks(split_chunks(DATA)).list
 
 
 def opened(place: Path, **more: Any) -> BlobStore:
-    return BlobStore(place, reserve_bytes=0, **more)
+    return BlobStore(place, reserve_bytes=0, **more).load()
 
 
 def part_of(store: BlobStore, data: bytes = DATA) -> PartialFile:
@@ -116,7 +116,7 @@ def test_entry_that_contradicts_its_signed_put_is_quarantined(tmp_path: Path) ->
 def test_store_folder_that_is_a_file_fails_with_one_line(tmp_path: Path) -> None:
     (tmp_path / "f").write_text("")
     with pytest.raises(LocalError, match="it needs a disk that you can write to"):
-        BlobStore(tmp_path / "f")
+        BlobStore(tmp_path / "f").load()
 
 
 # --- parts
@@ -216,7 +216,7 @@ def test_reserve_stays_free_and_received_chunks_are_kept(
 ) -> None:
     free = {"bytes": 10 * CHUNK_BYTES}
     monkeypatch.setattr(blobs.disk_errors, "free_bytes", lambda place: free["bytes"])
-    store = BlobStore(tmp_path, reserve_bytes=8 * CHUNK_BYTES)
+    store = BlobStore(tmp_path, reserve_bytes=8 * CHUNK_BYTES).load()
     with pytest.raises(Refused) as told:
         part_of(store)
     assert (
@@ -290,7 +290,7 @@ WRITER = """
     place = Path(sys.argv[1])
     data = random_bytes(8 * CHUNK_BYTES, 3)
     sums = hash_chunks(split_chunks(data))
-    part = BlobStore(place, 0).partial_file(sums.hash, len(data), sums.list)
+    part = BlobStore(place, 0).load().partial_file(sums.hash, len(data), sums.list)
     part.open()
     print(part.verified, flush=True)
     for chunk in split_chunks(data)[part.next_chunk:]:
@@ -327,7 +327,7 @@ def test_killed_writer_leaves_partial_file_that_resumes(tmp_path: Path) -> None:
 
 
 def test_abandoned_download_is_deleted_after_a_week(tmp_path: Path) -> None:
-    store = BlobStore(tmp_path, reserve_bytes=0)
+    store = BlobStore(tmp_path, reserve_bytes=0).load()
     files = [tmp_path / "parts" / "a.part", tmp_path / "quarantine" / "b"]
     for path in files:
         path.write_bytes(b"half")

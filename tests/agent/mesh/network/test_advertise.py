@@ -33,6 +33,7 @@ class Host:
         me: Any = SimpleNamespace(
             name="web1",
             settings=SimpleNamespace(bind=bind, advertise=advertise),
+            awaited_name=None,
             local_addr=LOOPBACK[0],
             topics=NodeTopics(),
             events=SimpleNamespace(emit=lambda kind, reason: self.events.append(reason)),
