@@ -21,6 +21,7 @@ with StartupInterrupt():
     from agent.core.settings.options import AGENT_OPTIONS, click_options
     from agent.process import pid1
     from agent.process.home import Home
+    from agent.process.host_text import error_text
     from discovery.errors import QuarterdeckError
 
 USAGE_ERROR = 2
@@ -49,7 +50,7 @@ def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
         settings = load(flags, home.config)
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as why:
-        click.echo(f"qd: {why}", err=True)
+        click.echo(error_text(f"qd: {why}"), err=True)
         status = USAGE_ERROR
     context.exit(status)
 
@@ -101,7 +102,7 @@ def main() -> None:
     try:
         sys.exit(agent.main(prog_name="qd-agent", standalone_mode=False) or 0)
     except click.ClickException as why:
-        click.echo(f"qd: agent: {why.format_message()}; see `qd-agent --help`", err=True)
+        click.echo(error_text(f"qd: agent: {why.format_message()}; see `qd-agent --help`"), err=True)
         sys.exit(USAGE_ERROR)
     except (KeyboardInterrupt, click.Abort):
         sys.exit(130)

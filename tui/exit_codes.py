@@ -85,8 +85,9 @@ def error_line(text: str, status: int, command: str | None) -> str:
     """Formats an error as `qd: <what>: <why>; <what to do>` on one line that is safe to print. What to do follows from
     a refusal's code in brackets at the end of the text, else from the status."""
     from agent.core.views.safe_text import clean
+    from agent.process.host_text import error_text
 
-    sentence = " ".join(clean(text).split()).rstrip(".") or "failed"
+    sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:
         sentence = f"{command or 'command line'}: {sentence}"
     code = _CODE.search(sentence)

@@ -18,6 +18,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _BYTE = re.compile("[\udc80-\udcff]")
 _BYTE_BASE = 0xDC00
 _STORED_BYTE = re.compile("///([89a-f][0-9a-f])")
+_QUOTED_BYTE = re.compile(r"\\udc([89a-f][0-9a-f])")
 _JSON_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]|[\udc80-\udcff]")
 
 
@@ -32,6 +33,11 @@ def host_text(value: bytes | str | os.PathLike[str]) -> str:
 def _escape(found: re.Match[str]) -> str:
     code = ord(found[0])
     return f"\\x{code - _BYTE_BASE:02x}" if _BYTE.match(found[0]) else f"\\u{code:04x}"
+
+
+def error_text(message: str) -> str:
+    """Returns `host_text` of a message that may quote a name by `repr`, which writes such a byte as `\\udce9`."""
+    return _QUOTED_BYTE.sub(r"\\x\1", host_text(message))
 
 
 def is_text(name: str) -> bool:

@@ -16,6 +16,7 @@ from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.cli.deploy_mesh import MeshMembership
+    from tui.deploy.host_facts import NodeRow
     from tui.deploy.packages import Bundle
 
 KIND = "compute"
@@ -277,8 +278,8 @@ def _preview(work: HostTask) -> None:
     new = work.bundle
     assert work.host is not None and work.settings is not None and new is not None
     plan = f"{_plan(work)}{_load(work)}"
-    if work.host.has(new, work.settings):
-        tags = work.host.stand["row"]["tags"]
+    if work.host.has(new, work.settings) and (row := work.host.stand["row"]):
+        tags = row["tags"]
         plan = "nothing to do" if work.tags(tags) == tags else "will get other tags"
     work.row |= {"dry_run": True, "plan": plan, "next_version": new.number}
     work.tell(plan)
@@ -288,8 +289,7 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
     """Does everything that doesn't affect what runs on the host."""
     host, new = work.host, work.bundle
     assert host is not None and work.settings is not None and new is not None
-    if host.has(new, work.settings):
-        row = host.stand["row"]
+    if host.has(new, work.settings) and (row := host.stand["row"]):
         await _remember(work, membership, row)
         work.step = "self-test"
         await host.self_test()
@@ -380,7 +380,7 @@ async def _change_tags(scope: Scope, work: HostTask, membership: MeshMembership)
     work.tell("has other tags now")
 
 
-async def _remember(work: HostTask, membership: MeshMembership, row: dict[str, Any] | Any) -> Any:
+async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) -> Any:
     """Stores the agent's address and host key, which came over ssh."""
     import base64
 

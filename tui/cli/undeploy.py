@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +16,7 @@ from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.cli.deploy_mesh import MeshMembership
+    from tui.deploy.host_facts import NodeRow
 
 DRAIN_MS = 300_000
 
@@ -148,8 +149,8 @@ async def _take_out(
     await host.remove()
     if membership is not None and host.node is not None:
         work.step = "forget"
-        entry = host.stand["row"] or (host.record or {})["row"]
-        await _forget_address(work, membership, entry)
+        if entry := host.stand["row"] or (host.record or {}).get("row"):
+            await _forget_address(work, membership, entry)
         if why := await membership.forget(host.node):
             work.tell(
                 f"{work.row['node']} is still listed as away: {why}; run `qd forget {work.row['node']}` later"
@@ -157,7 +158,7 @@ async def _take_out(
     work.end("done")
 
 
-async def _forget_address(work: HostTask, membership: MeshMembership, row: dict[str, Any]) -> None:
+async def _forget_address(work: HostTask, membership: MeshMembership, row: NodeRow) -> None:
     from tui.cli.deploy_mesh import address_of
 
     assert work.host is not None

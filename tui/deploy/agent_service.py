@@ -1,6 +1,6 @@
 """Keeps an agent running on a host: by systemd, or by a shell loop for a user without a service manager.
 
-This module is sent to the host with `on_host`, so it uses the standard library only.
+This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from agent.process.host_text import host_text
+
 UNIT = "quarterdeck.service"
 GUARD = "quarterdeck-trial.service"
 STOP_S = 75.0
@@ -29,8 +31,7 @@ def ran(words: list[str], **how: Any) -> Any:
         done = subprocess.run(words, input=data, capture_output=True, **{"timeout": 30.0, **how})
     except (OSError, subprocess.TimeoutExpired) as why:
         return subprocess.CompletedProcess(words, 127, "", f"{words[0]}: {why}")
-    out, err = done.stdout.decode("utf-8", "replace"), done.stderr.decode("utf-8", "replace")
-    return subprocess.CompletedProcess(words, done.returncode, out, err)
+    return subprocess.CompletedProcess(words, done.returncode, host_text(done.stdout), host_text(done.stderr))
 
 
 def read(path: Path) -> dict[str, Any] | None:
@@ -66,7 +67,7 @@ class Systemd:
 
     def install(self, text: str) -> None:
         """Writes the unit, which takes effect at the next start."""
-        if not self.unit.exists() or self.unit.read_text(encoding="utf-8") != text:
+        if not self.unit.exists() or self.unit.read_bytes() != text.encode():
             self.unit.parent.mkdir(parents=True, exist_ok=True)
             put(self.unit, text)
             self._control("daemon-reload")
@@ -132,7 +133,7 @@ class Loop:
         program, *arguments = _plain_words(lines["ExecStart"])
         command = " ".join(map(shlex.quote, (program, *(word.replace("$$", "$") for word in arguments))))
         script = f"#!/bin/sh\nexport {environment}\nuntil {command}; do sleep {lines['RestartSec']}; done\n"
-        if not self.unit.exists() or self.unit.read_text(encoding="utf-8") != script:
+        if not self.unit.exists() or self.unit.read_bytes() != script.encode():
             put(self.unit, script)
 
     def restart(self) -> None:
@@ -166,7 +167,7 @@ class Loop:
 
     def last_lines(self) -> list[str]:
         try:
-            return self._log.read_text(encoding="utf-8", errors="replace").splitlines()[-40:]
+            return host_text(self._log.read_bytes()).splitlines()[-40:]
         except OSError:
             return []
 
@@ -187,7 +188,7 @@ def processes() -> Iterator[tuple[int, list[str]]]:
     """Every process of this host with its command line."""
     for folder in Path("/proc").glob("[0-9]*"):
         try:
-            yield int(folder.name), (folder / "cmdline").read_bytes().decode("utf-8", "replace").split("\0")
+            yield int(folder.name), os.fsdecode((folder / "cmdline").read_bytes()).split("\0")
         except OSError:
             continue
 

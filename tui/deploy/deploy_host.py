@@ -11,8 +11,8 @@ from typing import Any
 
 from agent.process.systemd_unit import UnitPaths, unit_text
 from discovery.identity import NODE_NAME
-from tui.deploy.host_facts import SYSTEM_CODE, USER_CODE
-from tui.deploy.host_scripts import LOOK, read_facts, unpack_script
+from tui.deploy.host_facts import SYSTEM_CODE, USER_CODE, Installed, NodeRow, OtherAgent, Record
+from tui.deploy.host_scripts import LOOK, Facts, read_facts, unpack_script
 from tui.deploy.packages import Bundle
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import HostPython
@@ -40,7 +40,7 @@ class Settings:
         return ["--mesh", self.mesh, "--kind", self.kind, "--name", self.name, *tags]
 
 
-def agent_text(agent: Mapping[str, Any]) -> str:
+def agent_text(agent: OtherAgent) -> str:
     """Returns an agent that was found on a host in words, such as `node web-1 of lab`."""
     what = f"node {agent['node']}" if agent["node"] else "an agent"
     return what + (f" of {agent['mesh']}" if agent["mesh"] else "")
@@ -49,11 +49,11 @@ def agent_text(agent: Mapping[str, Any]) -> str:
 class DeployHost:
     """One host with an open login. Every step can be repeated; it changes nothing if there is nothing to change."""
 
-    def __init__(self, name: str, ssh: Ssh, facts: Mapping[str, Any]) -> None:
+    def __init__(self, name: str, ssh: Ssh, facts: Facts) -> None:
         self.name = name
         """The host as typed, without the user."""
         self.facts = facts
-        self.stand: Mapping[str, Any] = {}
+        self.stand: Installed
         self.python: HostPython | None = None
         """The Python that its agent runs on after this command."""
         self.runner: str | None = (facts["python"] or facts["brought"] or {}).get("path")
@@ -123,16 +123,15 @@ class DeployHost:
         return python.name in self.facts["pythons"]["user" if self.place.user else "system"]
 
     @property
-    def record(self) -> Mapping[str, Any] | None:
+    def record(self) -> Record | None:
         """Returns the record of an earlier deployment."""
-        found: Mapping[str, Any] | None = self.stand["record"]
-        return found
+        return self.stand["record"]
 
     @property
     def node(self) -> str | None:
         """Returns the id of the host's node, if one has run there."""
-        row = self.stand.get("row") or (self.record or {}).get("row") or {}
-        return row.get("id")
+        row = self.stand.get("row") or (self.record or {}).get("row")
+        return row["id"] if row else None
 
     @property
     def number(self) -> str | None:
@@ -153,7 +152,9 @@ class DeployHost:
         system = self.facts["deployed"]["system"]
         if self.place.user and system:  # also if it doesn't run
             agents = [agent for agent in agents if agent["user"] != "root" or not agent["deployed"]]
-            agents.insert(0, {"user": "root", "node": system.get("name"), "mesh": system.get("mesh")})
+            agents.insert(
+                0, {"user": "root", "node": system.get("name"), "mesh": system.get("mesh"), "deployed": True}
+            )
         return [f"{agent_text(agent)}, which belongs to {agent['user']}" for agent in agents]
 
     def notes(self) -> list[str]:
@@ -226,10 +227,10 @@ class DeployHost:
     async def join(self, parcel: Bundle, mesh: str, token: str) -> None:
         await self._order("join", token.encode() + b"\n", version=parcel.version, mesh=mesh)
 
-    async def run(self, parcel: Bundle, settings: Settings) -> Mapping[str, Any]:
+    async def run(self, parcel: Bundle, settings: Settings) -> NodeRow:
         """Starts a version and returns its node's row. HostError if the node isn't alive in time, or an upgrade
         fails its self-test; the version before runs again then."""
-        row: Mapping[str, Any] = await self._order(
+        row: NodeRow = await self._order(
             "run",
             version=parcel.version,
             unit=self._unit(settings),
@@ -255,14 +256,14 @@ class DeployHost:
     def _unit(self, settings: Settings) -> str:
         return unit_text(settings.arguments(), self.place)
 
-    def _stand_without_python(self) -> Mapping[str, Any]:
+    def _stand_without_python(self) -> Installed:
         """Returns what is installed as far as that can be known while no Python runs there."""
         where = "user" if self.place.user else "system"
         record = self.facts["deployed"][where]
         return {
             "there": bool(record or self.facts["pythons"][where]),
             "record": record,
-            "version": record and record["version"],
+            "version": record["version"] if record else None,
             "row": None,
             "trial": False,
             "meshes": [record["mesh"]] if record else [],

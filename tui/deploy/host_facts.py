@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import pwd
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from tui.deploy.agent_service import processes, ran
 
@@ -27,6 +27,62 @@ CERTIFICATES = (
 """The files with certificate authorities on common distributions."""
 
 
+class PythonRecord(TypedDict, total=False):
+    """A Python on a host. `version` is major and minor, `number` the whole of it."""
+
+    path: str
+    version: list[int]
+    number: str
+    bundled: bool
+
+
+class NodeRow(TypedDict):
+    """A running node, as it reports itself. `others` counts the nodes that it sees."""
+
+    id: str
+    state: str
+    addr: str | None
+    build: str | None
+    fresh: bool | None
+    tags: dict[str, str]
+    others: int
+    pub: str | None
+
+
+class Record(TypedDict, total=False):
+    """The content of RECORD. `row` is None until the node has been alive."""
+
+    mesh: str
+    name: str
+    kind: str
+    tags: dict[str, str]
+    version: str
+    unit: str
+    python: PythonRecord
+    row: NodeRow | None
+
+
+class OtherAgent(TypedDict):
+    user: str
+    mesh: str | None
+    node: str | None
+    deployed: bool
+
+
+class Installed(TypedDict):
+    """The answer to the order `stand`."""
+
+    there: bool
+    record: Record | None
+    version: str | None
+    row: NodeRow | None
+    trial: bool
+    meshes: list[str]
+    foreign: bool
+    configured: bool
+    others: list[OtherAgent]
+
+
 def unknown_certificates(python: Path) -> str:
     """Returns the file with this host's certificate authorities if that Python doesn't find them by itself; else an empty
     string. A Python that is made for every host looks in one place, and distributions have several."""
@@ -39,10 +95,10 @@ def unknown_certificates(python: Path) -> str:
     return next((path for path in CERTIFICATES if Path(path).exists()), "")
 
 
-def others(code: Path) -> list[dict[str, Any]]:
+def others(code: Path) -> list[OtherAgent]:
     """Returns the other agents that run on this host, each with its user, as far as this user may see them. Agents in
     containers belong to other hosts."""
-    found = []
+    found: list[OtherAgent] = []
     for pid, words in processes():
         program = Path(words[1]) if len(words) > 1 else Path()
         if program.name != "qd-agent" or code in program.parents:

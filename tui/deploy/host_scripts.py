@@ -10,10 +10,10 @@ import json
 import re
 from collections.abc import Mapping
 from shlex import quote
-from typing import Any
+from typing import TypedDict, cast
 
 from agent.process.system.interpreter import BROUGHT_MARK
-from tui.deploy.host_facts import LEAST, NEWEST_MINOR, RECORD, SYSTEM_CODE, USER_CODE
+from tui.deploy.host_facts import LEAST, NEWEST_MINOR, RECORD, SYSTEM_CODE, USER_CODE, PythonRecord, Record
 from tui.deploy.on_host import MARK, NOEXEC
 
 ADMINS = ("sudo", "wheel", "admin")
@@ -95,19 +95,49 @@ say done yes
 """.replace("{NOEXEC}", NOEXEC)
 
 
+class Facts(TypedDict):
+    """A host and the login user there. `pythons` and `deployed` have the keys `system` and `user`."""
+
+    id: str
+    hostname: str
+    os: str
+    user: str
+    folder: str
+    machine: str
+    libc: tuple[str, list[int]]
+    python: PythonRecord | None
+    brought: PythonRecord | None
+    pythons: dict[str, list[str]]
+    deployed: dict[str, Record | None]
+    ssh_port: int | None
+    gzip: bool
+    root: bool
+    sudo: bool
+    sudo_asks: bool
+    sudo_needs_tty: bool
+    admin: bool
+    systemd: bool
+    manager: bool
+    linger: bool
+
+
 def unpack_script(code: str, name: str, gzip: bool) -> str:
     """Returns the script that unpacks a Python from stdin into its folder below `code`, completely or not at all."""
     values = {"code": code, "name": name, "whole": BROUGHT_MARK, "unpack": "gzip -dc" if gzip else "cat"}
     return _SAY + "".join(f"{key}={quote(value)}\n" for key, value in values.items()) + _UNPACK
 
 
-def read_facts(values: Mapping[str, str]) -> dict[str, Any]:
+def read_facts(values: Mapping[str, str]) -> Facts:
     """Returns the facts about a host from the values that LOOK has printed."""
     root, sudo = values["uid"] == "0", values.get("sudo")
     machine = values["machine"]
     connection = values["ssh"].split()
     return {
-        **{key: values[key] for key in ("id", "hostname", "os", "user", "folder")},
+        "id": values["id"],
+        "hostname": values["hostname"],
+        "os": values["os"],
+        "user": values["user"],
+        "folder": values["folder"],
         "machine": NARROW.get(machine, machine) if values["bits"] == "32" else machine,
         "libc": read_libc(values["libc"]),
         "python": _python(values.get("python")),
@@ -121,16 +151,18 @@ def read_facts(values: Mapping[str, str]) -> dict[str, Any]:
         "admin": not {*values["groups"].split()}.isdisjoint(ADMINS),
         "deployed": {"system": _record(values["system"]), "user": _record(values.get("own", ""))},
         "ssh_port": ssh_port(connection),
-        **{key: key in values for key in ("systemd", "manager", "linger")},
+        "systemd": "systemd" in values,
+        "manager": "manager" in values,
+        "linger": "linger" in values,
     }
 
 
-def read_libc(text: str) -> list[Any]:
+def read_libc(text: str) -> tuple[str, list[int]]:
     """Returns name and version of the C library, from `getconf GNU_LIBC_VERSION` or `ldd --version`."""
     musl = "musl" in text
     found = re.search(r"Version (\d+)\.(\d+)" if musl else r"(?:glibc|\)) (\d+)\.(\d+)", text)
     version = [int(found[1]), int(found[2])] if found else [1, 2]
-    return ["musl" if musl or not found else "glibc", version]
+    return "musl" if musl or not found else "glibc", version
 
 
 def ssh_port(connection: list[str]) -> int | None:
@@ -140,16 +172,16 @@ def ssh_port(connection: list[str]) -> int | None:
     return int(connection[3]) if known else None
 
 
-def _python(text: str | None) -> dict[str, Any] | None:
+def _python(text: str | None) -> PythonRecord | None:
     if not text:
         return None
     major, minor, patch, path = text.strip().split(" ", 3)
     return {"path": path, "version": [int(major), int(minor)], "number": f"{major}.{minor}.{patch}"}
 
 
-def _record(text: str) -> dict[str, Any] | None:
+def _record(text: str) -> Record | None:
     try:
         found = json.loads(text)
     except ValueError:
         return None
-    return found if isinstance(found, dict) else None
+    return cast(Record, found) if isinstance(found, dict) else None

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.mesh.admission.bootstrap import key_comment
+from agent.process.host_text import host_text
 from agent.process.system.textfiles import decode_text
 from discovery.errors import RemoteError
 from discovery.sshkey import KEY_TYPES, blob_of, fingerprint
@@ -131,4 +132,4 @@ async def _output(command: Sequence[str], agent_socket: str | None = None) -> st
     except OSError:
         return ""
     out, _ = await process.communicate()
-    return out.decode("utf-8", "replace")
+    return host_text(out)

@@ -1,5 +1,5 @@
 """The part of `qd deploy` that runs on the host, in the host's own Python or in the one that was brought before. It comes
-over ssh and uses the standard library only.
+over ssh and uses only the standard library and the modules of `ssh_login.SENT`.
 
 The first line on stdin is the order, a JSON object, followed by its payload. A line on stdout that begins with MARK is
 an answer: a step, or the result. Each order can be repeated and leaves what exists.
@@ -25,6 +25,7 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
+from agent.process.system.textfiles import decode_text
 from tui.deploy.agent_service import Loop, Systemd, put, ran, read
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
 from tui.deploy.host_facts import RECORD, others, unknown_certificates
@@ -448,12 +449,11 @@ class Here:
     def config(self) -> str:
         """Returns the agent's config.toml."""
         try:
-            return self.config_file.read_text(encoding="utf-8")
+            return decode_text(self.config_file.read_bytes())
         except FileNotFoundError:
             return ""
-        except UnicodeDecodeError as why:
-            line = why.object.count(b"\n", 0, why.start) + 1
-            raise Trouble(f"{self.config_file}, line {line}: not UTF-8; save the file as UTF-8") from why
+        except ValueError as why:
+            raise Trouble(f"{self.config_file}: {why}") from why
 
     def wanted_config(self) -> str:
         """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is

@@ -30,6 +30,7 @@ from packaging.version import InvalidVersion, Version
 
 from agent.process.build_id import DISTRIBUTION, PACKAGES
 from agent.process.home import Home
+from agent.process.host_text import HOST_ERRORS
 from discovery.errors import LocalError
 from tui.deploy.platform import Platform
 
@@ -281,7 +282,9 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
         )
     cache.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        done = subprocess.run([*command, *wanted], capture_output=True, text=True, timeout=FETCH_LIMIT_S)
+        done = subprocess.run(
+            [*command, *wanted], capture_output=True, errors=HOST_ERRORS, timeout=FETCH_LIMIT_S
+        )
         error_lines = done.stderr.strip().splitlines() if done.returncode else None
     except (OSError, subprocess.TimeoutExpired) as why:
         error_lines = [str(why)]

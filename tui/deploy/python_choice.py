@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from agent.process.home import Home
 from discovery.errors import LocalError
@@ -15,6 +15,8 @@ from tui.deploy.ssh_login import HostError
 
 if TYPE_CHECKING:
     from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.host_facts import PythonRecord
+    from tui.deploy.host_scripts import Facts
 
 BUNDLED, SYSTEM = "bundled", "system"
 OLDEST_GLIBC = (2, 28)
@@ -43,7 +45,7 @@ class HostPython:
         """Returns the name of its folder, if it was brought; else an empty string."""
         return PurePosixPath(self.path).parents[1].name if self.bundled else ""
 
-    def record(self) -> dict[str, Any]:
+    def record(self) -> PythonRecord:
         return {
             "path": self.path,
             "version": [*self.version],
@@ -52,10 +54,10 @@ class HostPython:
         }
 
 
-def own_python(facts: Mapping[str, Any]) -> HostPython | None:
+def own_python(facts: Facts) -> HostPython | None:
     """Returns the Python that came with the host's system, if an agent runs on it."""
     found = facts["python"]
-    return found and HostPython(found["number"], found["path"], False)
+    return HostPython(found["number"], found["path"], False) if found else None
 
 
 class PythonChooser:

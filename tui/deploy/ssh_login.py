@@ -15,16 +15,18 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from agent.process.event_log import plain
+from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import Addr, addr_text
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
-from tui.deploy import agent_service, host_command, host_facts, needrestart, on_host
+from tui.deploy import on_host
 from tui.deploy.login_key import LoginKey, find_login_key, without_debug
 
 DESTINATION = re.compile(r"(?:([^@\s-][^@\s]*)@)?([^@\s-][^@\s]*)")
@@ -101,6 +103,14 @@ CLOSED_LOGINS = (
     ("allows sftp connections only", "log in as another user"),
 )
 """Messages of a login that runs no programs, and what helps."""
+SENT = (
+    *("discovery.errors", "agent.process.host_text", "agent.process.system.textfiles"),
+    *(
+        f"tui.deploy.{name}"
+        for name in ("agent_service", "host_command", "host_facts", "needrestart", "on_host")
+    ),
+)
+"""Modules that run on the host. Each imports only the standard library and those before it."""
 LOADER = """\
 import sys, types
 for name, size in {modules}:
@@ -113,10 +123,7 @@ module.main()
 @cache
 def _program() -> tuple[int, bytes]:
     """Returns the program for the host, and the length of its loader, which the first command reads."""
-    texts = {
-        module.__name__: Path(str(module.__file__)).read_bytes()
-        for module in (agent_service, host_command, host_facts, needrestart, on_host)
-    }
+    texts = {name: Path(str(import_module(name).__file__)).read_bytes() for name in SENT}
     loader = LOADER.format(modules=[(name, len(text)) for name, text in texts.items()]).encode()
     return len(loader), loader + b"".join(texts.values())
 
@@ -188,7 +195,7 @@ class Ssh:
 
     async def order(
         self,
-        what: dict[str, Any],
+        what: Mapping[str, object],
         payload: bytes | Path = b"",
         *,
         python: str = "python3",
@@ -276,7 +283,7 @@ class Ssh:
         """Returns a setting of ssh for this host; empty if it isn't set."""
         process = await _begin(["ssh", *self._settings, "-G", "--", self._to])
         out, _ = await process.communicate()
-        lines = (line.split(" ", 1) for line in out.decode("utf-8", "replace").splitlines() if " " in line)
+        lines = (line.split(" ", 1) for line in host_text(out).splitlines() if " " in line)
         return dict(lines).get(name, "").strip()
 
     async def tunnel(self, addr: Addr) -> int | None:
@@ -320,7 +327,7 @@ def _jump_options(hosts: str) -> tuple[str, ...]:
 def _text(file: Path) -> str:
     """Returns what ssh has written to a file so far."""
     try:
-        return file.read_text("utf-8", "replace")
+        return file.read_text("utf-8", HOST_ERRORS)
     except OSError:
         return ""
 
@@ -363,12 +370,12 @@ async def _lines(pipe: asyncio.StreamReader | None) -> AsyncIterator[str]:
     assert pipe is not None
     with contextlib.suppress(ValueError):  # a line without an end is none of our answers
         while line := await pipe.readline():
-            yield line.decode("utf-8", "replace")
+            yield host_text(line)
 
 
 async def _read(pipe: asyncio.StreamReader | None) -> str:
     assert pipe is not None
-    return (await pipe.read()).decode("utf-8", "replace")
+    return host_text(await pipe.read())
 
 
 async def _printed_before(pipe: asyncio.StreamReader | None) -> str | None:
@@ -391,7 +398,7 @@ def _not_begun(status: int, stderr: str) -> HostError:
     return HostError(f"{_last(stderr)}; {cure}" if _last(stderr) else cure)
 
 
-def _answer(line: str) -> dict[str, Any] | None:
+def _answer(line: str) -> dict[str, object] | None:
     """Returns the answer in a line; None for other output of the login."""
     if not line.startswith(on_host.MARK):
         return None

@@ -28,3 +28,14 @@ def test_argument_that_is_not_utf8_is_refused_in_one_line(qd: Qd, words: tuple[s
 def test_missing_local_file_is_named_with_its_byte(qd: Qd) -> None:
     assert qd("apply", f"{ODD}.toml") == 2
     assert "caf\\xe9.toml: " in one_line(qd.err) and "UTF-8" not in qd.err
+
+
+@pytest.mark.parametrize("option", ["--port", "--kind", "--tag"])
+def test_error_in_an_option_shows_its_byte(qd: Qd, option: str) -> None:
+    assert qd("agent", "--mesh", "lab", option, ODD) == 2
+    assert "caf\\xe9" in one_line(qd.err)
+
+
+def test_error_of_the_command_line_itself_shows_its_byte(qd: Qd) -> None:
+    assert qd("events", "--limit", ODD) == 2
+    assert "caf\\xe9" in one_line(qd.err)

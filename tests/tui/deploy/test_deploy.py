@@ -28,7 +28,7 @@ from tui.cli.deploy import _plan
 from tui.cli.host_tasks import HostTask
 from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
-from tui.deploy.agent_service import Loop
+from tui.deploy.agent_service import Loop, ran
 from tui.deploy.deploy_host import DeployHost, Settings, node_name
 from tui.deploy.host_scripts import ssh_port
 from tui.deploy.on_host import first_lines, with_ssh_port
@@ -390,7 +390,15 @@ def test_config_that_is_not_utf_8_is_named_with_its_line(tmp_path: Path) -> None
     config = here.code / "home" / "config" / "config.toml"
     config.parent.mkdir(parents=True)
     config.write_bytes(b"port = 7420\n# caf\xe9\n")
-    assert here.order("stand", ssh_port=22)["failed"].startswith(f"{config}, line 2: not UTF-8")
+    assert here.order("stand", ssh_port=22)["failed"].startswith(
+        f"{config}: line 2: a byte that is not UTF-8"
+    )
+    config.write_text("port = 7420\n", encoding="utf-16")
+    assert here.order("stand", ssh_port=22)["done"]["configured"]
+
+
+def test_output_of_a_program_on_the_host_shows_its_odd_bytes() -> None:
+    assert ran(["printf", "caf\\351"]).stdout == "caf\\xe9"
 
 
 def test_port_of_an_earlier_login_stays_while_it_is_open(tmp_path: Path) -> None:
