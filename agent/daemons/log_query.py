@@ -35,10 +35,8 @@ class SentLine(TypedDict):
 
     at_ms: int | None
     line: str
-    number: NotRequired[Position | None]
+    number: NotRequired[Position]
     """Its place, where places were asked for."""
-    by: NotRequired[str | None]
-    """The program that wrote it to a journal."""
     kept_by: NotRequired[str]
     """The node that has kept it for one that is away."""
 

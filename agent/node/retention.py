@@ -28,8 +28,6 @@ def delete_expired(parts: Parts) -> None:
     if not chains.spec_missing:  # else every daemon would seem to have left
         steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
     for step in steps:
-        with (
-            contained("upkeep"),
-            contextlib.suppress(OSError),
-        ):  # the node's state says what is wrong with its disk
+        # An OSError is no failure: the node's state says what is wrong with its disk.
+        with contained("upkeep"), contextlib.suppress(OSError):
             step()

@@ -10,7 +10,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from agent.process.host_text import host_text
@@ -42,6 +43,7 @@ class Program(NamedTuple):
     env: Mapping[str, str] | None = None
     cwd: str | None = None
     account: Account | None = None
+    pass_fds: tuple[int, ...] = ()
 
     def look_up(self) -> None:
         """Touches the directory and the program, so that a path that hangs is known by its name. Blocks."""
@@ -102,6 +104,7 @@ def _start(program: Program, streams: Sequence[int], close_fds: bool) -> Child:
         env=program.env,
         start_new_session=True,
         close_fds=close_fds,
+        pass_fds=program.pass_fds,
         user=user,
         group=group,
         extra_groups=groups,
@@ -179,6 +182,25 @@ async def run_to_end(
         assert end is not None
         _read_output(loop, reading, output)
     return end, host_text(bytes(output))
+
+
+@contextlib.asynccontextmanager
+async def open_output(words: Sequence[str], line_max_bytes: int) -> AsyncIterator[list[asyncio.StreamReader]]:
+    """Runs a program until the end of the context, and yields its output and its errors. Raises one of START_ERRORS."""
+    loop, ends = asyncio.get_running_loop(), []
+    readers = [asyncio.StreamReader(line_max_bytes) for _ in range(2)]
+    with contextlib.ExitStack() as ours:
+        with contextlib.ExitStack() as theirs:
+            for reader in readers:
+                reading, writing = os.pipe()
+                theirs.callback(os.close, writing)
+                ends.append(writing)
+                protocol = partial(asyncio.StreamReaderProtocol, reader)
+                transport, _ = await loop.connect_read_pipe(protocol, os.fdopen(reading, "rb", 0))
+                ours.callback(transport.close)
+            child = await start_program(Program(words), stdin=None, stdout=ends[0], stderr=ends[1])
+        ours.callback(child.kill)
+        yield readers
 
 
 def _input_pipe(loop: asyncio.AbstractEventLoop, given: bytes, stack: contextlib.ExitStack) -> int:

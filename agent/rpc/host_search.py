@@ -13,12 +13,12 @@ import msgspec
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.node_context import NodeContext
 from agent.daemons.log_files import read_log
-from agent.daemons.log_query import YIELD_EVERY, LogQuery, SentLine
+from agent.daemons.log_query import YIELD_EVERY, LogQuery
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.host.services.host_services import HostServices
 from agent.host.services.journal_search import search_journal
-from agent.host.services.journalctl import may_read_journal, no_permission
+from agent.host.services.journalctl import JournalLine, may_read_journal, no_permission
 from agent.host.services.service import FoundService
 from agent.process.event_log import wall_ms
 from agent.rpc.audit_methods import REFUSALS_MAX
@@ -154,20 +154,20 @@ class HostSearch:
         return found
 
     async def _search_journal(self, found: Hits) -> None:
-        if not may_read_journal(own=False):
+        if not await may_read_journal(own=False):
             found.notes.append(f"the logs of its services are not searched: {no_permission()}")
             return
-        newest_first: list[tuple[str, SentLine]] = []
+        newest_first: list[tuple[str, JournalLine]] = []
         try:
             async with contextlib.aclosing(search_journal(found.query.text, found.query.since_ms)) as lines:
                 async for unit, line in lines:
-                    if found.query.matches(line["at_ms"], line["line"]):
+                    if found.query.matches(line.at_ms, line.line):
                         newest_first.append((unit, line))
                     if len(newest_first) > HITS_MAX:
                         break
         finally:  # also when the time is over
             for unit, line in reversed(newest_first):
-                found.add("log", line["at_ms"], unit, line["line"])
+                found.add("log", line.at_ms, unit, line.line)
 
     async def _search_container(self, found: Hits, name: str) -> None:
         query = LogQuery(limit=None, since_ms=found.query.since_ms)

@@ -18,12 +18,6 @@ pytestmark = pytest.mark.fleet
 
 IN_MEMORY = ("/proc", "/sys", "/dev", "/run", "/var/run")
 """Folders that are on no disk."""
-ALLOWED_CALLERS = (
-    "agent.process.system.os_info:",  # reads /etc/os-release once
-    "agent.host.services.systemd_dbus:",  # these three look in /run, except in tests
-    "agent.exec.running_commands:spare_folder",
-    "agent.host.services.engine_sockets:_configured_socket",
-)
 
 
 def start_watched(fleet: Fleet, notes: Path, *options: str) -> Agent:
@@ -115,7 +109,6 @@ def test_event_loop_touches_no_file_outside_the_agents_own(tmp_path: Path) -> No
         f"{path} by {caller}"
         for path, caller in noted
         if path.startswith(("/", "program "))
-        and not caller.startswith(ALLOWED_CALLERS)
         and not any(Path(path).is_relative_to(each) or Path(each).is_relative_to(path) for each in own)
     ]
     assert not foreign, "use agent.process.system.path_calls for:\n" + "\n".join(foreign)
@@ -178,3 +171,19 @@ def test_mount_that_hangs_in_a_watched_folder_holds_up_no_other_change(tmp_path:
             "the new unit is listed",
             60,
         )
+
+
+@needs(root=True)
+def test_mount_that_begins_to_hang_during_a_copy_fails_only_that_copy(tmp_path: Path) -> None:
+    share, file = tmp_path / "share", tmp_path / "file"
+    share.mkdir()
+    file.write_text("content")
+    with Fleet(tmp_path / "home") as fleet:
+        agent = start_watched(fleet, tmp_path / "notes", "--hang-at-write", str(share))
+        (row,) = json.loads(fleet.qd("copy", "--json", str(file), f"a:{share}/file", "--yes").stdout)
+        assert "its disk does not answer" in row["reason"]
+        assert "ready" in fleet.qd("run", "a", "--", "echo", "ready").stdout
+        assert fleet.qd("copy", str(file), f"a:{tmp_path}/other", "--yes").returncode == 0
+        assert not agent.of("node.defect")
+        agent.signal(signal.SIGTERM)
+        assert agent.wait_exit() == 0

@@ -1,15 +1,20 @@
 """Runs an agent, and notes each access to a file that its event loop makes, as a line `PATH<tab>FILE:FUNCTION`.
 
-    python -m tests.fleet.watched_agent NOTES [--hang FOLDER] ARGUMENT...
+    python -m tests.fleet.watched_agent NOTES [--hang|--hang-at-write FOLDER] ARGUMENT...
 
 With `--hang` the agent gets a mount namespace of its own, in which that folder is a FUSE mount whose server never answers.
+With `--hang-at-write` that mount takes new files, and stops answering at the first write.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
+import errno
 import os
+import signal
+import struct
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -20,22 +25,60 @@ NO_MOUNT = 77
 AUDITED = frozenset(("open", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.rename", "os.chmod"))
 UNAUDITED = ("stat", "lstat", "access", "statvfs", "readlink")
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 0x4000, 0x40000
+PR_SET_PDEATHSIG = 1
+LOOKUP, GETATTR, SETATTR, OPEN, WRITE, STATFS, FLUSH, INIT, OPENDIR, CREATE = (
+    1,
+    3,
+    4,
+    14,
+    16,
+    17,
+    25,
+    26,
+    27,
+    35,
+)
 PROGRAM = "program "
 """Beginning of the note of a process that was started."""
 
 
-def mount_hanging(folder: str) -> None:
+def mount_hanging(folder: str) -> int:
     libc = ctypes.CDLL(None)
     try:
-        options = f"fd={os.open('/dev/fuse', os.O_RDWR)},rootmode=40000,user_id=0,group_id=0,allow_other"
+        device = os.open("/dev/fuse", os.O_RDWR)
     except OSError:
         sys.exit(NO_MOUNT)
+    options = f"fd={device},rootmode=40000,user_id=0,group_id=0,allow_other"
     if (
         libc.unshare(CLONE_NEWNS)
         or libc.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None)
         or libc.mount(b"hanging", os.fsencode(folder), b"fuse", ctypes.c_ulong(0), options.encode())
     ):
         sys.exit(NO_MOUNT)
+    return device
+
+
+def serve_until_write(device: int) -> None:
+    """Answers the requests of fuse(4) for an empty folder, until the first write to a file in it."""
+
+    def attributes(node: int) -> bytes:
+        return struct.pack("6Q10I", node, *[0] * 8, 0o40755 if node == 1 else 0o100644, 1, 0, 0, 0, 4096, 0)
+
+    while True:
+        _, operation, request, node = struct.unpack_from("IIQQ", os.read(device, 1 << 21))
+        if operation == WRITE:
+            return
+        answer = {
+            INIT: struct.pack("4I2HI", 7, 22, 0, 0, 0, 0, 4096),
+            **dict.fromkeys((GETATTR, SETATTR), bytes(16) + attributes(node)),
+            **dict.fromkeys((OPEN, OPENDIR), bytes(16)),
+            CREATE: struct.pack("4Q2I", 2, 0, 600, 0, 0, 0) + attributes(2) + bytes(16),
+            STATFS: struct.pack("5Q4I", *[2**20] * 5, 4096, 255, 4096, 0) + bytes(24),
+            FLUSH: b"",
+        }.get(operation)
+        error = 0 if answer is not None else errno.ENOENT if operation == LOOKUP else errno.ENOSYS
+        with contextlib.suppress(OSError):  # some requests take no answer
+            os.write(device, struct.pack("IiQ", 16 + len(answer or b""), -error, request) + (answer or b""))
 
 
 def watch(notes: str) -> None:
@@ -76,8 +119,17 @@ def watch(notes: str) -> None:
 
 if __name__ == "__main__":
     notes, *arguments = sys.argv[1:]
-    if arguments[0] == "--hang":
-        mount_hanging(arguments[1])
+    if arguments[0].startswith("--hang"):
+        device = mount_hanging(arguments[1])
+        if arguments[0] == "--hang-at-write":
+            if os.fork() == 0:
+                ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+                serve_until_write(device)
+                signal.pause()
+            os.close(device)  # the end of the server then frees the threads that wait for it
+            from agent.exec import file_write
+
+            file_write.WRITE_LIMIT_S = 1.0
         arguments = arguments[2:]
     watch(notes)
     sys.argv = ["qd-agent", *arguments]

@@ -12,12 +12,12 @@ import asyncio
 import os
 import signal
 import socket
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from agent.exec.ssh_console.pty import open_pty, resize
+from agent.exec.ssh_console.pty import Pty, open_pty, resize
+from agent.process.run_program import START_ERRORS, Child, Program, release_process, start_program, status_of
 from discovery.errors import Refused
 from discovery.links import Link, StockSession
 
@@ -49,7 +49,7 @@ class ConsoleProcess:
         env: Mapping[str, str],
         check_access: Callable[[], Refused | None],
     ) -> None:
-        """OSError if the process can't be started."""
+        """OSError if the system has no terminal left."""
         self._session = session
         self._check_access = check_access
         self._loop = asyncio.get_running_loop()
@@ -64,30 +64,30 @@ class ConsoleProcess:
         self._output_fds = pty.output_fds
         self._control, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._control.setblocking(False)
+        self._child: Child | None = None
+        self._status = 1
+        program = Program([*command, str(child_socket.fileno())], env, "/", pass_fds=(child_socket.fileno(),))
+        self._starting = self._loop.create_task(self._start(program, letter, pty, child_socket))
+        self.resume_writing()
+
+    async def _start(
+        self, program: Program, letter: SessionInfo, pty: Pty, child_socket: socket.socket
+    ) -> None:
+        stdin, stdout, stderr = pty.child_fds
         try:
             self._control.send(msgspec.json.encode(letter))
-            stdin, stdout, stderr = pty.child_fds
-            self._process = subprocess.Popen(
-                [*command, str(child_socket.fileno())],
-                stdin=stdin,
-                stdout=stdout,
-                stderr=stderr,
-                pass_fds=(child_socket.fileno(),),
-                env=dict(env),
-                cwd="/",
-                start_new_session=True,
-            )
-            self._pidfd = os.pidfd_open(self._process.pid)
-        except OSError:
-            pty.close()
-            self._control.close()
-            raise
+            self._child = await start_program(program, stdin=stdin, stdout=stdout, stderr=stderr)
+        except START_ERRORS as why:
+            self._refusal = Refused("failed", f"the console can't start on its host: {why}")
+            self._handle_exit()
+            return
         finally:
             pty.close_child_fds()
             child_socket.close()
         self._loop.add_reader(self._control, self._handle_link_request)
-        self._loop.add_reader(self._pidfd, self._handle_exit)
-        self.resume_writing()
+        self._loop.add_reader(self._child.pidfd, self._handle_exit)
+        if self._refusal is not None or self._session.ended:
+            self._hang_up()
 
     @property
     def running(self) -> bool:
@@ -219,13 +219,12 @@ class ConsoleProcess:
             self._loop.call_later(HANGUP_TIMEOUT_S, self._signal, signal.SIGKILL)
 
     def _signal(self, number: int) -> None:
-        if not self._ended_event.is_set():
-            signal.pidfd_send_signal(self._pidfd, number)
+        if self._child is not None and not self._ended_event.is_set():
+            signal.pidfd_send_signal(self._child.pidfd, number)
 
     def _handle_exit(self) -> None:
-        self._loop.remove_reader(self._pidfd)
-        self._process.wait()
-        os.close(self._pidfd)
+        if self._child is not None and (end := release_process(self._loop, self._child.pidfd)) is not None:
+            self._status = status_of(end)
         self._loop.remove_reader(self._control)
         self._control.close()
         self._ended_event.set()
@@ -234,7 +233,7 @@ class ConsoleProcess:
     def _finish_session(self) -> None:
         """Sends the exit status to the client after all output."""
         if self._ended_event.is_set() and not self._output_fds:
-            status = self._process.returncode
+            status = self._status
             if self._refusal is not None:
                 self._session.write(f"qd: {self._refusal.sentence}\r\n".encode(), error=True)
                 status = 1

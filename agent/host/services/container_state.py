@@ -6,7 +6,7 @@ import re
 import signal
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
@@ -20,11 +20,11 @@ ENDING_SIGNALS = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGKILL})
 REASON_CHARS = 200
 
 
-def mapping(value: object) -> Mapping[str, Any]:
+def mapping(value: object) -> Mapping[str, object]:
     return value if isinstance(value, Mapping) else {}
 
 
-def container_state(state: Mapping[str, Any]) -> tuple[State, str | None, bool]:
+def container_state(state: Mapping[str, object]) -> tuple[State, str | None, bool]:
     """State, reason, and True if it ended badly, from the `State` of an inspected container."""
     status = str(state.get("Status") or "").lower()
     code = state.get("ExitCode")
@@ -42,7 +42,7 @@ def container_state(state: Mapping[str, Any]) -> tuple[State, str | None, bool]:
     return "stopped", status or None, False
 
 
-def container_health(state: Mapping[str, Any]) -> Condition | None:
+def container_health(state: Mapping[str, object]) -> Condition | None:
     """Result of the health check in the container's image or settings, None if there is none yet. A paused container is
     degraded.
     """
@@ -60,7 +60,7 @@ def container_health(state: Mapping[str, Any]) -> Condition | None:
     return DaemonHealth.UNHEALTHY, "".join(filter(str.isprintable, reason))[:REASON_CHARS]
 
 
-def _exit_reason(code: object, state: Mapping[str, Any]) -> str | None:
+def _exit_reason(code: object, state: Mapping[str, object]) -> str | None:
     if state.get("OOMKilled"):
         return "killed: out of memory"
     if error := str(state.get("Error") or ""):
@@ -70,7 +70,7 @@ def _exit_reason(code: object, state: Mapping[str, Any]) -> str | None:
     return f"killed by {signal_text(code - 128)}" if 128 < code < 160 else f"exit status {code}"
 
 
-def crash_reason(events: Iterable[Mapping[str, Any]]) -> str | None:
+def crash_reason(events: Iterable[Mapping[str, object]]) -> str | None:
     """Returns the reason of a container's last exit in these events; None if it ended well, or if they have no exit."""
     code = 0
     for event in events:
@@ -104,7 +104,7 @@ class EndEvent(NamedTuple):
     """Signal of a `kill`; None where the engine does not report it, as Podman."""
 
 
-def end_event(event: Mapping[str, Any], now_ms: int) -> EndEvent | None:
+def end_event(event: Mapping[str, object], now_ms: int) -> EndEvent | None:
     """Converts an event of the engine; None if it is about something else."""
     action = str(event.get("Action") or event.get("status"))
     if action not in END_ACTIONS:
@@ -115,7 +115,7 @@ def end_event(event: Mapping[str, Any], now_ms: int) -> EndEvent | None:
     )
 
 
-def ended_on_request(details: Mapping[str, Any], events: Iterable[EndEvent]) -> bool:
+def ended_on_request(details: Mapping[str, object], events: Iterable[EndEvent]) -> bool:
     """Returns True if a container that has ended did so because somebody stopped it. A signal such as SIGHUP, which makes
     programs read their settings again, counts only if it was the one that ended it.
 
@@ -140,7 +140,7 @@ def ended_on_request(details: Mapping[str, Any], events: Iterable[EndEvent]) -> 
     )
 
 
-def podman_still_works_on(state: Mapping[str, Any], events: Iterable[EndEvent], now_ms: int) -> bool:
+def podman_still_works_on(state: Mapping[str, object], events: Iterable[EndEvent], now_ms: int) -> bool:
     """Returns True if Podman may still restart a container that has ended, or tell that somebody had stopped it."""
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
     cleanups = _cleanups(state, events)
@@ -149,7 +149,7 @@ def podman_still_works_on(state: Mapping[str, Any], events: Iterable[EndEvent], 
     return len(cleanups) == 1 and now_ms - cleanups[0] < SECOND_CLEANUP_MS
 
 
-def _cleanups(state: Mapping[str, Any], events: Iterable[EndEvent]) -> list[int]:
+def _cleanups(state: Mapping[str, object], events: Iterable[EndEvent]) -> list[int]:
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
     return [event.at_ms for event in events if event.action == "cleanup" and event.at_ms >= ended_ms]
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from agent.host.services.docker_api import DockerApi
 from agent.host.services.process_table import user_of
-from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd, runtime_folder
+from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd
 from agent.host.services.unit_details import starts_with_host
 from discovery.errors import Refused, Unreachable
 
@@ -34,7 +34,7 @@ class BootRules(NamedTuple):
 async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRules:
     """Returns what starts the containers of an engine when the host boots. `units` are those that run one of them."""
     known = None if engine.is_podman else DOCKER_POLICIES
-    if (bus := _bus_of(engine)) is None:
+    if (bus := await _bus_of(engine)) is None:
         return BootRules(known)
     if bus.own and not (LINGER / user_of(os.geteuid())).exists():
         return BootRules(frozenset())
@@ -75,7 +75,7 @@ async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
 
 async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any] | None:
     """Returns properties of a unit; None if systemd gives no answer."""
-    if (bus := _bus_of(engine)) is None:
+    if (bus := await _bus_of(engine)) is None:
         return None
     try:
         async with open_systemd(bus) as manager:
@@ -84,10 +84,12 @@ async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any
         return None
 
 
-def _bus_of(engine: DockerApi) -> Bus | None:
+async def _bus_of(engine: DockerApi) -> Bus | None:
     """Returns the systemd that starts the engine: the user's own for an engine without root."""
-    own = os.geteuid() != 0 and engine.socket.is_relative_to(runtime_folder())
-    return next((bus for bus in find_buses() if bus.own is own), None)
+    for bus in await find_buses():
+        if not bus.own or (bus.path is not None and engine.socket.is_relative_to(bus.path.parent)):
+            return bus
+    return None
 
 
 async def _podman_policies(manager: SystemdConnection) -> frozenset[str]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.daemon_log import escaped
@@ -24,11 +24,17 @@ from agent.host.services.container_state import (
 )
 from agent.host.services.container_units import BootRules, read_boot_rules, starts_again
 from agent.host.services.docker_api import DockerApi
-from agent.host.services.engine_sockets import EngineSockets, find_engines, status_command
-from agent.host.services.service import CRASH_SHOWN_MS, START_CHECK_S, Service, State, with_crash
+from agent.host.services.engine_sockets import look_for_engines, status_command
+from agent.host.services.service import (
+    CRASH_SHOWN_MS,
+    START_CHECK_S,
+    Service,
+    State,
+    not_looked_up,
+    with_crash,
+)
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
-from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
 LIST_TIMEOUT_S = 3.0
@@ -50,11 +56,11 @@ class Container(NamedTuple):
     engine: DockerApi
     id: str
     name: str
-    details: Mapping[str, Any]
+    details: Mapping[str, object]
     """Complete result of its inspection."""
 
     @property
-    def state(self) -> Mapping[str, Any]:
+    def state(self) -> Mapping[str, object]:
         return mapping(self.details.get("State"))
 
     @property
@@ -120,6 +126,15 @@ class LookUp(NamedTuple):
     container: Container | None
     notes: list[str]
     answered: bool
+    has_engine: bool = True
+
+    def required(self, name: str) -> Container:
+        """Returns the container. Refused `unknown` or `no_answer`."""
+        if self.container is not None:
+            return self.container
+        if not self.answered:
+            raise not_looked_up(name, self.notes)
+        raise Refused("unknown", "; ".join([f"{name}: no such container", *self.notes]))
 
 
 class Containers:
@@ -142,7 +157,7 @@ class Containers:
 
     async def rows(self) -> HostContainers:
         """Lists all containers."""
-        sockets, notes = await _find_engines()
+        sockets, notes = await look_for_engines()
         complete = True
         rows: dict[str, Service] = {}
         ids: dict[str, str] = {}
@@ -241,8 +256,8 @@ class Containers:
 
     async def look_up(self, name: str, timeout_s: float = LIST_TIMEOUT_S) -> LookUp:
         """Looks for a container by name in all engines. `timeout_s`: the time for each."""
-        sockets, notes = await _find_engines()
-        answered = bool(sockets)
+        sockets, notes = await look_for_engines()
+        answered = True
         for engine in map(DockerApi, sockets):
             try:
                 async with asyncio.timeout(timeout_s):
@@ -258,13 +273,11 @@ class Containers:
             else:
                 if found is not None and found.name == name:
                     return LookUp(found, [], True)
-        return LookUp(None, notes, answered)
+        return LookUp(None, notes, answered, bool(sockets))
 
     async def control(self, verb: str, name: str, node: str) -> tuple[str, State, str | None]:
         """Starts, stops or restarts a container and returns (result, state, reason). Refused if that fails."""
-        container, notes, _ = await self.look_up(name)
-        if container is None:
-            raise Refused("unknown", "; ".join([f"{node}/{name}: no such container", *notes]))
+        container = (await self.look_up(name)).required(f"{node}/{name}")
         state = container_state(container.state)[0]
         if verb == "start" and state == "running" and not container.paused:
             return "done", "running", f"{name} is already running"
@@ -306,10 +319,8 @@ class Containers:
     async def read_log(
         self, name: str, limit: int, follow: bool, since_ms: int | None = None
     ) -> AsyncIterator[SentLine]:
-        """Log lines of a container, oldest first: `{"at_ms", "line"}`."""
-        container, notes, _ = await self.look_up(name)
-        if container is None:
-            raise Refused("unknown", "; ".join([f"{name}: no such container", *notes]))
+        """Log lines of a container, oldest first."""
+        container = (await self.look_up(name)).required(name)
         if mapping(mapping(container.details.get("HostConfig")).get("LogConfig")).get("Type") == "none":
             raise Refused("unsupported", f"{name}: its log driver is none, so its output is kept nowhere")
         tty = bool(mapping(container.details.get("Config")).get("Tty"))
@@ -336,7 +347,9 @@ def check_not_own(container: Container) -> None:
         raise Refused("off_limits", f"{container.name} is the container in which the agent itself runs")
 
 
-async def _past_events(container: Container, since_s: float, until_s: float) -> list[dict[str, Any]] | None:
+async def _past_events(
+    container: Container, since_s: float, until_s: float
+) -> list[dict[str, object]] | None:
     """Returns the events of a container between two Unix times; None if its engine doesn't answer at once."""
     try:
         async with asyncio.timeout(EVENTS_TIMEOUT_S):
@@ -438,11 +451,3 @@ def parse_log_line(raw: bytes) -> SentLine:
     stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None
     return {"at_ms": at_ms, "line": escaped(text if at_ms is not None else f"{stamp}{space}{text}")}
-
-
-async def _find_engines() -> EngineSockets:
-    """Finds the engines outside the event loop, because that looks at DOCKER_HOST, PATH and the home directory."""
-    try:
-        return await call_on_path("a folder of the container engines", find_engines)
-    except OSError as why:
-        return EngineSockets([], [f"no containers are shown: {why.strerror}"])

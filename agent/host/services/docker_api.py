@@ -68,7 +68,9 @@ class DockerApi:
         except ValueError as why:
             raise Unreachable(f"{self.name}: its answer is not JSON") from why
 
-    async def events(self, since_s: int | None = None, **filters: list[str]) -> AsyncIterator[dict[str, Any]]:
+    async def events(
+        self, since_s: int | None = None, **filters: list[str]
+    ) -> AsyncIterator[dict[str, object]]:
         """Events of the engine from now on, or since a Unix time."""
         query = {"filters": json.dumps(filters)} | ({} if since_s is None else {"since": str(since_s)})
         async with self._request("GET", "/events", query) as body:
@@ -82,7 +84,7 @@ class DockerApi:
                 if len(incomplete) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: an event is too long")
 
-    async def past_events(self, container: str, since_s: float, until_s: float) -> list[dict[str, Any]]:
+    async def past_events(self, container: str, since_s: float, until_s: float) -> list[dict[str, object]]:
         """Events of a container in that time, as far as the engine remembers them."""
         filters = json.dumps({"type": ["container"], "container": [container]})
         query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}

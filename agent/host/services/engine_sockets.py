@@ -11,7 +11,9 @@ from typing import NamedTuple
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
 
+FOLDERS = "a folder of the container engines"
 DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
 PODMAN = Path("/run/podman/podman.sock")
 PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
@@ -25,13 +27,16 @@ class EngineSockets(NamedTuple):
     notes: list[str]
 
 
-def find_sockets() -> list[Path]:
-    """Existing sockets of Docker and Podman."""
-    return find_engines().found
+async def look_for_engines() -> EngineSockets:
+    """Finds the engines outside the event loop, because that looks at DOCKER_HOST, PATH and the home directory."""
+    try:
+        return await call_on_path(FOLDERS, find_engines)
+    except OSError as why:
+        return EngineSockets([], [f"no containers are shown: {why.strerror}"])
 
 
 def find_engines() -> EngineSockets:
-    """Finds the sockets of Docker and Podman. If `DOCKER_HOST` is set, only that one counts."""
+    """Finds the sockets of Docker and Podman. If `DOCKER_HOST` is set, only that one counts. Blocks."""
     if configured := os.environ.get("DOCKER_HOST", ""):
         return _configured_socket(configured)
     uid = os.geteuid()

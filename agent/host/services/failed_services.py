@@ -13,11 +13,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from agent.host.services.engine_sockets import find_sockets
+from agent.host.services.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
 from discovery.errors import Unreachable
 
@@ -76,7 +77,9 @@ class FailedServices:
                 self._checked_at = time.monotonic()
 
     async def _find(self, asked: bool) -> list[Service]:
-        changed_ns, now = _containers_changed_ns(), time.monotonic()
+        changed_ns, now = None, time.monotonic()
+        with contextlib.suppress(OSError):
+            changed_ns = await call_on_path(FOLDERS, _containers_changed_ns)
         must_ask = changed_ns is None or self._host_services.needs_polling
         is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
         if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
@@ -114,7 +117,7 @@ class FailedServices:
 def _containers_changed_ns() -> int | None:
     """Returns when a container of Podman was last made, removed or started, or ended, and None if only the engines know.
     Podman's service is started for each question and leaves lines in the journal, so it is not asked without need."""
-    if any("podman" not in str(path) for path in find_sockets()):
+    if any("podman" not in str(path) for path in find_engines().found):
         return None
     exits, containers = Path("/run/libpod/exits"), Path("/run/containers/storage")
     if os.geteuid() != 0:

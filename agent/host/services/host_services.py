@@ -31,6 +31,7 @@ from agent.host.services.service import (
     Service,
     State,
     find_service,
+    not_looked_up,
     parse_cgroup,
     short_list,
     sort_services,
@@ -156,12 +157,16 @@ class HostServices:
 
     async def find(self, args: ServiceArgs) -> FoundService:
         """Finds the unit or container for a name that no daemon has. Refused `unknown`, with the engines that could not be
-        asked, or `ambiguous`.
+        asked, `no_answer` or `ambiguous`.
         """
         kind, name = args.kind if ":" in args.name else "", args.name.rpartition(":")[2]
         unit, unit_names = None, possible_names(name) if kind in ("", "unit") else []
-        while unit is None and unit_names:
-            unit = await self._units.find_unit(asked := unit_names.pop(0))
+        no_answer = None
+        try:
+            while unit is None and unit_names:
+                unit = await self._units.find_unit(asked := unit_names.pop(0))
+        except Refused as why:
+            no_answer = why
         containers = await self._containers.look_up(name) if kind in ("", "container") else None
         units = {asked} if unit is not None else set()
         names = {name} if containers is not None and containers.container is not None else set()
@@ -170,7 +175,11 @@ class HostServices:
         except Refused as why:
             if why.code != "unknown":
                 raise
-            notes = [*user_bus_notes(), *(containers.notes if containers is not None else ())]
+            if no_answer is not None:
+                raise no_answer from None
+            if containers is not None and not containers.answered:
+                raise not_looked_up(f"container {name}", containers.notes) from None
+            notes = [*await user_bus_notes(), *(containers.notes if containers is not None else ())]
             raise UnknownService(why.sentence, notes) from None
         return FoundService("unit", unit[1]) if found.kind == "unit" and unit is not None else found
 

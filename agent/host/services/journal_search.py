@@ -2,55 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
 from collections.abc import AsyncGenerator
 
-from agent.daemons.log_query import SentLine
-from agent.host.services.journalctl import ENTRY_MAX_BYTES, parse_entry
+from agent.host.services.journalctl import JournalLine, parse_entry, read_entries
 from agent.process.host_text import host_json
-from agent.process.system.path_calls import find_program
+from discovery.errors import Refused
 
 UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Fields that name the service of a line. The first two are in lines of systemd itself about a service."""
 
 
-async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, SentLine], None]:
-    """Yields the lines of services that have `text`, newest first, each with its unit. Like journalctl it finds
-    capitals, too, if `text` has none. Lines of containers are left out, which have logs of their own. Yields nothing
-    where there is no journalctl."""
-    argv = ["journalctl", "--output=json", "--no-pager", "--quiet", "--all", "--reverse"]
-    argv += [f"--output-fields={','.join(('MESSAGE', 'CONTAINER_NAME', *UNIT_FIELDS))}"]
-    argv += [f"--grep={re.escape(text)}", *([] if since_ms is None else [f"--since=@{since_ms // 1000}"])]
-    try:
-        argv[0] = await find_program(argv[0]) or argv[0]
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-            limit=ENTRY_MAX_BYTES,
-        )
-    except OSError:
-        return
-    assert process.stdout is not None
-    try:
-        while True:
-            try:
-                raw = await process.stdout.readline()
-            except ValueError:  # an entry beyond the limit
-                continue
-            if not raw:
-                return
-            if (unit := _service_of(raw)) is not None:
-                for line in reversed(parse_entry(raw)):
-                    yield unit, line
-    finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, JournalLine], None]:
+    """Yields the lines of services that have `text`, newest first, each after its unit. Like journalctl it finds capitals,
+    too, if `text` has none. Lines of containers are left out, which have logs of their own. Yields nothing where there is
+    no journalctl."""
+    options = [
+        "--reverse",
+        f"--grep={re.escape(text)}",
+        *([] if since_ms is None else [f"--since=@{since_ms // 1000}"]),
+    ]
+    with contextlib.suppress(OSError, Refused):
+        async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as entries:
+            async for raw in entries:
+                if raw is not None and (unit := _service_of(raw)) is not None:
+                    for line in reversed(parse_entry(raw)):
+                        yield unit, line
 
 
 def _service_of(raw: bytes) -> str | None:

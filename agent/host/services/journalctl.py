@@ -9,14 +9,17 @@ import re
 from collections.abc import AsyncGenerator, Iterable
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.daemons.daemon_log import escaped
-from agent.daemons.log_query import LogQuery, Position, SentLine, next_position, split_position
+from agent.daemons.log_query import LogQuery, Position, next_position, split_position
 from agent.host.services.process_table import user_of
+from agent.host.services.service import KILLED_UNWARNED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
+from agent.process.run_program import open_output
 from agent.process.system.log_levels import level_of
-from agent.process.system.path_calls import find_program
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused
 
 ENTRY_MAX_BYTES = 1 << 20
@@ -37,20 +40,28 @@ _GREPPED = re.compile(r"(?!.*(  |\\))[ -~]+")
 MESSAGE_MAX_CELLS = 160
 
 
+class JournalLine(NamedTuple):
+    """One line of a message. `by` is the name of its program, `number` its place."""
+
+    at_ms: int | None
+    line: str
+    by: str | None
+    number: Position
+
+
 async def read_journal(
     name: str, query: LogQuery, *, own: bool, namespace: str = ""
-) -> AsyncGenerator[SentLine, None]:
-    """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line", "by"}`, with `number` where places are
-    asked for. Reads no more of the journal than that needs. With `own` the unit belongs to this user's manager. `namespace`
-    names the journal that the unit writes to beside the usual one.
+) -> AsyncGenerator[JournalLine, None]:
+    """Yields the wanted lines of a unit's journal, oldest first. Reads no more of the journal than that needs. With `own`
+    the unit belongs to this user's manager. `namespace` names the journal that the unit writes to beside the usual one.
     """
-    if not may_read_journal(own=own):
+    if not await may_read_journal(own=own):
         raise Refused("not_permitted", f"{name}: {no_permission()}")
     backwards = query.limit is not None and not (query.follow or query.oldest)
     options = [f"--{'user-' if own else ''}unit={name}", *_options(query, backwards)]
     if namespace:
         options.append(f"--namespace=+{namespace}")
-    newest: list[SentLine] = []
+    newest: list[JournalLine] = []
     async with contextlib.aclosing(_matching(_read_messages(name, options), query, backwards)) as lines:
         async for line in lines:
             if backwards:
@@ -62,17 +73,17 @@ async def read_journal(
 
 
 async def _matching(
-    messages: AsyncGenerator[list[SentLine], None], query: LogQuery, backwards: bool
-) -> AsyncGenerator[SentLine, None]:
+    messages: AsyncGenerator[list[JournalLine], None], query: LogQuery, backwards: bool
+) -> AsyncGenerator[JournalLine, None]:
     """Yields the wanted lines in the order in which they are read, and stops when there are enough."""
     left = inf if query.limit is None or query.follow else query.limit
     async with contextlib.aclosing(messages):
         async for message in messages:
             lines = _between(message, query)
             for line in reversed(lines) if backwards else lines:
-                if left <= 0 or (backwards and (line["at_ms"] or inf) < (query.since_ms or 0)):
+                if left <= 0 or (backwards and (line.at_ms or inf) < (query.since_ms or 0)):
                     return
-                if query.matches(line["at_ms"], line["line"]):
+                if query.matches(line.at_ms, line.line):
                     left -= 1
                     yield line
             if left <= 0:
@@ -102,77 +113,82 @@ def _options(query: LogQuery, backwards: bool) -> list[str]:
     return options
 
 
-def _between(lines: list[SentLine], query: LogQuery) -> list[SentLine]:
+def _between(lines: list[JournalLine], query: LogQuery) -> list[JournalLine]:
     """Returns the lines of a message that are between the places of a query."""
     first, end = 0, len(lines)
-    if isinstance(query.from_line, str) and lines[0]["number"] == _message_place(query.from_line):
+    if isinstance(query.from_line, str) and lines[0].number == _message_place(query.from_line):
         first = split_position(query.from_line)[1]
-    if isinstance(query.to_line, str) and lines[0]["number"] == _message_place(query.to_line):
+    if isinstance(query.to_line, str) and lines[0].number == _message_place(query.to_line):
         end = split_position(query.to_line)[1]
-    with_places = query.from_line is not None
-    return [line if with_places else {**line, "number": None} for line in lines[first:end]]
+    return lines[first:end]
 
 
 def _message_place(place: str) -> str:
     return f"{split_position(place)[0]}#0"
 
 
-async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[SentLine], None]:
+async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[JournalLine], None]:
     """Yields the lines of each message that journalctl prints."""
-    argv = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
-    # without --all, fields over 4 KiB are null
-    argv += ["--all", "--output-fields=MESSAGE,SYSLOG_IDENTIFIER"]
-    try:
-        argv[0] = await find_program(argv[0]) or argv[0]
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-            limit=ENTRY_MAX_BYTES,
-        )
-    except OSError as why:
-        raise Refused("unsupported", f"{name}: journalctl can't be run here: {why.strerror}") from why
-    assert process.stdout is not None and process.stderr is not None
     any_line = in_long_entry = False
     place: Position = 0
     try:
+        async with contextlib.aclosing(read_entries(("SYSLOG_IDENTIFIER",), options)) as entries:
+            async for raw in entries:
+                if raw is None:
+                    if not in_long_entry:
+                        yield [JournalLine(None, TOO_LONG, None, next_position(place))]
+                    any_line = in_long_entry = True
+                elif lines := parse_entry(raw):
+                    any_line, in_long_entry = True, False
+                    place = lines[-1].number
+                    yield lines
+        if not any_line and not await call_on_path(JOURNAL_FOLDERS[0], lambda: _files("*")):
+            raise Refused("unsupported", NO_JOURNAL)
+    except OSError as why:
+        raise Refused("unsupported", f"{name}: journalctl can't be run here: {why.strerror}") from why
+    except Refused as why:
+        raise Refused(why.code, f"{name}: {why}") from why
+
+
+async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGenerator[bytes | None, None]:
+    """Yields the entries that journalctl prints, as JSON with the message and these fields; None for each piece of one that
+    is too long. OSError if it can't be run, Refused if it prints only an error."""
+    words = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
+    # without --all, fields over 4 KiB are null
+    words += ["--all", f"--output-fields=MESSAGE,{','.join(fields)}"]
+    async with open_output(words, ENTRY_MAX_BYTES) as (output, errors):
+        any_entry = False
         while True:
             try:
-                raw = await process.stdout.readline()
-            except ValueError:  # an entry beyond the limit, which comes in several parts
-                if not in_long_entry:
-                    yield [{"at_ms": None, "line": TOO_LONG, "by": None, "number": next_position(place)}]
-                any_line = in_long_entry = True
-                continue
-            if not raw:
+                raw = await output.readline()
+            except ValueError:
+                raw = None
+            if raw == b"":
                 break
-            if lines := parse_entry(raw):
-                any_line, in_long_entry = True, False
-                place = lines[-1]["number"] or place
-                yield lines
-        if not any_line and (message := host_text(await process.stderr.read()).strip()):
-            reason = no_permission() if "permission" in message else message.splitlines()[0][:200]
-            raise Refused("not_permitted", f"{name}: {reason}")
-        if not any_line and not any(
-            file for folder in JOURNAL_FOLDERS for file in folder.glob("*/*.journal")
-        ):
-            raise Refused("unsupported", f"{name}: {NO_JOURNAL}")
-    finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+            any_entry = True
+            yield raw
+        if not any_entry and (message := host_text(await errors.read()).strip()):
+            raise Refused(
+                "not_permitted", no_permission() if "permission" in message else message.splitlines()[0][:200]
+            )
 
 
-def may_read_journal(*, own: bool, folders: Iterable[Path] = JOURNAL_FOLDERS) -> bool:
+async def may_read_journal(*, own: bool) -> bool:
     """Returns False if this user may not read the journal of the system's services, or with `own` that of the user's own.
     journalctl then shows an empty log without a word if the user may read any other journal.
     """
-    found = [file for folder in folders for file in folder.glob("*/system.journal")]
-    if own:
-        found = [file for folder in folders for file in folder.glob(f"*/user-{os.getuid()}.journal")] or found
-    return not found or any(os.access(file, os.R_OK) for file in found)
+
+    def look() -> bool:
+        found = (_files(f"user-{os.getuid()}") if own else []) or _files("system")
+        return not found or any(os.access(file, os.R_OK) for file in found)
+
+    with contextlib.suppress(OSError):
+        return await call_on_path(JOURNAL_FOLDERS[0], look)
+    return True
+
+
+def _files(name: str) -> list[Path]:
+    return [file for folder in JOURNAL_FOLDERS for file in folder.glob(f"*/{name}.journal")]
 
 
 def no_permission() -> str:
@@ -184,7 +200,7 @@ def no_permission() -> str:
     )
 
 
-def parse_entry(raw: bytes) -> list[SentLine]:
+def parse_entry(raw: bytes) -> list[JournalLine]:
     """Lines of one message from `journalctl --output=json`; a message may have several."""
     try:
         entry = host_json(raw)
@@ -197,7 +213,7 @@ def parse_entry(raw: bytes) -> list[SentLine]:
     at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
     cursor = entry.get("__CURSOR")
     return [
-        {"at_ms": at_ms, "line": _cut(escaped(line)), "by": identifier, "number": f"{cursor}#{at}"}
+        JournalLine(at_ms, _cut(escaped(line)), identifier, f"{cursor}#{at}")
         for at, line in enumerate(message.splitlines() or [""])
     ]
 
@@ -212,23 +228,23 @@ def _cut(line: str) -> str:
     return line if len(line) <= LINE_MAX_CHARS else line[:LINE_MAX_CHARS] + "…"
 
 
-def failure_line(lines: list[SentLine]) -> str:
+def failure_line(lines: list[JournalLine]) -> str:
     """Reason that a failed unit gave since its last start: its first error line, or else its last line."""
     messages: list[str] = []
     # systemd's process for the program may log its error before the manager logs "Started"
     early: list[str] = []
     restarts = False
     for line in lines:
-        if line["by"] != "systemd":
-            messages.append(line["line"])
-            early += [line["line"]] if str(line["by"]).startswith("(") else []
-        elif line["line"].startswith("Started "):
+        if line.by != "systemd":
+            messages.append(line.line)
+            early += [line.line] if str(line.by).startswith("(") else []
+        elif line.line.startswith("Started "):
             messages, early = early, []
-        elif "Scheduled restart job" in line["line"]:
+        elif "Scheduled restart job" in line.line:
             restarts = True
-        elif line["line"].startswith("Stopped ") and restarts:
+        elif line.line.startswith("Stopped ") and restarts:
             restarts = False  # keeps the error of the last run, in case the start limit allows no further one
-        elif line["line"].startswith(("Starting ", "Stopped ")):
+        elif line.line.startswith(("Starting ", "Stopped ")):
             messages, early = [], []
     from agent.core.views.safe_text import (
         shorten,  # imported here because an agent needs it only after a failure
@@ -237,6 +253,11 @@ def failure_line(lines: list[SentLine]) -> str:
     messages = [line for line in messages if not line[:1].isspace()] or messages  # without continued lines
     chosen = next((line for line in messages if level_of(line) == "error"), messages[-1] if messages else "")
     return shorten(chosen, MESSAGE_MAX_CELLS)
+
+
+def with_message(reason: str | None, message: str) -> str:
+    """Returns the reason of a failure with the unit's `failure_line`, unless the unit had no time to write one."""
+    return ": ".join(filter(None, (reason, None if reason in KILLED_UNWARNED else message)))
 
 
 class FailureMessages:
@@ -249,7 +270,7 @@ class FailureMessages:
         """Message of the failure at `failed_at`, the time by its manager. Empty if there is none."""
         key = (name, failed_at)
         if key not in self._messages:
-            lines: list[SentLine] = []
+            lines: list[JournalLine] = []
             with contextlib.suppress(Refused, TimeoutError):
                 async with asyncio.timeout(MESSAGE_TIMEOUT_S):
                     lines = [line async for line in read_journal(name, LogQuery(LINES_READ), own=own)]

@@ -115,6 +115,11 @@ def find_service(text: str, units: Collection[str], containers: Collection[str],
     )
 
 
+def not_looked_up(name: str, notes: Iterable[str]) -> Refused:
+    """Returns the refusal for a service that may exist. `notes` name the managers that gave no answer."""
+    return Refused("no_answer", f"{name} can't be looked up: {'; '.join(notes)}")
+
+
 def check_not_protected(names: Collection[str], own: str | None, node: str) -> None:
     """Refused `off_limits` for a unit that nobody may start or stop remotely. `names` are all its names, `own` is the
     agent's own unit.
@@ -152,6 +157,7 @@ _FAILURE_TEXTS = {
     "protocol": "did not report that it is ready",
     "exec-condition": "a condition of its unit is not met",
 }
+KILLED_UNWARNED = ("killed by SIGKILL", _FAILURE_TEXTS["oom-kill"], _FAILURE_TEXTS["watchdog"])
 
 
 _SYSTEMD_STATUSES = {

@@ -17,7 +17,7 @@ from agent.host.services.adoption_rules import FINISHED, UNMET, ObservedState, a
 from agent.host.services.container_manager import ContainerManager
 from agent.host.services.containers import Containers
 from agent.host.services.host_services import own_unit
-from agent.host.services.journalctl import FailureMessages
+from agent.host.services.journalctl import FailureMessages, with_message
 from agent.host.services.manager_watch import ManagerWatch, ServiceManager
 from agent.host.services.service import check_not_protected, unit_reason, unit_state
 from agent.host.services.systemd_dbus import MANAGER, PROPERTIES, ROOT, SystemdConnection, connect, find_buses
@@ -42,7 +42,7 @@ class SystemdManager(ManagerWatch):
         self._failure_messages = FailureMessages()
 
     async def _receive_changes(self) -> None:
-        bus = next((bus for bus in find_buses() if bus.own or os.geteuid() == 0), None)
+        bus = next((bus for bus in await find_buses() if bus.own or os.geteuid() == 0), None)
         if bus is None:
             return
         manager = await connect(bus)
@@ -129,7 +129,7 @@ class SystemdManager(ManagerWatch):
         reason = unit_reason(result, status, code) or ""
         if state in ("failed", "restarting"):
             message = await self._failure_messages.message_of(own_name, changed, own=manager.bus.own)
-            reason = ": ".join(filter(None, (reason, message)))
+            reason = with_message(reason, message)
         observed = ObservedState(
             True,
             state,

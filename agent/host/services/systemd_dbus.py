@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from agent.core.spec.unit_names import SUFFIX
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
 NAME = "org.freedesktop.systemd1"
@@ -23,6 +24,7 @@ ROOT = "/org/freedesktop/systemd1"
 MANAGER = f"{NAME}.Manager"
 UNIT = f"{NAME}.Unit"
 PROPERTIES = "org.freedesktop.DBus.Properties"
+SOCKETS = "a folder of D-Bus"
 CONNECT_TIMEOUT_S = 3.0
 CALL_TIMEOUT_S = 10.0
 PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-[0-9a-f]+)?\.service")
@@ -56,8 +58,14 @@ class Bus(NamedTuple):
         return None
 
 
-def find_buses() -> list[Bus]:
+async def find_buses() -> list[Bus]:
     """Buses that exist on this host: the system's, preceded by the user's own if the user is not root."""
+    with contextlib.suppress(OSError):
+        return await call_on_path(SOCKETS, _existing_buses)
+    return []
+
+
+def _existing_buses() -> list[Bus]:
     found = []
     if os.geteuid() != 0:
         found.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", True))
@@ -66,14 +74,19 @@ def find_buses() -> list[Bus]:
     return [bus for bus in found if (path := bus.path) is None or path.exists()]
 
 
-def lacks_user_bus() -> bool:
+async def lacks_user_bus() -> bool:
     """Returns True if this user has a service manager that can't be reached, because the user's D-Bus is missing."""
-    folder = runtime_folder()
-    return os.geteuid() != 0 and (folder / "systemd").exists() and not (folder / "bus").exists()
+
+    def look() -> bool:
+        return (runtime_folder() / "systemd").exists() and not (runtime_folder() / "bus").exists()
+
+    with contextlib.suppress(OSError):
+        return os.geteuid() != 0 and await call_on_path(SOCKETS, look)
+    return False
 
 
 def runtime_folder() -> Path:
-    """Folder with the sockets of this user's services. `su` leaves the variable of the user before."""
+    """Folder with the sockets of this user's services. `su` leaves the variable of the user before. Blocks."""
     of_login = os.environ.get("XDG_RUNTIME_DIR", "")
     return Path(of_login if os.access(of_login, os.X_OK) else f"/run/user/{os.geteuid()}")
 

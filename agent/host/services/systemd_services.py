@@ -13,13 +13,20 @@ import msgspec
 
 from agent.core.spec.unit_names import OTHER_SUFFIXES, SUFFIX
 from agent.daemons.log_query import LogQuery, SentLine
-from agent.host.services.journalctl import FailureMessages, may_read_journal, no_permission, read_journal
+from agent.host.services.journalctl import (
+    FailureMessages,
+    may_read_journal,
+    no_permission,
+    read_journal,
+    with_message,
+)
 from agent.host.services.process_table import user_of
 from agent.host.services.service import (
     START_CHECK_S,
     Service,
     State,
     check_not_protected,
+    not_looked_up,
     unit_reason,
     unit_state,
     with_crash,
@@ -46,6 +53,7 @@ from agent.host.services.unit_details import (
     unmet_condition,
 )
 from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
 JOB_TIMEOUT_S = 20.0
@@ -98,22 +106,22 @@ class SystemdServices:
         without an answer.
         """
         found: dict[str, Service] = {}
-        notes = user_bus_notes()
-        managers = find_buses()
+        notes = await user_bus_notes()
+        managers = await find_buses()
         for bus in managers:
             try:
                 async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
                     rows = await self._rows(manager, every)
                 for row in rows:
                     found.setdefault(row.name, row)
-                if any(row.bad for row in rows) and not may_read_journal(own=bus.own):
+                if any(row.bad for row in rows) and not await may_read_journal(own=bus.own):
                     notes.append(
                         f"the log lines that say why a service failed are missing: {no_permission()}"
                     )
             except (Refused, Unreachable) as why:
                 left_behind = bus.own and isinstance(why, Unreachable)  # by the package, until the next boot
                 notes.append(_no_user_bus() if left_behind else str(why))
-            except TimeoutError:
+            except OSError:  # a timeout, or a path that hangs
                 notes.append("systemd: no answer yet, so its units are not shown; try again")
         return list(found.values()), notes if managers or notes else [NO_SYSTEMD]
 
@@ -122,7 +130,7 @@ class SystemdServices:
         without an answer they are those of its last one.
         """
         found: dict[str, Service] = {}
-        for bus in find_buses():
+        for bus in await find_buses():
             with contextlib.suppress(Refused, Unreachable, TimeoutError):
                 async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
                     units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
@@ -163,9 +171,11 @@ class SystemdServices:
         }
         files = {path.name: state for path, state in paths.items()}
         aliases: dict[str, tuple[str, ...]] = {}
-        for path in (path for path, state in paths.items() if state == "alias"):
-            own_name = path.resolve().name
-            aliases[own_name] = (*aliases.get(own_name, ()), path.name)
+        links = [path for path, state in paths.items() if state == "alias"]
+        for link, target in await call_on_path(
+            "a unit file", lambda: [(one, one.resolve()) for one in links]
+        ):
+            aliases[target.name] = (*aliases.get(target.name, ()), link.name)
         inactive = {name for name in (*loaded, *files) if not name.endswith("@.service")}.difference(queried)
         found = await asyncio.gather(
             *(_inactive_row(manager, name, _file_state(name, files), loaded.get(name)) for name in inactive)
@@ -192,7 +202,7 @@ class SystemdServices:
             bad = state == "failed" or why is not None
             if bad:
                 message = await self._failure_messages.message_of(unit.name, changed, own=manager.bus.own)
-                reason = ": ".join(filter(None, (why, message)))
+                reason = with_message(why, message)
             elif unit.sub == "exited" or state == "restarting":
                 reason = "finished its work and exited"
             if state in ("failed", "stopped") and (job := await read_job(manager, unit.path)) is not None:
@@ -228,14 +238,22 @@ class SystemdServices:
         return row
 
     async def find_unit(self, name: str) -> tuple[Bus, str] | None:
-        """Finds the manager that has a unit, and the unit's own name; None if no manager has it."""
-        for bus in find_buses():
-            with contextlib.suppress(Refused, Unreachable):
+        """Finds the manager that has a unit, and the unit's own name; None if no manager has it. Refused `no_answer`."""
+        silent = []
+        for bus in await find_buses():
+            try:
                 async with open_systemd(bus) as manager:
                     path = await manager.load_unit(name)
                     state, own_name = await manager.get_all(path, "Unit.LoadState", "Unit.Id")
                     if state not in ("not-found", "bad-setting", "error"):
                         return bus, str(own_name)
+            except Refused:
+                continue
+            except Unreachable as why:
+                if not bus.own or isinstance(why.__cause__, TimeoutError):  # else only its socket is left
+                    silent.append(str(why))
+        if silent:
+            raise not_looked_up(name, [*silent, "`systemctl status dbus` on its host tells why"])
         return None
 
     async def check(self, name: str, own_unit: str | None, node: str) -> Bus:
@@ -295,15 +313,16 @@ class SystemdServices:
                 why = unit_reason(*await manager.get_all(path, *_RESULT_PROPERTIES)) or reason or "it exited"
                 changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
                 message = await self._failure_messages.message_of(name, changed, own=bus.own)
-                failure = ": ".join(filter(None, (why, message)))
+                failure = with_message(why, message)
         if failure is not None:
             raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")
         return result, state, reason
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
-        """Yields the wanted lines of a unit's journal, oldest first: `{"at_ms", "line"}`, with `number` where places are
-        asked for."""
-        bus, own_name = await self.find_unit(name) or (None, name)
+        """Yields the wanted lines of a unit's journal, oldest first."""
+        bus, own_name = None, name
+        with contextlib.suppress(Refused):  # the journal may answer all the same
+            bus, own_name = await self.find_unit(name) or (None, name)
         output = UnitOutput()
         if bus is not None and own_name.endswith(SUFFIX):
             with contextlib.suppress(Refused, Unreachable):
@@ -315,15 +334,13 @@ class SystemdServices:
             read_journal(own_name, query, own=bus is not None and bus.own, namespace=output.namespace)
         ) as lines:
             async for line in lines:
-                del line["by"]
-                if line["number"] is None:
-                    del line["number"]
-                yield line
+                row: SentLine = {"at_ms": line.at_ms, "line": line.line}
+                yield row if query.from_line is None else {**row, "number": line.number}
 
 
-def user_bus_notes() -> list[str]:
+async def user_bus_notes() -> list[str]:
     """Returns a note if the services of this agent's user can't be reached for lack of a package."""
-    return [_no_user_bus()] if lacks_user_bus() else []
+    return [_no_user_bus()] if await lacks_user_bus() else []
 
 
 def _no_user_bus() -> str:

@@ -13,12 +13,20 @@ import re
 from pathlib import Path
 
 from agent.core.spec.unit_names import SUFFIX
-from agent.daemons.log_query import LogQuery, SentLine
-from agent.host.services.journalctl import LINES_READ, MESSAGE_TIMEOUT_S, failure_line, read_journal
+from agent.daemons.log_query import LogQuery
+from agent.host.services.journalctl import (
+    LINES_READ,
+    MESSAGE_TIMEOUT_S,
+    JournalLine,
+    failure_line,
+    read_journal,
+    with_message,
+)
 from agent.host.services.service import CRASH_SHOWN_MS, unit_reason
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused
 
 SYSTEM_RUNTIME_FOLDER = Path("/run")
@@ -38,8 +46,10 @@ class UnitCrashes:
     async def recent(self, manager: SystemdConnection) -> dict[str, str]:
         """Returns the reason for each service that systemd restarted after a crash within the last minute."""
         known = self._reasons.get(manager.bus, {})
-        found = {}
-        for start in recent_starts(manager.bus):
+        found, starts = {}, []
+        with contextlib.suppress(OSError):
+            starts = await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus))
+        for start in starts:
             found[start] = known[start] if start in known else await _crash_before(manager, *start)
         self._reasons[manager.bus] = found
         return {name: reason for (name, _), reason in found.items() if reason is not None}
@@ -47,7 +57,7 @@ class UnitCrashes:
 
 def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
-    at each start; reading these links is much cheaper than a D-Bus call for every service."""
+    at each start; reading these links is much cheaper than a D-Bus call for every service. Blocks."""
     folder = (runtime_folder() if bus.own else SYSTEM_RUNTIME_FOLDER) / "systemd/units"
     now_ms, found = wall_ms(), []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
@@ -73,25 +83,25 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
 async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
     """Returns the reason of a service's last crash since that time; None if its journal has none, or can't be read."""
 
-    async def read(query: LogQuery) -> list[SentLine]:
+    async def read(query: LogQuery) -> list[JournalLine]:
         return [line async for line in read_journal(name, query, own=own)]
 
     with contextlib.suppress(Refused, TimeoutError):
         async with asyncio.timeout(MESSAGE_TIMEOUT_S):
             for failure in await read(LogQuery(1, since_ms=since_ms, text=_FAILED)):
-                return crash_reason(await read(LogQuery(LINES_READ, until_ms=failure["at_ms"])))
+                return crash_reason(await read(LogQuery(LINES_READ, until_ms=failure.at_ms)))
     return None
 
 
-def crash_reason(lines: list[SentLine]) -> str | None:
+def crash_reason(lines: list[JournalLine]) -> str | None:
     """Returns the exit status and the error line of the last crash in these journal lines; None if they have none."""
     reason = status = code = None
     for at, line in enumerate(lines):
-        if line["by"] != "systemd":
+        if line.by != "systemd":
             continue
-        if ended := _EXIT.search(line["line"]):
+        if ended := _EXIT.search(line.line):
             status, code = int(ended[2]), _EXIT_CODES[ended[1]]
-        elif result := _RESULT.search(line["line"]):
-            reason = ": ".join(filter(None, (unit_reason(result[1], status, code), failure_line(lines[:at]))))
+        elif result := _RESULT.search(line.line):
+            reason = with_message(unit_reason(result[1], status, code), failure_line(lines[:at]))
             status = code = None
     return reason

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 
 import pytest
@@ -98,3 +99,22 @@ def test_services_of_a_user_do_not_count_as_those_of_the_system(
     row = ServiceRow(name="dbus.service", kind="unit", state="running")
     assert owners.with_usage(row).mem_bytes == 100 * own
     assert owners.service_of(processes[1]) == "dbus.service"
+
+
+@pytest.mark.parametrize(
+    ("silent", "words"), [("bus", "systemd: no answer"), ("engine", "docker: no answer")]
+)
+def test_service_whose_manager_hangs_is_not_called_missing(
+    silent: str, words: str, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/engine")
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/bus")
+    monkeypatch.setattr("agent.host.services.systemd_dbus.CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("agent.host.services.docker_api.ANSWER_TIMEOUT_S", 0.1)
+    services = HostServices({"node": "web-1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    with socket.socket(socket.AF_UNIX) as hanging:
+        hanging.bind(str(socket_folder / silent))
+        hanging.listen()
+        with pytest.raises(Refused, match=f"can't be looked up: {words}") as why:
+            asyncio.run(services.find_log("nginx"))
+    assert why.value.code == "no_answer"

@@ -27,7 +27,7 @@ for number, more in enumerate((
 
 
 async def search() -> list[Any]:
-    return [(line["at_ms"], unit, line["line"]) async for unit, line in search_journal("a.b", 12_345)]
+    return [(line.at_ms, unit, line.line) async for unit, line in search_journal("a.b", 12_345)]
 
 
 def test_lines_of_services_are_found_by_their_service(

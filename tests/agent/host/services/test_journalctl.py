@@ -11,7 +11,7 @@ import pytest
 
 from agent.daemons.log_query import LogQuery, next_position
 from agent.host.services import journalctl
-from agent.host.services.journalctl import TOO_LONG, may_read_journal, read_journal
+from agent.host.services.journalctl import TOO_LONG, JournalLine, may_read_journal, read_journal
 from discovery.errors import Refused
 
 STAND_IN = """#!{python}
@@ -23,7 +23,7 @@ for text in ("short", "x" * 5000, "y" * {longest}, "last"):
 
 
 async def read(name: str) -> list[Any]:
-    return [line["line"] async for line in read_journal(name, LogQuery(10, oldest=True), own=False)]
+    return [line.line async for line in read_journal(name, LogQuery(10, oldest=True), own=False)]
 
 
 def test_long_messages_are_whole_and_one_beyond_the_limit_is_marked(
@@ -61,7 +61,8 @@ def test_closed_journal_is_noticed(
         (tmp_path / "machine" / names[name]).touch()
     monkeypatch.setattr("os.getuid", lambda: 1000)
     monkeypatch.setattr("os.access", lambda path, mode: readable != "" and Path(path).name == names[readable])
-    assert may_read_journal(own=own, folders=[tmp_path]) is may_read
+    monkeypatch.setattr(journalctl, "JOURNAL_FOLDERS", (tmp_path,))
+    assert asyncio.run(may_read_journal(own=own)) is may_read
 
 
 def test_host_without_a_journal_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,34 +103,34 @@ def test_page_of_a_journal_is_read_from_its_place_and_no_further(
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    async def page(query: LogQuery) -> list[dict[str, Any]]:
+    async def page(query: LogQuery) -> list[JournalLine]:
         return [line async for line in read_journal("web.service", query, own=False)]
 
     async def main() -> None:
         every = await page(LogQuery(None, from_line=0))
-        assert len(every) == 200 and len({line["number"] for line in every}) == 200
+        assert len(every) == 200 and len({line.number for line in every}) == 200
         printed.unlink()
         for step in (1, -1):
-            place, passed = every[100]["number"], []
+            place, passed = every[100].number, []
             for _ in range(8):
                 if step > 0:
                     lines = await page(LogQuery(3, from_line=place, oldest=True))
-                    place = next_position(lines[-1]["number"])
+                    place = next_position(lines[-1].number)
                     passed += lines
                 else:
                     lines = await page(LogQuery(3, from_line=0, to_line=place))
-                    place = lines[0]["number"]
+                    place = lines[0].number
                     passed = lines + passed
             assert passed == (every[100:124] if step > 0 else every[76:100])
         assert len(printed.read_text()) <= 16 * 4
         newest = await page(LogQuery(3))
-        assert [line["line"] for line in newest] == ["more of 98", "line 99", "more of 99"]
+        assert [line.line for line in newest] == ["more of 98", "line 99", "more of 99"]
 
     asyncio.run(main())
 
 
 def test_log_that_may_not_be_read_is_refused_with_what_helps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journalctl, "may_read_journal", lambda own: False)
+    monkeypatch.setattr(journalctl, "may_read_journal", lambda own: asyncio.sleep(0, False))
     with pytest.raises(Refused, match="may not read the journal; `usermod -aG systemd-journal ") as why:
         asyncio.run(read("web.service"))
     assert why.value.code == "not_permitted"

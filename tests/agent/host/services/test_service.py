@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from agent.core.spec.unit_names import is_protected
-from agent.host.services.journalctl import failure_line, parse_entry
+from agent.host.services.journalctl import JournalLine, failure_line, parse_entry
 from agent.host.services.process_table import Process, ProcessScan, cpu_shares, process_tree
 from agent.host.services.service import (
     Service,
@@ -184,17 +182,17 @@ def test_process_tree_has_session_and_descendants_and_counts_shared_memory_once(
 def test_journal_message_with_several_lines_or_bytes_is_split_into_lines() -> None:
     message = b'{"__CURSOR":"s=1;i=2","__REALTIME_TIMESTAMP":"1700000000123456","MESSAGE":"one\\ntwo"}'
     assert parse_entry(message) == [
-        {"at_ms": 1700000000123, "line": "one", "by": None, "number": "s=1;i=2#0"},
-        {"at_ms": 1700000000123, "line": "two", "by": None, "number": "s=1;i=2#1"},
+        (1700000000123, "one", None, "s=1;i=2#0"),
+        (1700000000123, "two", None, "s=1;i=2#1"),
     ]
     (line,) = parse_entry(b'{"MESSAGE":[104,105,27],"SYSLOG_IDENTIFIER":"x"}')
-    assert (line["at_ms"], line["line"], line["by"]) == (None, "hi\\x1b", "x")
+    assert line[:3] == (None, "hi\\x1b", "x")
     assert parse_entry(b"no JSON") == [] and parse_entry(b"{}") == []
 
 
 def test_failure_line_is_first_error_since_last_start() -> None:
-    def line(by: str, text: str) -> dict[str, Any]:
-        return {"at_ms": None, "by": by, "line": text}
+    def line(by: str, text: str) -> JournalLine:
+        return JournalLine(None, text, by, 0)
 
     before = [line("nginx", "[emerg] an older error"), line("systemd", "Starting nginx.service - web…")]
     now = [line("nginx", "reading"), line("nginx", "[emerg] unknown directive"), line("nginx", "test failed")]

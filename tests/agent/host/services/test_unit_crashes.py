@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from agent.daemons.log_query import LogQuery
 from agent.host.services import unit_crashes
+from agent.host.services.journalctl import JournalLine
 from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_crashes import crash_reason
 from agent.process.event_log import wall_ms
@@ -19,7 +19,7 @@ from tests.agent.host.services.test_adoption import run_scene
 from tests.needs import needs
 
 
-def journal_of_run(end: str, result: str) -> list[dict[str, Any]]:
+def journal_of_run(end: str, result: str) -> list[JournalLine]:
     """Returns the lines of one run that failed, and of the restart after it."""
     lines = [
         ("systemd", "Started web.service."),
@@ -31,24 +31,25 @@ def journal_of_run(end: str, result: str) -> list[dict[str, Any]]:
         ("systemd", "Started web.service."),
         ("web", "listening"),
     ]
-    return [{"at_ms": wall_ms(), "by": by, "line": text} for by, text in lines]
+    return [JournalLine(wall_ms(), text, by, 0) for by, text in lines]
 
 
 @pytest.mark.parametrize(
     ("end", "result", "reason"),
     [
-        ("code=exited, status=3/NOTIMPLEMENTED", "exit-code", "exit status 3"),
-        ("code=killed, status=11/SEGV", "signal", "killed by SIGSEGV"),
+        ("code=exited, status=3/NOTIMPLEMENTED", "exit-code", "exit status 3: ERROR no database"),
+        ("code=killed, status=11/SEGV", "signal", "killed by SIGSEGV: ERROR no database"),
+        ("code=killed, status=9/KILL", "signal", "killed by SIGKILL"),
         ("code=killed, status=9/KILL", "oom-kill", "killed: out of memory"),
     ],
 )
 def test_reason_is_that_of_the_last_crash(end: str, result: str, reason: str) -> None:
     lines = journal_of_run("code=exited, status=1/FAILURE", "exit-code") + journal_of_run(end, result)
-    assert crash_reason(lines) == f"{reason}: ERROR no database"
+    assert crash_reason(lines) == reason
 
 
 def test_program_that_prints_the_words_of_systemd_has_not_crashed() -> None:
-    assert crash_reason([{"at_ms": 1, "by": "web", "line": "Failed with result 'exit-code'."}]) is None
+    assert crash_reason([JournalLine(1, "Failed with result 'exit-code'.", "web", 0)]) is None
 
 
 @needs("dbus-daemon")
@@ -57,10 +58,10 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
 ) -> None:
     reads = []
 
-    async def read_journal(name: str, query: LogQuery, *, own: bool) -> AsyncIterator[dict[str, Any]]:
+    async def read_journal(name: str, query: LogQuery, *, own: bool) -> AsyncIterator[JournalLine]:
         reads.append(name)
         for line in journal_of_run("code=exited, status=3", "exit-code") if name != "worker.service" else ():
-            if query.text in line["line"]:
+            if query.text in line.line:
                 yield line
 
     async def scene(there: FakeSystemd) -> None:
