@@ -26,7 +26,7 @@ from agent.engine.copies.partial_file import PartialFile
 from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
-from agent.process.system.path_calls import PathHangs, call_on_path, visit
+from agent.process.system.path_calls import PathHangs, call_on_path, detach, visit
 from discovery.errors import Refused
 
 DISK_FULL = "its disk is full"
@@ -59,6 +59,10 @@ class _TargetPart(PartialFile):
     def close(self) -> None:
         self._closing = True
 
+    @property
+    def handle(self) -> int | None:
+        return self._handle
+
     def release(self) -> None:
         super().close()
 
@@ -80,6 +84,7 @@ class FileWrite:
         self.replaced = False
         """True once the new file is in place, or is being put there."""
         self._parts: list[_TargetPart] = []
+        self._receiving = False
         self._moving = threading.Lock()
         """Keeps the descriptors open for a thread that still uses them."""
         self._owner = self._find_owner()
@@ -113,6 +118,7 @@ class FileWrite:
         """Fetches the file and moves it into place. `progress(bytes)` is called with the verified size."""
         args = self._args
         want = WantedBlob(args.hash, args.size, args.list)
+        self._receiving = True
         try:
             part = await fetch(want, [source], self._open_part, progress=progress)
             await self._call(part.finish)
@@ -120,6 +126,7 @@ class FileWrite:
             if why.code != "disk_full":
                 raise self._refusal(why.code, why.sentence) from why
             raise self._refusal(why.code, DISK_FULL) from why
+        self._receiving = False
         try:
             await call_on_path(self.asked, self._move_into_place, limit_s=self._limit_s)
         except OSError as why:
@@ -143,6 +150,8 @@ class FileWrite:
 
     def close(self) -> None:
         """Deletes an unfinished file."""
+        if self._receiving:
+            detach([self._file, *(part.handle for part in self._parts if part.handle is not None)])
         for part in self._parts:
             part.release()
         with self._moving:

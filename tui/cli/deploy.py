@@ -390,6 +390,6 @@ async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) ->
     work.agent = row
     port = work.port = int(str(row["addr"]).rpartition(":")[2])
     addr = await address_of(await work.host.ssh.hostname(), port)
-    if addr is not None and row.get("pub"):
-        membership.met(addr, base64.b64decode(row["pub"])[-32:])
+    if addr is not None and (pub := row.get("pub")):
+        membership.met(addr, base64.b64decode(pub)[-32:])
     return addr

@@ -131,6 +131,21 @@ def release_later(release: Callable[[], object]) -> None:
     threading.Thread(target=_outcome_of, args=(release,), name="path", daemon=True).start()
 
 
+def detach(descriptors: list[int]) -> None:
+    """Points these descriptors at /dev/null, all at once, and blocks until their mounts have answered. A
+    program that is started closes its copy of each, and would hang on their mount, too. Closing them instead would give
+    their numbers to other files while a thread that hangs still uses them."""
+    with contextlib.suppress(OSError), Path(os.devnull).open("wb") as empty:
+        threads = [
+            threading.Thread(target=os.dup2, args=(empty.fileno(), fd, False), daemon=True)
+            for fd in descriptors
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+
 def _outcome_of(work: Callable[[], T]) -> Callable[[], T]:
     """Runs the work. Returns a function that returns its result or raises its error."""
     try:
