@@ -7,26 +7,33 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from agent.core.node_context import NodeContext
+from agent.core.self_test_result import last_self_test
 from agent.engine.node_chains import NodeChains
 from agent.host.services.containers import Containers
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts
+from agent.mesh.network.call_params import mapping
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.reachability import check_members, check_reachability
 from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
 from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
+from agent.process.system.interpreter import running_python
 from agent.rpc.disk_check import disk_check
 from agent.rpc.fanout import Fanout
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import unmatched_adoptions
 from agent.rpc.service_methods import NODE_TIMEOUT_S
+from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
 
+PAGE_TIMEOUT_S = 3.0
 SERVICES_NAMED = 10
 """At most this many failed services are named."""
 
@@ -58,27 +65,40 @@ class DoctorMethods:
         self._failed_services = failed_services
 
     async def doctor(self, link: Link, params: Any) -> Any:
-        others = [member for member in self._swim.members.values() if member.present]
-        way = await check_members(others, self._swim.udp_unreachable, self._is_reachable)
+        """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
+        others = self._fanout.live_members()
+        way, failed, pages = await asyncio.gather(
+            check_members(others, self._swim.udp_unreachable, self._is_reachable),
+            self._failed_services(),
+            self._fanout.ask(
+                others, "node", lambda member: {"id": id_text(member.id)}, PAGE_TIMEOUT_S, needs="daemons"
+            ),
+        )
+        hosts = {self._swim.local.record.name: self._self_checks.host()}
+        for member, page in pages.given:
+            hosts[member.record.name] = {
+                "python": mapping(page.get("node")).get("python"),
+                "self_test": page.get("self_test"),
+            }
+            if "self_test" not in page:
+                pages.missing.old.add(member.record.name)
+        daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
         return {
             "checks": [
                 *with_host_text(await self._self_checks.run()),
                 way,
                 *self._name_conflicts.checks(),
-                *await self._adoption_checks(),
+                *await self._adoption_checks(daemons),
                 *self._alert_checks(),
-                *_service_checks(await self._failed_services()),
-            ]
+                *_service_checks(failed),
+            ],
+            "hosts": hosts,
+            **pages.missing.fields(),
         }
 
-    async def _adoption_checks(self) -> list[dict[str, Any]]:
-        """Returns a check for each daemon that adopts a unit or container which no node has. Other nodes are asked only
-        about those that this host doesn't have."""
-        names = {row["name"] for row in self._local_node.daemons()}
-        if not (unmatched := unmatched_adoptions(self._chains.spec.daemon, names)):
-            return []
-        answers = await self._fanout.ask(self._fanout.live_members(), "own_daemons", {})
-        unmatched = unmatched_adoptions(unmatched, {row.get("name") for _, row in answers.rows()})
+    async def _adoption_checks(self, daemons: list[Row]) -> list[dict[str, Any]]:
+        """Returns a check for each daemon that adopts a unit or container which no node has."""
+        unmatched = unmatched_adoptions(self._chains.spec.daemon, {row.get("name") for row in daemons})
         checks = [
             {
                 "what": "spec",
@@ -147,6 +167,11 @@ class SelfChecks:
             *self._rows(await running_code()),
             await asyncio.to_thread(disk_check, self._context.place.path),
         ]
+
+    def host(self) -> dict[str, object]:
+        """Returns the Python and the last self-test of this node, as its page has them."""
+        found = {"python": running_python(), "self_test": last_self_test(self._context.place.path)}
+        return {key: with_host_text(msgspec.to_builtins(value)) for key, value in found.items()}
 
     def _rows(self, code: RunningCode) -> list[dict[str, Any]]:
         me, meshes, stale_code = self._context, self._federation, self._code_watch.stale

@@ -8,12 +8,14 @@ import re
 import shutil
 import signal
 import subprocess
+import threading
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from agent.rpc.read_methods import PAGE_TIMEOUT_S
 from tests.fleet.cli_contract import (
     EVENT,
     MESH,
@@ -161,10 +163,15 @@ def test_home_without_a_running_node_finds_one_on_the_lan(tmp_path: Path) -> Non
         wait_for(found, "the announcement of it")
 
 
-def test_doctor_names_a_dead_node(tmp_path: Path) -> None:
-    with Fleet(tmp_path / "home") as fleet:
+def test_busy_node_is_asked_again_for_its_page_and_doctor_names_it_silent_then_dead(tmp_path: Path) -> None:
+    with Fleet(tmp_path / "home", QD_SUSPICION_MS="120000") as fleet:
         fleet.init()
         one, two = fleet.boot("one", "two")
+        two.signal(signal.SIGSTOP)
+        assert "not checked: no answer from 1 node: two" in fleet.qd("doctor", "--via", "one").stdout
+        threading.Timer(PAGE_TIMEOUT_S + 1.5, two.signal, [signal.SIGCONT]).start()
+        assert fleet.qd_json("node", "two", "--via", "one")["node"]["python"] is not None
         two.signal(signal.SIGKILL)
         one.wait("node.changed", node="two", to="dead")
-        assert "two: state: dead; `qd node two` says why" in fleet.qd("doctor").stdout
+        doctor = fleet.qd("doctor")
+        assert doctor.returncode == 1 and "two: state: dead; `qd node two` says why" in doctor.stdout

@@ -86,6 +86,10 @@ def test_start_on_a_read_only_disk_is_shown_elsewhere_and_ends_with_it(
     wait_for_reason(fleet, "is read-only, so commands are refused")
     done = fleet.qd("cordon", "ill", "--via", "well")
     assert done.returncode != 0 and "is read-only" in done.stdout + done.stderr
+    assert (
+        "WRONG  ill: state: degraded: the state disk is read-only"
+        in fleet.qd("doctor", "--via", "well").stdout
+    )
     remount(disk, "rw")
     wait_for_recovery(fleet)
 

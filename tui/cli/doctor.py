@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shlex
 import socket
 import stat
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from agent.process.home import Home, RunEntry, read_identity, read_secret
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -30,8 +32,6 @@ Check = dict[str, Any]
 MDNS_GROUP = "224.0.0.251"
 MDNS_GROUP_IPV6 = "ff02::fb"
 CLOCK_LIMIT_MS = 30_000
-PAGES_AT_ONCE = 16
-"""At most this many nodes are asked for their page at the same time."""
 SELF_TEST = "self-test"
 MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red")}
 OTHER_VARIABLES = frozenset(
@@ -55,8 +55,9 @@ RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 def doctor(scope: Scope, self_test: bool) -> int:
     """Check this machine and its nodes for common problems, and say how to fix each.
 
-    It checks ports, multicast, keys, operators, clock, disk, journal and version, and shows the last self-test of
-    each host. With --via it checks only that node.
+    It checks ports, multicast, keys, operators, clock, disk, journal and version, and shows the state and last
+    self-test of each host. With --via it checks only that node. The exit status is 1 if a line says WRONG, as for a
+    dead host.
 
     \b
     Example:
@@ -338,62 +339,65 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
 async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
     """Returns the checks that a node reports, its response time and its clock. `asked` is the Unix time of the
     question."""
+    from agent.core.unanswered import Unanswered
+    from tui.client.all_nodes import all_nodes
+
     took_s, name = time.time() - asked, client.name
     where = addr_text(client.link.addr)
     checks = [_check("answers", True, f"at {where}, in {took_s * 1000:.0f} ms", name)]
     checks += _clock(client.hello, asked, took_s, name)
     try:
+        answer = await client.ask("doctor")
         checks += [
             _check(str(c.get("what")), c.get("ok"), str(c.get("text") or "no details"), name)
-            for c in await client.checks()
-            if c.get("what") != "clock"
+            for c in answer.get("checks") or ()
+            if isinstance(c, dict) and c.get("what") != "clock"
         ]
-        checks += await _of_dead(client)
-        checks += await _of_hosts(client)
+        missing = Unanswered.read(answer) if "hosts" in answer else Unanswered(old={name})
+        checks += [_check("not checked", None, line, name) for line in missing.lines()]
+        checks += await _of_hosts(
+            (await all_nodes(client, client.mesh))["rows"], answer.get("hosts") or {}, missing.old
+        )
     except QuarterdeckError as why:
         checks.append(_check("its own checks", None, f"not available: {why}", name))
     return checks
 
 
-async def _of_dead(client: Client) -> list[Check]:
-    """Returns a warning for each dead node of the node's mesh. No other check sees them."""
-    from tui.client.all_nodes import all_nodes
-
-    rows = (await all_nodes(client, client.mesh))["rows"]
-    names = sorted(str(row["name"]) for row in rows if row.get("state") == "dead")
-    return [_check("state", None, f"dead; `qd node {name}` says why", name) for name in names]
-
-
-async def _of_hosts(client: Client) -> list[Check]:
-    """Returns the last self-test of each host of the node's mesh, and a warning for those that need another Python."""
+async def _of_hosts(rows: list[Row], hosts: Mapping[str, Row], old: set[str]) -> list[Check]:
+    """Returns the checks of a mesh's hosts, from their rows and what each has reported. `old` ones have no self-test."""
+    from agent.process.system.interpreter import AgentPython
+    from discovery.lifecycle import CauseCode
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
-    from tui.deploy.self_test_check import OLDER, UNKNOWN, self_test_verdict
+    from tui.deploy.python_choice import BUNDLED
+    from tui.deploy.self_test_check import self_test_verdict
 
-    async def own_page(row: Row) -> Row | None:
-        """Returns the page that the node itself has sent; None if it didn't answer."""
-        async with few:
-            try:
-                page = await client.node(row["id"])
-            except QuarterdeckError:
-                return None
-        return page if page.get("told_by") == row["name"] and isinstance(page.get("node"), dict) else None
-
-    few, builds, here = asyncio.Semaphore(PAGES_AT_ONCE), [], socket.gethostname()
-    rows = sorted(await client.nodes(client.mesh), key=lambda row: str(row["name"]))
-    checks, with_python = [], []
-    for row, page in zip(rows, await asyncio.gather(*map(own_page, rows)), strict=True):
-        if page is None:
-            verdict = UNKNOWN
-        else:
-            python = page["node"].get("python")
-            with_python.append(row if python is None else {**row, "python": python})
-            verdict = self_test_verdict(page["self_test"], row.get("build")) if "self_test" in page else OLDER
-        if is_deploy_target(row, here) or (page or {}).get("self_test"):
-            checks.append(_check(SELF_TEST, *verdict, row["name"]))
-    with contextlib.suppress(LocalError):  # `qd deploy` says more about a list that can't be read
-        builds = await asyncio.to_thread(list_builds)
-    return [*checks, *(_check("Python", None, text) for text in python_problems(with_python, builds, here))]
+    checks, pythons, builds, here = [], {}, [], socket.gethostname()
+    for row in sorted(rows, key=lambda row: str(row["name"])):
+        name = row["name"]
+        if row["state"] == "dead":
+            expected = row["kind"] == "console" or row.get("planned")
+            checks.append(
+                _check("state", None if expected else False, f"dead; `qd node {name}` says why", name)
+            )
+        elif row["state"] == "degraded":
+            # This code stands for a state disk that can't be written, and for a Python that is gone.
+            broken = any(cause.get("code") == CauseCode.OTHER for cause in row.get("causes") or ())
+            text = f"degraded: {row.get('reason')}; `qd node {name}` shows more"
+            checks.append(_check("state", False if broken else None, text, name))
+        if (host := hosts.get(name)) is None:
+            continue
+        if is_target := is_deploy_target(row, here):
+            with contextlib.suppress(msgspec.ValidationError):
+                pythons[row["host"]] = msgspec.convert(host.get("python"), AgentPython)
+        if name not in old and (is_target or host.get("self_test")):
+            checks.append(
+                _check(SELF_TEST, *self_test_verdict(host.get("self_test"), row.get("build")), name)
+            )
+    if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:  # else `qd deploy` brings none of these
+        with contextlib.suppress(LocalError):  # `qd deploy` says more about a list that can't be read
+            builds = await asyncio.to_thread(list_builds)
+    return [*checks, *(_check("Python", None, text) for text in python_problems(pythons, builds))]
 
 
 def _clock(hello: dict[str, Any], asked: float, took_s: float, name: str) -> list[Check]:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 
 NAMES_SHOWN = 8
+PAGE_TRIES = 3
+"""A busy node may be late with its own page, and others know only a part of it."""
 NODE_PAGE: dict[str, Any] = {
     "node": {},
     **dict.fromkeys(("daemons", "replicas", "peers", "avoid_list", "local_maintenance", "recently_emitted")),
@@ -110,7 +112,13 @@ async def _node(scope: Scope, text: str) -> None:
             await _wait(scope, resolver, text)
         try:
             target = await resolver.resolve(text)
-            answer = await target.client.node(target.id)
+            for _ in range(PAGE_TRIES):
+                answer = await target.client.node(target.id)
+                if answer.get("told_by") in (None, target.name) or answer["node"].get("state") in (
+                    None,
+                    "dead",
+                ):
+                    break
         except Refused as why:
             if why.code != "gone":
                 raise

@@ -3,40 +3,34 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from agent.engine.copies.member_fitness import CONSOLE
+from agent.process.system.interpreter import AgentPython
 from tui.deploy.python_builds import Build
 
 NAMED = 10
 """At most this many hosts are named."""
 
 
-def is_deploy_target(row: Mapping[str, Any], here: str) -> bool:
+def is_deploy_target(row: Mapping[str, object], here: str) -> bool:
     """Returns True for a node on a server other than this machine, whose hostname is `here`."""
     return row["kind"] != CONSOLE and not row.get("workstation") and row.get("host") not in (None, here)
 
 
-def python_problems(rows: Iterable[Mapping[str, Any]], builds: Sequence[Build], here: str) -> list[str]:
+def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build]) -> list[str]:
     """Returns a sentence for the hosts whose Python an upgrade of their system may replace, and one for those with an older
-    Python than `builds` has. `here` is the hostname of this machine, which is not deployed to."""
+    Python than `builds` has. `pythons` is by hostname."""
     newest: dict[int, tuple[int, ...]] = {}
     for build in builds:
         newest[build.version[1]] = max(build.version, newest.get(build.version[1], ()))
     systems, older = [], []
-    for row in rows:
-        if not is_deploy_target(row, here):
-            continue
-        python = row.get("python", {"bundled": False})  # an older agent doesn't tell, and was given none
-        if python is None:  # it didn't answer
-            continue
-        if not python["bundled"]:
-            systems.append(row["host"])
-        else:
-            version = tuple(map(int, re.findall(r"\d+", python["version"])[:3]))
-            if len(version) == 3 and version < newest.get(version[1], ()):
-                older.append(row["host"])
+    for host, python in pythons.items():
+        version = tuple(map(int, re.findall(r"\d+", python.version)[:3]))
+        if not python.bundled:
+            systems.append(host)
+        elif len(version) == 3 and version < newest.get(version[1], ()):
+            older.append(host)
     found = []
     if systems:
         found.append(

@@ -12,7 +12,6 @@ Verdict = tuple[bool | None, str]
 
 OLDER: Verdict = None, "has none, as its agent is older than 0.4.0; upgrade it with `qd deploy`"
 NOT_RUN: Verdict = None, "has none yet; run `qd deploy` for its host, or `qd doctor --self-test` there"
-UNKNOWN: Verdict = None, "unknown, as the node didn't answer"
 
 
 def self_test_verdict(reported: object, build: str | None) -> Verdict:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from agent.process.home import Home
+from tests.tui.deploy.test_python_check import BUILDS
 from tui.cli.doctor import _of_hosts, local_checks
 
 
@@ -30,28 +30,40 @@ def test_multicast_is_tried_only_where_mdns_is_on(
     assert told["ok"] and ("switched off by QD_NO_MDNS" in told["text"]) is bool(off)
 
 
-def test_each_host_has_a_line_for_its_self_test_also_without_a_result() -> None:
-    result = {"ok": True, "reason": None, "at_ms": 0, "build": "aaa"}
-    pages: dict[str, dict[str, Any]] = {
-        "passed": {"self_test": result},
-        "failed": {"self_test": {**result, "ok": False, "reason": "sh: exit 3"}},
-        "by-hand": {"self_test": None},
-        "older": {},
-        "silent": {"self_test": None, "told_by": "passed"},
-    }
+ROW = {"name": "web-1", "host": "web-1", "kind": "compute", "build": "aaa", "state": "alive"}
+PASSED = {"ok": True, "reason": None, "at_ms": 0, "build": "aaa"}
+WELL = {"python": {"version": "3.13.1", "path": "/p", "bundled": True}, "self_test": PASSED}
 
-    async def nodes(mesh: str) -> list[dict[str, Any]]:
-        return [{"id": name, "name": name, "host": name, "kind": "compute", "build": "aaa"} for name in pages]
 
-    async def node(name: str) -> dict[str, Any]:
-        return {"node": {}, "told_by": name, **pages[name]}
+@pytest.mark.parametrize(
+    ("row", "state", "ok", "text"),
+    [
+        ({}, WELL, True, "started a program"),
+        ({}, {**WELL, "self_test": {**PASSED, "ok": False}}, False, "failed at 19"),
+        ({}, {**WELL, "self_test": None}, None, "has none yet"),
+        (
+            {"state": "degraded", "reason": "read-only", "causes": [{"code": "other"}]},
+            WELL,
+            False,
+            "read-only",
+        ),
+        ({"state": "degraded", "reason": "daemon web crash-looping"}, WELL, None, "daemon web crash-looping"),
+        ({"state": "dead"}, None, False, "dead; `qd node web-1`"),
+        ({"state": "dead", "planned": {"what": "maintenance"}}, None, None, "dead"),
+    ],
+)
+def test_first_line_of_a_host_names_its_trouble(
+    row: dict[str, object], state: Any, ok: bool | None, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", "system")
+    first = asyncio.run(_of_hosts([{**ROW, **row}], {"web-1": state}, set()))[0]
+    assert (first["node"], first["ok"]) == ("web-1", ok) and text in first["text"]
 
-    client: Any = SimpleNamespace(mesh="lab", nodes=nodes, node=node)
-    checks = [check for check in asyncio.run(_of_hosts(client)) if check["what"] == "self-test"]
-    assert {check["node"]: (check["ok"], check["text"][:12]) for check in checks} == {
-        "passed": (True, "started a pr"),
-        "failed": (False, "failed at 19"),
-        "by-hand": (None, "has none yet"),
-        "older": (None, "has none, as"),
-        "silent": (None, "unknown, as "),
-    }
+
+@pytest.mark.parametrize(("chosen", "warns"), [("", True), ("bundled", True), ("/srv/python.tar.gz", False)])
+def test_newer_python_is_offered_only_if_deploy_would_bring_it(
+    chosen: str, warns: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", chosen)
+    monkeypatch.setattr("tui.deploy.python_builds.list_builds", lambda: BUILDS)
+    assert ("newer Python" in str(asyncio.run(_of_hosts([ROW], {"web-1": WELL}, set())))) is warns

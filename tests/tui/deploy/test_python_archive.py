@@ -279,7 +279,7 @@ def test_full_disk_of_a_host_is_named(tmp_path: Path) -> None:
     ],
 )
 def test_c_library_of_a_host_is_known_without_python(said: str, libc: list[Any]) -> None:
-    assert read_libc(said) == libc
+    assert list(read_libc(said)) == libc
 
 
 def test_host_with_programs_of_32_bits_gets_none_of_64() -> None:
