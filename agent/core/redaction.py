@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 Answer = Mapping[str, object]
 Redact = Callable[[Answer], Answer]
 
-OPS_WITH_COMMAND = ("run", "confirm")
+OPS_WITH_COMMAND = ("run", "confirm", "job", "undo")
 """Ops whose result quotes a command line."""
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
 """Prefixes of the kinds of events whose reason can quote a command line or a log."""

@@ -21,6 +21,7 @@ from agent.core.chain.admin.admin_state import AdminState
 from agent.core.chain.admin.admin_state import Spec as SpecInForce
 from agent.core.chain.admin.audit_reader import AuditReader
 from agent.core.chain.hlc import Position
+from agent.core.chain.journal.effects import record_effect
 from agent.core.chain.replication.feed_server import ADMIN, ALERTS, JOBS
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.replication.journal_feed import JournalFeed
@@ -272,7 +273,9 @@ class NodeChains:
 
     def _end_trial(self, spec: SpecInForce) -> None:
         """Goes back to the spec before, because nobody confirmed this one in time."""
-        reason = f"spec {spec.op_id}: not confirmed in time, so the one before is in force again"
+        what, why = f"spec {spec.op_id}", "not confirmed in time, so the one before is in force again"
+        record_effect(self._context.journal, "undo", spec.op_id, spec.by, "done", why, what)
+        reason = f"{what}: {why}"
         self._context.events.emit("unconfirmed.undone", op_id=spec.op_id, by=spec.by, reason=reason)
         self._admin_changed.set()
         if spec.position.node == self._context.id:

@@ -143,7 +143,7 @@ class RunningCommands:
     async def _record_end(self, command: RemoteCommand) -> dict[str, Any]:
         ending, record = await command.wait(), command.record
         if ending.status != 0 or ending.timed_out:
-            await asyncio.to_thread(self._keep_last_lines, command)
+            await asyncio.to_thread(keep_last_lines, self._context, command)
         result, reason, code = describe(ending, abandoned=record.op_id in self._abandoned)
         entry = self._context.journal.find_op(record.op_id)
         if entry is None or entry.result is None:
@@ -156,11 +156,6 @@ class RunningCommands:
         if code is not None:
             answer["reason"] = reason
         return {**answer, "took_ms": max(0, ending.at_ms - record.started_at_ms)}
-
-    def _keep_last_lines(self, command: RemoteCommand) -> None:
-        """Keeps the end of a failed command's output for admins."""
-        with contextlib.suppress(OSError):
-            keep_lines(self._folder.parent, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
     async def _delete_later(self, command: RemoteCommand) -> None:
         """Deletes a command and its output some time after its end, or earlier when there are many."""
@@ -180,6 +175,12 @@ class RunningCommands:
         self._ends.pop(op_id, None)
         self._abandoned.discard(op_id)
         self._unconfirmed.discard(op_id)
+
+
+def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:
+    """Keeps the end of a failed command's output for admins."""
+    with contextlib.suppress(OSError):
+        keep_lines(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 
 def spare_folder(node_id: int) -> Path | None:

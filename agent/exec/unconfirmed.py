@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -17,11 +16,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
 from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
 from agent.mesh.access.processor import AuthorizedOp
+from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.path_calls import call_on_path
@@ -134,7 +135,7 @@ class UnconfirmedChanges:
                 "what": change.what,
                 "by": change.by,
                 "fingerprint": change.fingerprint,
-                "age_ms": max(0, _wall_ms() - change.at_ms),
+                "age_ms": max(0, wall_ms() - change.at_ms),
                 "left_ms": self._left_ms(change),
             }
             for change in self._waiting.values()
@@ -177,6 +178,8 @@ class UnconfirmedChanges:
     async def _undo(self, change: Change) -> None:
         self._undoing.add(change.op_id)
         undone, reason = await (self._undo_copy(change) if change.file else self._undo_run(change))
+        result = "done" if undone else "failed"
+        record_effect(self._context.journal, "undo", change.op_id, change.by, result, reason, change.what)
         about = {"op_id": change.op_id, "by": change.by, "reason": f"{change.what}: {reason}"}
         if undone:
             self._context.events.emit("unconfirmed.undone", **about)
@@ -212,7 +215,7 @@ class UnconfirmedChanges:
             if command is not None:
                 command.delete()
             record = CommandRecord(
-                f"{change.op_id}-undo", change.by, change.fingerprint, secrets.token_hex(16), _wall_ms()
+                f"{change.op_id}-undo", change.by, change.fingerprint, secrets.token_hex(16), wall_ms()
             )
             try:
                 command = await RemoteCommand.start(folder, record, change.undo, self._variables)
@@ -233,7 +236,3 @@ async def _failure(command: RemoteCommand, ending: Ending) -> str:
     lines = host_text(text).split("\n")
     last = next((line.strip() for line in reversed(lines) if line.strip()), "")[:OUTPUT_CHARS]
     return f"exit {ending.status}{f': {last}' if last else ''}"
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000

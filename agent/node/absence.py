@@ -38,7 +38,7 @@ def absence_after_goodbye_s(
     if rebooting:
         return REBOOT_S
     for name in (name for name, holds in begun.items() if holds):
-        until_ms = planned[name].until_ms if name in planned else None
+        until_ms = planned[name].as_of(now_ms).until_ms if name in planned else None
         if until_ms is None:
             return 0
         allowed_s = max(allowed_s, round((until_ms - now_ms) / 1000))

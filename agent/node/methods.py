@@ -189,7 +189,12 @@ class NodeMethods:
         )
         self._spec_methods = SpecMethods(context, chains)
         self._audit_methods = AuditMethods(
-            context, fanout, chains=chains, data=workload.data, name_of=name_of
+            context,
+            fanout,
+            chains=chains,
+            data=workload.data,
+            name_of=name_of,
+            jobs=lambda: workload.jobs.rows(name_of),
         )
         self._service_methods = ServiceMethods(
             context,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -11,6 +11,7 @@ import msgspec
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.node_context import NodeContext
 from agent.core.rights import OPERATE, require_role
+from agent.core.unanswered import Unanswered
 from agent.engine.copies.data_service import DataService
 from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import limit_of, mapping
@@ -34,17 +35,20 @@ class AuditMethods:
         chains: NodeChains,
         data: DataService,
         name_of: Callable[[int], str],
+        jobs: Callable[[], Iterable[Row]],
     ) -> None:
         self._context = context
         self._fanout = fanout
         self._chains = chains
         self._data = data
         self._name_of = name_of
-        self._open_audits = WeakKeyDictionary[Link, tuple[list[AuditEntry | Row], bool]]()
-        """Audits that a caller reads page by page, and True for those with the signed bytes."""
+        self._jobs = jobs
+        self._open_audits = WeakKeyDictionary[Link, tuple[list[AuditEntry | Row], bool, Unanswered]]()
+        """Audits that a caller reads page by page, True for those with the signed bytes, and the nodes they lack."""
 
     async def audit(self, link: Link, params: Any) -> Any:
-        """Returns rows of the audit from `offset` on, `{rows, next}`; with `bytes` also the signed bytes."""
+        """Returns rows of the audit from `offset` on, `{rows, next}`, and the nodes whose own rows may be missing. With
+        `bytes` also the signed bytes."""
         offset = limit_of(params, 0, "offset", AUDIT_MAX)
         audit = self._chains.audit
         open_audit = self._open_audits.get(link)
@@ -53,16 +57,35 @@ class AuditMethods:
             if with_bytes:
                 require_role(link.login, OPERATE, "an export")
             own_rows = await audit.entries()
-            remote_rows = await self._remote_refusals(own_rows, with_bytes)
-            open_audit = (sorted([*own_rows, *remote_rows], key=_by_time), with_bytes)
+            remote_rows, missing = await self._remote_refusals(own_rows, with_bytes)
+            open_audit = (sorted([*own_rows, *remote_rows], key=_by_time), with_bytes, missing)
             self._open_audits[link] = open_audit
-        rows, with_bytes = open_audit
+        rows, with_bytes, missing = open_audit
         answer = await audit.page(rows, offset, self._chains.with_names, with_bytes=with_bytes)
         if answer["next"] is None:
             self._open_audits.pop(link, None)
-        return answer
+        self._add_job_ends(
+            [row for row in answer["rows"] if row["op"] == "job" and row["result"] == "accepted"]
+        )
+        return answer | missing.fields()
 
-    async def _remote_refusals(self, known: list[AuditEntry], with_bytes: bool) -> list[Row]:
+    def _add_job_ends(self, rows: list[Row]) -> None:
+        """Gives the rows that started a job the state of that job, once it has stopped."""
+        jobs = {job["id"]: job for job in self._jobs()} if rows else {}
+        for row in rows:
+            if (job := jobs.get(row["op_id"])) is not None and job["state"] in (
+                "done",
+                "failed",
+                "cancelled",
+            ):
+                row |= {
+                    "result": job["state"],
+                    "reason": ": ".join(filter(None, (row["reason"], job["reason"]))),
+                }
+
+    async def _remote_refusals(
+        self, known: list[AuditEntry], with_bytes: bool
+    ) -> tuple[list[Row], Unanswered]:
         """Returns ops that other live nodes of the mesh refused or accepted, and of which this node has no copy."""
         known_ops = {(self._name_of(entry.node), entry.at_ms, entry.op_id) for entry in known}
         answers = await self._fanout.ask(self._fanout.live_members(), "own_refusals", {"bytes": with_bytes})
@@ -71,7 +94,7 @@ class AuditMethods:
             for member, row in answers.rows()
             if _is_audit_row(row)
             and (member.record.name, row["at_ms"], str(row["op_id"] or "")) not in known_ops
-        ]
+        ], answers.missing
 
     async def own_refusals(self, link: Link, params: Any) -> Any:
         """Returns the newest refusals of this node, as many as fit into a frame."""

@@ -137,7 +137,7 @@ class MemberRows(msgspec.Struct):
             "drain": state is State.DRAINING,
             "cordon": record.cordoned,
         }
-        begun = self.planned.get(record.id, {})
+        begun = {word: each.as_of(wall_ms()) for word, each in self.planned.get(record.id, {}).items()}
         return next(
             (
                 {

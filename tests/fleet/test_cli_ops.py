@@ -51,6 +51,16 @@ def test_drain_resume_and_dry_run_do_what_they_say(fleet: Fleet) -> None:
     node.stop()
 
 
+def test_wait_ends_for_the_node_that_answers_a_laptop(fleet: Fleet, tmp_path: Path) -> None:
+    nodes = [start_extra_node(fleet, name) for name in ("answers", "beside")]
+    fleet.converged(nodes)
+    reach = ("--via", fleet.addr(nodes[0]), "--operator-key", str(fleet.home / "config" / "operator_ed25519"))
+    rows = fleet.qd_json("drain", "answers", "beside", "--wait", "drained", *reach, home=tmp_path)
+    assert [(row["target"], row["wait"]["reached"]) for row in rows] == [("answers", True), ("beside", True)]
+    for node in nodes:
+        node.stop()
+
+
 def test_update_keeps_id_process_and_the_trail_that_events_tell(fleet: Fleet) -> None:
     node = start_extra_node(fleet, "updated")
     before, pid = fleet.rows("gate")["updated"], node.pid

@@ -75,6 +75,24 @@ def test_unconfirmed_changes_are_undone_also_by_an_agent_that_was_killed(two: Fl
         wait_for(lambda: not stored(agent), "nothing is kept")  # noqa: B023
     assert not made.exists() and old.read_text() == "old" and old.stat().st_mode & 0o777 == 0o640
     two.converged([a, b])
+    undone = {row["target"]: row for row in two.qd_json("audit", "--via", "a") if row["op"] == "undo"}
+    assert undone["b"]["reason"] == f"touch {made}: not confirmed in time, so it was undone"
+    assert undone["a"]["result"] == "done" and str(old) in undone["a"]["reason"]
+    assert f"undo touch {made}" in [row["subject"] for row in two.qd_json("changes", "b", "--via", "a")]
+
+
+def test_host_that_does_not_answer_is_named_by_confirm_and_audit(two: Fleet) -> None:
+    b = two.agents["b"]
+    b.signal(signal.SIGSTOP)
+    try:
+        confirm, audit = two.qd("confirm", "--via", "a"), two.qd("audit", "--via", "a")
+    finally:
+        b.signal(signal.SIGCONT)
+    assert confirm.returncode == 3 and "confirm b: nothing was confirmed there" in confirm.stderr
+    assert audit.returncode == 0 and (
+        "no answer from 1 node: b" in audit.stderr or two.agents["a"].of("node.changed", to="dead")
+    )
+    two.converged(list(two.agents.values()))
 
 
 def test_condition_without_a_way_back_is_refused(two: Fleet) -> None:

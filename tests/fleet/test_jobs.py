@@ -102,6 +102,9 @@ def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> Non
     assert not c.of("node.changed", to="dead"), "nobody misses a host that a job reboots"
     job = hosts.job("c")
     assert (job["op"], job["state"], job["done"], job["total"], job["failed"]) == ("run", "done", 2, 2, 0)
+    steps = ["drain", "echo hi", "reboot", "resume"]
+    changes = hosts.fleet.qd_json("changes", "a", "--via", "c")
+    assert [row["subject"] for row in changes if row["kind"] == "command"] == steps
 
 
 def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: Hosts) -> None:
@@ -114,9 +117,18 @@ def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: 
     assert results == {"a": ("not_tried", None), "b": ("done", 1), "c": ("not_tried", None)}
     job = hosts.job("b")
     assert (job["state"], job["failed"], job["reason"]) == ("failed", 1, "b: exit 1")
+    audit = hosts.fleet.qd_json("audit", "--via", "a")
+    assert [(row["op"], row["target"], row["result"], row["status"], row["reason"]) for row in audit] == [
+        ("job", "a", "failed", None, "sh -c 'test $QD_NODE != b', on 3 hosts: b: exit 1"),
+        ("run", "b", "done", 1, "sh -c 'test $QD_NODE != b': exit 1"),
+    ]
+    hits = hosts.fleet.qd_json("search", "QD_NODE", "--via", "a")
+    assert {("audit", "b"), ("change", "b")} <= {(hit["kind"], hit["node"]) for hit in hits}
 
     assert hosts.fleet.qd("jobs", "resume", job["id"], "--via", "b").returncode == 0
     wait_for(lambda: hosts.job("a")["state"] == "done", "the job goes on without b")
+    rows = {row["op"]: row for row in hosts.fleet.qd_json("audit", "--via", "a")}
+    assert (rows["job"]["result"], rows["job_resume"]["reason"]) == ("done", f"job {job['id']}")
     assert len(b.of("job.run")) == 1 and len(a.of("job.done")) == 1
     assert not a.of("job.drain") and not a.of("job.reboot"), "only what was asked for is reported"
     assert hosts.fleet.qd("jobs", "cancel", job["id"], "--via", "a").returncode == 1, "it is over"

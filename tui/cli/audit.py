@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.unanswered import Unanswered
 from discovery.errors import LocalError, Refused, RemoteError
+from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
 KEYFILE_MAX_BYTES = 64 * 1024
 KEY_ITSELF = re.compile(r"(^|\s)(ssh|ecdsa|sk)-\S+ AAAA")
 """Matches a public key, as opposed to the name of a key file."""
-ROWS_MAX = 1_000_000
 
 
 # --- audit
@@ -51,13 +52,16 @@ async def _audit(scope: Scope, place: Path | None) -> None:
 
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "audit")
-        rows = await _audit_rows(client, with_bytes=place is not None)
+        answer = await client.audit(with_bytes=place is not None)
+    rows = answer["rows"]
+    for line in Unanswered.read(answer).lines():
+        say(f"{line}; what was run, copied or refused there may be missing")
     if place is not None:
         from agent.core.chain.admin.audit_rows import export
 
         count = export(rows, place)
         say(
-            f"{count} signed command{'s' * (count != 1)} of {len(rows)} rows written to {place}; see {place / 'README'}"
+            f"{counted(count, 'signed command')} of {len(rows)} rows written to {place}; see {place / 'README'}"
         )
     shown = [
         {key: row.get(key) for key in (*_keys(), *row) if key not in ("message", "signature")}
@@ -68,20 +72,6 @@ async def _audit(scope: Scope, place: Path | None) -> None:
         document(shown)
     elif place is None:
         out(audit_table(shown))
-
-
-async def _audit_rows(client: Client, *, with_bytes: bool) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = []
-    offset: int | None = 0
-    while offset is not None and len(rows) < ROWS_MAX:
-        answer = await client.ask("audit", {"offset": offset, "bytes": with_bytes})
-        found = answer.get("rows")
-        rows += [row for row in found if isinstance(row, dict)] if isinstance(found, list) else []
-        following = answer.get("next")
-        if following is not None and not (isinstance(following, int) and following > offset):
-            raise RemoteError(f"audit: {client.name} sent an invalid answer; does it run another version?")
-        offset = following
-    return rows
 
 
 def _when(at_ms: Any) -> str:
@@ -102,7 +92,7 @@ def _keys() -> tuple[str, ...]:
     return COLUMNS
 
 
-def audit_table(rows: list[dict[str, Any]]) -> str:
+def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Formats audit rows for people."""
     from agent.core.views.command_outcome import failure_text
     from agent.core.views.formatting import UNKNOWN

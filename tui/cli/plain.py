@@ -16,9 +16,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
+import click
+
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, is_terminal, out, say
 from tui.cli.program import COMMANDS, is_locator
+from tui.cli.program import main as qd
 from tui.cli.show import show_view
 from tui.exit_codes import OK, USAGE, error_line, status_of
 
@@ -189,6 +192,8 @@ def _has_arguments(words: list[str]) -> bool:
     takes."""
     first, *rest = words
     named = first == "logs" and not any(":" in word for word in rest)
+    command = qd.get_command(click.Context(qd), first) if first in COMMANDS and rest else None
+    named = named or (isinstance(command, click.Group) and rest[0] in command.commands)
     return first in COMMANDS and (named or any(word.startswith("-") for word in rest))
 
 

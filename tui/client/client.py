@@ -178,19 +178,22 @@ class Client:
         answer = await self._known("jobs", mesh, {})
         return {"rows": _rows(answer.get("rows")), "silent": [], "answered_by": self.name}
 
-    async def audit(self, mesh: str | None = None, offset: int = 0) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: ops and refusals on record in this agent's mesh, oldest first,
-        from row `offset` on. Refused `unknown_mesh` for another mesh."""
+    async def audit(
+        self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False
+    ) -> dict[str, Any]:
+        """Returns `{"rows","answered_by"}` and the keys of `Unanswered`: ops and refusals on record in this agent's mesh,
+        oldest first, from row `offset` on. Refused `unknown_mesh` for another mesh."""
+        answer: Row = {}
         rows: list[Row] = []
         at: int | None = offset
         while at is not None and len(rows) < AUDIT_ROWS_MAX:
-            answer = await self._known("audit", mesh, {"offset": at, "bytes": False})
+            answer = await self._known("audit", mesh, {"offset": at, "bytes": with_bytes})
             rows += _rows(answer.get("rows"))
             following = answer.get("next")
             if following is not None and not (isinstance(following, int) and following > at):
                 raise RemoteError(f"audit: {self.name} sent an invalid answer; does it run another version?")
             at = following
-        return {"rows": rows, "silent": [], "answered_by": self.name}
+        return {"rows": rows, **Unanswered.read(answer).fields(), "answered_by": self.name}
 
     async def specs(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"specs","wall_ms"}`: the specs that were applied to this agent's mesh, newest first. Refused

@@ -449,6 +449,11 @@ def ulid_bytes(text: str) -> bytes:
     return number.to_bytes(16, "big")
 
 
+def signed_ms(op_id: str) -> int:
+    """Returns the time in an op's id: by its operator's clock since 0.4.0, by its target's before."""
+    return int.from_bytes(ulid_bytes(op_id)[:6])
+
+
 def is_op_id(text: object) -> bool:
     return isinstance(text, str) and _ULID_SHAPE.fullmatch(text) is not None
 

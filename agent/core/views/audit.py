@@ -139,6 +139,8 @@ class AuditHistory:
         self.rows: list[Mapping[str, Any]] = []
         self.answered_by = ""
         """Name of the node that answered. Offsets are valid only for that node."""
+        self.missing: Mapping[str, object] = {}
+        """The keys of `Unanswered` in the last answer."""
         self._dropped = 0
         """Number of older rows that are no longer held."""
 

@@ -11,6 +11,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from agent.core.chain.admin.orders import Order, waiting_for
+from agent.core.chain.journal.effects import record_effect
 from agent.core.chain.replication.feed_server import ADMIN
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import VERBS, role_suffices
@@ -119,6 +120,7 @@ class OrderPickup:
             result, reason, after_answer = "done", applied.reason, applied.after_answer
         except QuarterdeckError as why:
             result, reason = "refused", why.sentence if isinstance(why, Refused) else str(why)
+        record_effect(self._context.journal, order.args.op, op_id, order.by, result, reason)
         await self._chains.admin.commit_own_state("order", order=op_id, result=result, reason=reason)
         about = {"op": order.args.op, "result": result, "reason": reason}
         self._context.events.emit("order.obeyed", op_id=op_id, by=order.by, **about)

@@ -17,6 +17,7 @@ from typing import Literal
 import msgspec
 
 from agent.core.chain.admin.admin_state import Job
+from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
 from agent.core.reconciler.inputs import AdminOp
 from agent.core.reconciler.node_lifecycle import refusal
@@ -24,12 +25,14 @@ from agent.engine.engine import Engine
 from agent.exec.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly
 from agent.exec.jobs.job_state import HostStep, Stage
 from agent.exec.remote_command import CommandRecord, RemoteCommand
+from agent.exec.running_commands import describe, keep_last_lines, node_variables
 from agent.host.services.host_services import HostServices
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.system.small_files import sync_folder, write_file
 from discovery.errors import Refused
 from discovery.identity import id_text
+from discovery.wording import some_names
 
 POLL_S = 0.25
 DRAIN_S = 300.0
@@ -201,6 +204,7 @@ class HostRound:
             self.save()
             order = AdminOp("drain", self._context.id, round(DRAIN_S * 1000), job.by, self.state.job)
             await engine.apply_admin_op(order)
+            self._record(job, "drain", "done")
         await self._wait(self._still_running, DRAIN_S, "still running")
         return self._stage_after_drain(job)
 
@@ -211,6 +215,9 @@ class HostRound:
         command = RemoteCommand.find(self._command_folder) or await self._start_command(job)
         ending = await command.wait()
         self.state.status = ending.status
+        self._record(job, "run", *describe(ending, abandoned=False)[:2])
+        if ending.status != 0 or ending.timed_out:
+            await asyncio.to_thread(keep_last_lines, self._context, command)
         if ending.monitor_error:
             raise RoundFailed("unreachable", f"the command's monitor failed: {ending.monitor_error}")
         if ending.status is None:
@@ -224,16 +231,19 @@ class HostRound:
         return "reboot" if is_due else "check"
 
     async def _start_command(self, job: Job) -> RemoteCommand:
-        context, args = self._context, job.args
+        args, variables = job.args, node_variables(self._context)
         record = CommandRecord(self.state.job, job.by, "", "", wall_ms())
-        variables = {
-            "QD_NODE": context.name,
-            "QD_NODE_NAME": context.name,
-            "QD_NODE_ID": id_text(context.id),
-            "QD_MESH": context.mesh,
-        }
         limit_s = None if args.timeout_ms is None else args.timeout_ms / 1000
-        return await RemoteCommand.start(self._command_folder, record, args.argv, variables, limit_s)
+        self._record(job, "run", None)
+        try:
+            return await RemoteCommand.start(self._command_folder, record, args.argv, variables, limit_s)
+        except Refused as why:
+            self._record(job, "run", "refused", why.sentence)
+            raise
+
+    def _record(self, job: Job, op: str, result: str | None, reason: str | None = None) -> None:
+        command = str(job.args) if op == "run" else ""
+        record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command)
 
     @property
     def _command_folder(self) -> Path:
@@ -243,17 +253,21 @@ class HostRound:
         state = self.state
         if state.boot and (state.went_down or state.boot != boot_id()):
             state.rebooted = True
+            self._record(job, "reboot", "done")
             return "check"
         words = await find_reboot_command(self._context.settings.reboot_command)
         state.boot = boot_id()
         self.save()
+        self._record(job, "reboot", None)
         status, output = await run_quietly(words)
         if status != 0:
-            state.boot = ""
-            raise RoundFailed("refused", f"{words[0]} failed: {last_line(output) or f'exit {status}'}")
-        await asyncio.sleep(DOWN_S)
+            failure = RoundFailed("refused", f"{words[0]} failed: {last_line(output) or f'exit {status}'}")
+        else:
+            await asyncio.sleep(DOWN_S)
+            failure = RoundFailed("timed_out", f"it did not go down within {DOWN_S:g} s after `{words[0]}`")
         state.boot = ""
-        raise RoundFailed("timed_out", f"it did not go down within {DOWN_S:g} s after `{words[0]}`")
+        self._record(job, "reboot", "refused", str(failure))
+        raise failure
 
     async def _check(self, job: Job) -> Stage:
         await self._wait(self._missing_mesh, CHECK_S, "not found yet")
@@ -263,6 +277,7 @@ class HostRound:
             await self._engine.apply_admin_op(
                 AdminOp("resume", self._context.id, None, job.by, self.state.job)
             )
+            self._record(job, "resume", "done")
         if self.state.daemons:
             await asyncio.sleep(PLACEMENT_S)
             await self._wait(lambda: self._missing_daemons(job), CHECK_S, "not running as before")
@@ -324,9 +339,7 @@ class HostRound:
         """Waits until nothing is left. Raises RoundFailed with the names after `limit_s`."""
         began = time.monotonic()
         while names := await left():
-            more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-            shown = ", ".join(name.partition(":")[2] or name for name in names[:NAMES_MAX])
-            reason = f"{shown}{more} {what}"
+            reason = f"{some_names((name.partition(':')[2] or name for name in names), NAMES_MAX)} {what}"
             if time.monotonic() - began >= limit_s:
                 raise RoundFailed("timed_out", f"{reason} after {limit_s:g} s")
             if reason != self.state.reason and time.monotonic() - began >= QUIET_S:

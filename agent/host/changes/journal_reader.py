@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
+from agent.core.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.core.chain.record import Record
 from agent.core.ops.message import VERBS
 from agent.host.changes.change import CHANGES_KIND, Change, changes_in
 
 COMMAND_KIND, RESULT_KIND = "control.op", "control.result"
-READ_KINDS = (CHANGES_KIND, COMMAND_KIND, RESULT_KIND)
+READ_KINDS = (CHANGES_KIND, COMMAND_KIND, RESULT_KIND, EFFECT_KIND)
 """Kinds of records that matter here."""
 UPDATE_MS = 600_000
 """Time after an `update` in which a new version counts as its effect."""
@@ -35,6 +36,10 @@ class JournalChanges:
         elif record.kind == COMMAND_KIND:
             if (change := _command(record.emitted_at_ms, body)) is not None:
                 self._commands[str(body.get("op_id"))] = change
+        elif record.kind == EFFECT_KIND and body.get("result") != "refused":
+            self._commands.setdefault(effect_key(body), _effect(record.emitted_at_ms, body))
+        elif record.kind == EFFECT_KIND:
+            self._commands.pop(effect_key(body), None)
         elif record.kind == RESULT_KIND and body.get("result") == "refused":
             self._commands.pop(str(body.get("op_id")), None)
 
@@ -48,7 +53,7 @@ class JournalChanges:
         )
 
 
-def _command(at_ms: int, body: dict[str, Any]) -> Change | None:
+def _command(at_ms: int, body: Mapping[str, Any]) -> Change | None:
     """Returns the change that an operator made with a command, or None if it changes nothing on the host."""
     name, by = body.get("op"), body.get("operator")
     verb = VERBS.get(name) if isinstance(name, str) else None
@@ -62,6 +67,12 @@ def _command(at_ms: int, body: dict[str, Any]) -> Change | None:
         subject or name,
         by=by if isinstance(by, str) else None,
     )
+
+
+def _effect(at_ms: int, body: Mapping[str, object]) -> Change:
+    """Returns the change that a job, an order or an undo made."""
+    words = ("" if body.get("op") == "run" else str(body.get("op")).replace("_", " "), body.get("command"))
+    return Change(at_ms, "command", " ".join(map(str, filter(None, words))), by=str(body.get("operator")))
 
 
 def _subject(message: Any) -> str:

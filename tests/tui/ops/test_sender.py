@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.ops.message import decode_op
+from agent.core.ops.message import decode_op, signed_ms
 from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
@@ -92,6 +92,7 @@ def test_op_is_issued_by_the_targets_clock_and_short_lived() -> None:
     result, _ = send(client)
     op = decode_op(client.messages[0][0]).message
     assert abs(op.issued_at_ms - (time.time() * 1000 - 7_200_000)) < 60_000
+    assert abs(signed_ms(op.op_id) - time.time() * 1000) < 60_000, "the id has the operator's own time"
     assert 0 < op.expires_at_ms - op.issued_at_ms <= 120_000
     assert abs(result["skew_ms"] + 7_200_000) < 60_000
 

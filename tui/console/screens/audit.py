@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from agent.core.unanswered import Unanswered
 from agent.core.views import audit
 from agent.core.views.audit import AuditHistory, merge_histories
 from agent.core.views.chains import mesh_source
@@ -39,9 +40,12 @@ class AuditView(FleetAnswersView):
         answers, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
         held = [record for mesh, record in self._records.items() if mesh in answers or mesh in quiet]
         by = next(iter(answers.values())).answered_by if len(answers) == 1 else ""
+        missing = Unanswered.read(
+            {"silent": [*map(mesh_source, quiet)]}, *(record.missing for record in held)
+        )
         return {
             "rows": merge_histories(held),
-            "silent": [mesh_source(mesh) for mesh in quiet],
+            **missing.fields(),
             "answered_by": by,
             "names": names,
         }
@@ -49,7 +53,9 @@ class AuditView(FleetAnswersView):
     async def _of(self, client: Any, mesh: str) -> AuditHistory:
         record = self._records.setdefault(mesh, AuditHistory(mesh))
         offset = record.next_offset(client.name)
-        if not record.apply(client.name, offset, (await client.audit(mesh, offset))["rows"]):
+        answer = await client.audit(mesh, offset)
+        record.missing = Unanswered.read(answer).fields()
+        if not record.apply(client.name, offset, answer["rows"]):
             record.apply(client.name, 0, (await client.audit(mesh))["rows"])
         return record
 

@@ -14,6 +14,7 @@ import msgspec
 
 from agent.core.chain.admin.admin_record import ONE_TIME_VERBS, OWN, RESULT, AdminEvent
 from agent.core.chain.admin.admin_state import (
+    SAME_TIME_MS,
     Acked,
     Cut,
     Desired,
@@ -30,7 +31,18 @@ from agent.core.chain.admin.admin_state import (
 from agent.core.chain.admin.orders import Order, with_end, with_order
 from agent.core.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.message import VERBS, Ack, ApplySpec, Forget, Op, Revoke, Service, Verb, role_suffices
+from agent.core.ops.message import (
+    VERBS,
+    Ack,
+    ApplySpec,
+    Forget,
+    Op,
+    Revoke,
+    Service,
+    Verb,
+    role_suffices,
+    signed_ms,
+)
 from agent.core.ops.message import Grant as GrantLine
 from agent.core.ops.message import Silence as Silencing
 from agent.core.ops.operators_file import Line, LoginSource, match_operator
@@ -236,7 +248,8 @@ def _change_desired(
     now = _DESIRED[verb](was, args.get("deadline_ms"), at_ms, by, op_id)
     planned = {name: each for name, each in was.planned.items() if name != _ENDS.get(verb)}
     if (begun := _BEGINS.get(verb)) is not None:
-        planned[begun] = Planned(by, at_ms, args.get("reason"), None if for_ms is None else at_ms + for_ms)
+        other_ms = signed_ms(op_id) if abs(signed_ms(op_id) - at_ms) > SAME_TIME_MS else None
+        planned[begun] = Planned(by, at_ms, args.get("reason"), for_ms and at_ms + for_ms, other_ms)
     state.nodes[node] = msgspec.structs.replace(now, planned=planned, changed=event.position)
 
 

@@ -52,6 +52,10 @@ class Drain(msgspec.Struct, frozen=True):
     op_id: str
 
 
+SAME_TIME_MS = 120_000
+"""Clocks that differ by less count as agreeing."""
+
+
 class Planned(msgspec.Struct, frozen=True):
     """Operator, time and reason of a cordon, a drain or a maintenance."""
 
@@ -60,6 +64,14 @@ class Planned(msgspec.Struct, frozen=True):
     reason: str | None = None
     until_ms: int | None = None
     """The planned end, if one was given."""
+    signed_ms: int | None = None
+    """`at_ms` by the operator's clock, if that differed from the node's."""
+
+    def as_of(self, now_ms: int) -> Planned:
+        """Returns it with the times of the clock that seems right now: the later of the two that isn't ahead."""
+        starts = sorted({self.at_ms, self.signed_ms or self.at_ms})
+        at_ms = starts[-1] if starts[-1] <= now_ms + SAME_TIME_MS else starts[0]
+        return Planned(self.by, at_ms, self.reason, self.until_ms and self.until_ms + at_ms - self.at_ms)
 
 
 class Ended(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ needs no trust in this program.
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,14 +18,28 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.core.chain.admin.admin_record import ADMIN, OP, OWN, AdminEvent
-from agent.core.chain.admin.admin_state import AdminState, Cut
+from agent.core.chain.admin.admin_state import AdminState, Cut, parse_grant
 from agent.core.chain.hlc import Position
+from agent.core.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.core.chain.record import Record
-from agent.core.ops.message import NAMESPACE, is_op_id, ulid_bytes
+from agent.core.ops.job_args import JobArgs, JobRef
+from agent.core.ops.message import (
+    NAMESPACE,
+    Ack,
+    Args,
+    Chains,
+    Grant,
+    Revoke,
+    Silence,
+    is_op_id,
+    signed_ms,
+)
+from agent.core.ops.order_args import OrderArgs, OrderRef
 from discovery import sshsig
 from discovery.errors import LocalError, QuarterdeckError, RemoteError
 from discovery.identity import id_text
 from discovery.sshkey import Certificate, PublicKey
+from discovery.wording import counted, some_names
 
 COLUMNS = ("at_ms", "op_id", "op", "target", "operator", "result", "reason", "verified")
 PRINCIPAL = "operator"
@@ -77,6 +92,7 @@ class AuditIndex:
         self._chained: list[AuditEntry] = []
         self._accepted: list[AuditEntry] = []
         self._refused: list[AuditEntry] = []
+        self._effects: list[AuditEntry] = []
         self._ids: set[str] = set()
         """Ids of the ops on the admin chain."""
 
@@ -99,6 +115,10 @@ class AuditIndex:
         op_id = _text(body.get("op_id")) or ""
         if record.kind == "control.result":
             self._journal_outcomes[node, op_id] = _outcome(body.get("result"), body.get("reason"))
+        elif record.kind == EFFECT_KIND:
+            if (node, effect_key(body)) not in self._journal_outcomes:
+                self._effects.append(AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id))
+            self._journal_outcomes[node, effect_key(body)] = _outcome(body.get("result"), body.get("reason"))
         elif record.kind in (ACCEPTED_KIND, REFUSED_KIND):
             entry = AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id)
             (self._accepted if record.kind == ACCEPTED_KIND else self._refused).append(entry)
@@ -112,7 +132,7 @@ class AuditIndex:
         """Returns all entries, oldest first. An op on the admin chain is not listed a second time from a
         journal."""
         taken = (entry for entry in self._accepted if entry.op_id not in self._ids)
-        return sorted([*self._chained, *taken, *self._refused], key=lambda entry: entry[:2])
+        return sorted([*self._chained, *taken, *self._refused, *self._effects], key=lambda entry: entry[:2])
 
 
 def without_bytes(row: Row) -> Row:
@@ -148,9 +168,7 @@ def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> 
 def _revoked_ms(cut: Cut) -> int:
     """Returns the time when a revocation was signed, from its op id. Its position may be later, because it
     stands behind everything that its node knew."""
-    if not is_op_id(cut.op_id):
-        return cut.at.wall_ms
-    return int.from_bytes(ulid_bytes(str(cut.op_id))[:6])
+    return signed_ms(str(cut.op_id)) if is_op_id(cut.op_id) else cut.at.wall_ms
 
 
 def position_json(position: Position | None) -> list[Any] | None:
@@ -171,11 +189,15 @@ def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup
     if verdict is not None:
         result, reason = "void", verdict
     elif event.kind == OWN:
-        result, reason = _text(event.fields.get("state")), _text(event.fields.get("reason"))
-    elif result is None:
+        result = _text(event.fields.get("state") or event.fields.get("result") or "done")
+        about = [f"{key} {event.fields[key]}" for key in ("order", "spec") if key in event.fields]
+        reason = _text(": ".join(filter(None, (*about, _text(event.fields.get("reason"))))) or None)
+    elif result is None or (event.verb == "job" and result == "done"):  # the job has only begun
         result = "accepted"
     if event.op is not None and event.op.reason is not None:
         reason = "; ".join(filter(None, (event.op.reason, reason)))
+    if event.op is not None and (subject := _subject(event.op.args)):
+        reason = f"{reason}; {subject}" if verdict else ": ".join(filter(None, (subject, reason)))
     return {
         "at_ms": event.dated_ms,
         "op_id": event.op_id,
@@ -193,8 +215,34 @@ def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup
     }
 
 
+def _subject(args: Args) -> str:
+    """Returns what an op is about, where its target and its result don't say that."""
+    match args:
+        case JobArgs():
+            return f"{str(args) or args.verb}, on {counted(len(args.hosts), 'host')}"
+        case JobRef():
+            return f"job {args.job}"
+        case OrderArgs():
+            return f"{args.op.replace('_', ' ')} for {args.name}"
+        case OrderRef():
+            return f"order {args.order}"
+        case Grant():
+            with contextlib.suppress(QuarterdeckError):
+                grant = parse_grant(args.line)[0]
+                return f"role {grant.role} for {grant.comment} ({grant.fingerprint})"
+        case Revoke():
+            return args.fingerprint
+        case Ack():
+            return some_names(args.ids)
+        case Silence():
+            return args.locator
+        case Chains():
+            return some_names(args.chains)
+    return ""
+
+
 def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
-    """Returns the row of a journal record: an op that the node accepted or refused."""
+    """Returns the row of a journal record: an op that the node accepted or refused, or a later effect of one."""
     body = record.body or {}
     row: Row = {
         "at_ms": record.emitted_at_ms,
@@ -215,9 +263,12 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
         if command := _text(body.get("command")):
             row["reason"] += f"; command: {command}"
         return row
-    row["message"], row["signature"] = _signed_bytes(body)
-    row["result"], reason = outcomes(node, row["op_id"] or "")
+    is_effect = record.kind == EFFECT_KIND
+    row["result"], reason = outcomes(node, effect_key(body) if is_effect else row["op_id"] or "")
     row["reason"] = ": ".join(filter(None, (_text(body.get("command")), reason))) or None
+    if is_effect:
+        return row | {"target": row["node"]}
+    row["message"], row["signature"] = _signed_bytes(body)
     signer = _signer_fingerprint(row["message"], row["signature"])
     row["verified"] = None if row["op"] == REACH else signer is not None
     row["fingerprint"] = row["fingerprint"] or signer  # the record of a put has no fingerprint

@@ -18,11 +18,12 @@ from agent.core.chain.admin.admin_record import OP, OWN, RESULT, AdminEvent, own
 from agent.core.chain.admin.admin_rules import check_verbs
 from agent.core.chain.admin.admin_state import AdminState, Cut, Planned, genesis_roster, parse_grant
 from agent.core.chain.hlc import Position, Stamp, stamp_after
-from agent.core.ops.message import VERBS, Verb
+from agent.core.ops.message import VERBS, Verb, build_op, new_ulid
 from discovery.errors import LocalError
 from discovery.identity import Identity, id_text
 from tests.agent.core.chain.chain_records import (
     GENESIS,
+    MESH,
     NODES,
     NOW_MS,
     OPS1,
@@ -392,6 +393,16 @@ def test_commit_is_refused_for_the_reason_for_which_it_would_be_void() -> None:
     assert fold.state == folded([]).state
 
 
+@pytest.mark.parametrize(("host_days", "operator_days"), [(-300, 0), (300, 0), (0, -300), (0, 300)])
+def test_planned_end_is_right_whichever_clock_was_wrong(host_days: int, operator_days: int) -> None:
+    host_ms, operator_ms = (NOW_MS + days * 86_400_000 for days in (host_days, operator_days))
+    about = {"mesh": MESH, "target": id_text(C.id), "nonce": "0" * 32, "fields": {"for_ms": 3_600_000}}
+    message = build_op("cordon", op_id=new_ulid(operator_ms, bytes(10)), now_ms=host_ms, **about)
+    fold = folded([event(C, 1, Stamp(host_ms, 0), body_of(message, OPS1))])
+    planned = fold.state.desired(id_text(C.id)).planned["cordon"].as_of(NOW_MS + 60_000)
+    assert (planned.at_ms, planned.until_ms) == (NOW_MS, NOW_MS + 3_600_000)
+
+
 def test_verb_that_the_fold_cannot_apply_fails_at_import_with_the_place_to_add_it() -> None:
     with pytest.raises(
         LocalError, match=r"'pause' .* _DESIRED in agent/core/chain/admin/admin_rules.py, .* once=True"
@@ -611,7 +622,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
     states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]
     told = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
     packed = msgspec.msgpack.encode([FOLD_VERSION, told], order="deterministic")
-    assert hashlib.sha256(packed).hexdigest()[:16] == "dacec063b878296b"
+    assert hashlib.sha256(packed).hexdigest()[:16] == "6a54308034a77db1"
 
 
 def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_kind_of_void() -> None:

@@ -51,6 +51,7 @@ from tests.agent.core.chain.chain_records import (
 )
 from tests.needs import need
 from tui.cli.json_keys import keys_of
+from tui.client.client import Client
 
 A, B, C = NODES[:3]
 OTHER_KEY = Identity.from_seed(b"d" * 32)
@@ -365,6 +366,8 @@ class Answering:
         ]
         at, more = params["offset"], params["offset"] + 5 < len(found)
         return {"rows": found[at : at + 5], "next": at + 5 if more else None}
+
+    audit, _known = Client.audit, Client._known
 
     async def challenge(self, target: str) -> dict[str, Any]:
         return {"nonce": NONCE, "wall_ms": NOW_MS, "mesh": MESH, "name": self.name, "route": "local"}
