@@ -123,7 +123,7 @@ def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: 
         ("run", "b", "done", 1, "sh -c 'test $QD_NODE != b': exit 1"),
     ]
     hits = hosts.fleet.qd_json("search", "QD_NODE", "--via", "a")
-    assert {("audit", "b"), ("change", "b")} <= {(hit["kind"], hit["node"]) for hit in hits}
+    assert {("audit", "b"), ("change", "b")} <= {(hit["where"], hit["node"]) for hit in hits}
 
     assert hosts.fleet.qd("jobs", "resume", job["id"], "--via", "b").returncode == 0
     wait_for(lambda: hosts.job("a")["state"] == "done", "the job goes on without b")

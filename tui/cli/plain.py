@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import os
 import shlex
 import sys
@@ -16,12 +17,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
-import click
-
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, is_terminal, out, say
 from tui.cli.program import COMMANDS, is_locator
-from tui.cli.program import main as qd
 from tui.cli.show import show_view
 from tui.exit_codes import OK, USAGE, error_line, status_of
 
@@ -192,8 +190,9 @@ def _has_arguments(words: list[str]) -> bool:
     takes."""
     first, *rest = words
     named = first == "logs" and not any(":" in word for word in rest)
-    command = qd.get_command(click.Context(qd), first) if first in COMMANDS and rest else None
-    named = named or (isinstance(command, click.Group) and rest[0] in command.commands)
+    if first in COMMANDS and rest:
+        module, _, name = COMMANDS[first][0].partition(":")
+        named = named or rest[0] in getattr(getattr(importlib.import_module(module), name), "commands", ())
     return first in COMMANDS and (named or any(word.startswith("-") for word in rest))
 
 

@@ -38,20 +38,26 @@ if TYPE_CHECKING:
 LETTER_MOST = 64 * 1024
 ANSWER_S = 10.0
 NAMES = ("qd", "quarterdeck")
-ASKING = frozenset({*SECTIONS["See what is going on"], "tail", "jobs", "orders", "specs", "operators"}) - {
-    "incident"
-}
-ACTING = (
-    frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
-    - ASKING
+ASKING = frozenset(
+    {
+        *(
+            "nodes",
+            "node",
+            "meshes",
+            "daemons",
+            "services",
+            "top",
+            "logs",
+            "failures",
+            "events",
+            "chains",
+            "audit",
+        ),
+        *("view", "history", "alerts", "tail"),
+    }
 )
+ACTING = frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
 """Commands that need nothing but an agent: no file, no home, no other program."""
-ACTING_WORDS = {
-    "jobs": {"pause", "resume", "cancel"},
-    "orders": {"withdraw"},
-    "operators": {"grant", "revoke"},
-}
-"""Subcommands with which a list acts."""
 OF_A_HOME = ("--home", "--via", "--attach", "--operator-key", "--export")
 """Options that name files or other agents."""
 
@@ -131,11 +137,7 @@ def run(words: Sequence[str]) -> int:
                 f"qd: {word}: not available over ssh; only this agent can be asked, and no files are read or written"
             )
             return USAGE
-    acts = command in ACTING or not ACTING_WORDS.get(command, set()).isdisjoint(more)
-    if acts and command == "operators":
-        say("qd: operators: rights can't be changed over ssh; use `qd` on your own machine")
-        return USAGE
-    if acts and "SSH_AUTH_SOCK" not in os.environ:
+    if command in ACTING and "SSH_AUTH_SOCK" not in os.environ:
         say(f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`")
         return NOT_AUTHORISED
     if command not in ASKING | ACTING:

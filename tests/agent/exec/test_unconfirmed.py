@@ -34,7 +34,8 @@ class Host:
         async def end_command(op_id: str) -> None:
             self.ended.append(op_id)
 
-        context: Any = SimpleNamespace(name="web-1", events=SimpleNamespace(emit=emit))
+        journal = SimpleNamespace(append=lambda *_, **__: 0)
+        context: Any = SimpleNamespace(name="web-1", events=SimpleNamespace(emit=emit), journal=journal)
         changes = UnconfirmedChanges(
             context,
             self.folder / "unconfirmed",
