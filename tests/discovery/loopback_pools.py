@@ -121,19 +121,19 @@ class Site:
 
     def receive_summary(self, signed: SignedSummary, age_s: float, now: float, addr: Addr | None) -> bool:
         try:
-            told = open_summary(signed, verify)
+            reported = open_summary(signed, verify)
         except RemoteError:
             return False
-        self.heard.append((told.mesh, told.epoch, told.renewal, age_s, addr))
-        known = self.held.get(told.mesh)
-        if known is not None and open_summary(known[0], verify).order >= told.order:
+        self.heard.append((reported.mesh, reported.epoch, reported.renewal, age_s, addr))
+        known = self.held.get(reported.mesh)
+        if known is not None and open_summary(known[0], verify).order >= reported.order:
             return False
-        self.held[told.mesh] = signed, now - age_s
+        self.held[reported.mesh] = signed, now - age_s
         return True
 
     def heard_of(self, mesh: str) -> int:
         """How often it was told of a mesh, by whomever."""
-        return sum(told[0] == mesh for told in self.heard)
+        return sum(reported[0] == mesh for reported in self.heard)
 
     def live_summaries(self, now: float) -> list[tuple[SignedSummary, float]]:
         return [(signed, now - made) for signed, made in self.held.values()]

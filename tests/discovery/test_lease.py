@@ -86,7 +86,7 @@ def run(one: Lease, until: float) -> None:
         one.wake(one.deadline())
 
 
-def told(one: Lease, kind: type[E]) -> list[E]:
+def reported(one: Lease, kind: type[E]) -> list[E]:
     return [effect for effect in one.drain() if isinstance(effect, kind)]
 
 
@@ -106,7 +106,7 @@ EVERY_CLAIM = [
 ]
 
 
-def by_the_book(one: tuple[Claim, bool, bool], other: tuple[Claim, bool, bool]) -> bool:
+def by_the_rule(one: tuple[Claim, bool, bool], other: tuple[Claim, bool, bool]) -> bool:
     """SEMANTICS 4 in the order of its words: whether `one` prevails over `other`."""
     (mine, my_live, my_fresh), (its, its_live, its_fresh) = one, other
     if my_live != its_live:
@@ -129,7 +129,7 @@ def test_of_every_pair_of_claims_of_two_holders_exactly_one_prevails_as_the_rule
             claim_weight(made, live=live, stands=fresh and made.renewal > 0)
             for made, live, fresh in (one, other)
         ]
-        assert (weights[0] > weights[1]) is by_the_book(one, other), (one, other)
+        assert (weights[0] > weights[1]) is by_the_rule(one, other), (one, other)
         assert (weights[0] > weights[1]) is not (weights[1] > weights[0]), (one, other)
 
 
@@ -147,7 +147,7 @@ def test_a_claim_against_a_live_holder_is_followed_as_the_rule_says() -> None:
         one.merge_claim(note(index, epoch, renewal), age_s, node_id(pub(index)), now)
         heard = (claim(index, epoch, renewal), age_s < 6, age_s < 3)
         held = (claim(2, 5, 1), True, held_age_s < 3)
-        expected = node_id(pub(index)) if by_the_book(heard, held) else B
+        expected = node_id(pub(index)) if by_the_rule(heard, held) else B
         case = (mine, epoch, renewal, index, age_s, held_age_s)
         assert one.holder == expected, case
         assert one.is_holder is (mine and expected == B), case
@@ -275,7 +275,7 @@ def test_a_claim_is_above_every_epoch_known_and_durable_before_it_is_told() -> N
 def test_the_first_renewals_are_told_to_everybody_for_those_whom_the_claim_missed() -> None:
     one = lease(1)
     run(one, 10.0)
-    assert [opened(e.body).order for e in told(one, fx.BroadcastClaim)] == [(1, 0), (1, 1), (1, 2)]
+    assert [opened(e.body).order for e in reported(one, fx.BroadcastClaim)] == [(1, 0), (1, 1), (1, 2)]
 
 
 def test_a_later_renewal_goes_to_the_other_candidates_only_every_two_seconds() -> None:
@@ -339,7 +339,7 @@ def test_a_lease_expires_one_ttl_after_it_was_made_and_goes_to_the_next() -> Non
     assert one.holder == A
     run(one, 6.1)
     assert one.is_holder and one.epoch == 2
-    assert [(e.holder, e.reason) for e in told(one, fx.LeaseChanged)] == [
+    assert [(e.holder, e.reason) for e in reported(one, fx.LeaseChanged)] == [
         (A, "heard"),
         (None, "expired"),
         (B, "claimed"),
@@ -390,7 +390,7 @@ def test_a_claim_against_a_holder_heard_lately_is_answered_with_the_live_one_and
     challenge = note(2, 2, 0)
     assert not one.merge_claim(challenge, 0.0, D, 3.5)
     assert one.holder == A
-    answers = {e.nodes: e for e in told(one, fx.SendClaim)}
+    answers = {e.nodes: e for e in reported(one, fx.SendClaim)}
     assert answers[(B, D)].body == note(1, 1, 5) and answers[(B, D)].age_s == pytest.approx(2.5)
     assert answers[(A,)].body == challenge
 
@@ -398,10 +398,10 @@ def test_a_claim_against_a_holder_heard_lately_is_answered_with_the_live_one_and
 def test_claimant_that_gets_live_claim_yields_and_sends_its_own() -> None:
     one = lease(2)
     run(one, 0.5)
-    mine = told(one, fx.BroadcastClaim)[0].body
+    mine = reported(one, fx.BroadcastClaim)[0].body
     assert not one.merge_claim(note(1, 0, 5), 2.0, C, 0.6) or one.holder == A
     assert one.holder == A and not one.is_holder
-    assert [(e.nodes, e.body) for e in told(one, fx.SendClaim)] == [((A,), mine)]
+    assert [(e.nodes, e.body) for e in reported(one, fx.SendClaim)] == [((A,), mine)]
 
 
 def test_active_holder_outbids_competing_claim_and_broadcasts() -> None:
@@ -412,7 +412,7 @@ def test_active_holder_outbids_competing_claim_and_broadcasts() -> None:
     assert effects[0] == fx.PersistEpoch(3)
     assert [e.reason for e in effects if isinstance(e, fx.LeaseChanged)] == ["kept"]
     run(one, 5.0)
-    renewals = [opened(e.body) for e in told(one, fx.BroadcastClaim)]
+    renewals = [opened(e.body) for e in reported(one, fx.BroadcastClaim)]
     assert [(c.order, c.aloud) for c in renewals] == [((3, 3), True)]
 
 
@@ -432,9 +432,9 @@ def test_of_two_that_stood_on_either_side_of_a_partition_the_lower_epoch_yields_
     assert last_word.nodes == (B,) and opened(last_word.body).order == (5, 4)
     higher.merge_claim(last_word.body, last_word.age_s, A, 9.0)
     assert higher.is_holder and higher.epoch == 6
-    assert [e.nodes for e in told(higher, fx.SendClaim)] == [(A,)], "the other is told"
+    assert [e.nodes for e in reported(higher, fx.SendClaim)] == [(A,)], "the other is told"
     run(higher, 10.0)
-    assert [opened(e.body).aloud for e in told(higher, fx.BroadcastClaim)] == [True], (
+    assert [opened(e.body).aloud for e in reported(higher, fx.BroadcastClaim)] == [True], (
         "for those who followed the other"
     )
 
@@ -453,7 +453,7 @@ def test_a_live_claim_below_a_dead_one_is_followed_and_its_holder_told_to_go_abo
     one.drain()
     one.merge_claim(note(1, 5, 9), 0.0, A, 0.7)
     assert one.holder == A
-    assert [(e.nodes, opened(e.body).epoch) for e in told(one, fx.SendClaim)] == [((A,), 6)]
+    assert [(e.nodes, opened(e.body).epoch) for e in reported(one, fx.SendClaim)] == [((A,), 6)]
 
 
 def test_a_claim_that_lost_counts_when_the_better_one_falls_vacant() -> None:
@@ -483,7 +483,7 @@ def test_a_holder_that_slept_longer_than_its_claim_is_none_and_looks_before_it_c
     one = holding(1)
     one.wake(30.0)
     assert not one.is_holder and one.holder is None
-    assert [e.reason for e in told(one, fx.LeaseChanged)] == ["paused"]
+    assert [e.reason for e in reported(one, fx.LeaseChanged)] == ["paused"]
     assert one.deadline() > 30.0 + CONFIG.renew_s
     one.merge_claim(note(2, 2, 9), 0.0, B, 30.1)
     assert one.holder == B
@@ -572,7 +572,7 @@ def test_a_holder_that_cannot_publish_for_a_ttl_gives_up_and_ranks_last() -> Non
     one.wake(one.deadline())
     one.on_publish_result(False, 6.0)
     assert not one.is_holder
-    assert [opened(e.body).released for e in told(one, fx.SendClaim)] == [False, True]
+    assert [opened(e.body).released for e in reported(one, fx.SendClaim)] == [False, True]
     assert one.deadline() == 6.0 + 5 * CONFIG.rank_step_s, "after both others, were they demoted as well"
     for n in range(16):
         one.merge_claim(note(2, 2, n), 0.0, B, 6.1 + 2 * n)
@@ -605,7 +605,7 @@ def test_lease_changes_rarely_when_no_node_can_publish() -> None:
         now = one.deadline()
         one.wake(now)
         one.on_publish_result(False, now)
-        claims += len([e for e in told(one, fx.LeaseChanged) if e.reason == "claimed"])
+        claims += len([e for e in reported(one, fx.LeaseChanged) if e.reason == "claimed"])
     assert claims <= 5
 
 
@@ -628,7 +628,7 @@ def test_a_node_without_renewals_follows_the_higher_epoch_however_old() -> None:
     assert one.holder == B
     assert not one.merge_claim(note(1, 1, 90), 0.0, A, 200.1)
     assert one.holder == B
-    assert not told(one, fx.SendClaim)
+    assert not reported(one, fx.SendClaim)
 
 
 # a restart

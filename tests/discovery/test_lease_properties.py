@@ -292,10 +292,10 @@ def test_after_anything_claims_settle_on_one_holder_and_stay_there(
     world.heap.clear()
     world.run(CALM_S)
     holder = world.settled()
-    told = [len(node.changes) for node in world.nodes]
+    reported = [len(node.changes) for node in world.nodes]
     world.run(60.0)
     assert world.settled() is holder
-    assert [len(node.changes) for node in world.nodes] == told, "it flaps"
+    assert [len(node.changes) for node in world.nodes] == reported, "it flaps"
 
 
 @settings(suppress_health_check=list(HealthCheck))

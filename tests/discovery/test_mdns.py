@@ -190,15 +190,15 @@ def test_usable_keeps_eight_addresses_that_can_be_sent_to() -> None:
 
 
 @pytest.mark.parametrize(
-    ("addrs", "told"),
+    ("addrs", "reported"),
     [
         ([(LOOPBACK, 1)], [(LOOPBACK, 1)]),
         ([(LOOPBACK, 1), ("10.0.0.1", 1)], [("10.0.0.1", 1)]),
         ([("10.0.0.1", 1), ("10.0.0.2", 2)], [("10.0.0.1", 1)]),
     ],
 )
-def test_plan_never_tells_loopback_beside_a_real_address(addrs: list[Addr], told: list[Addr]) -> None:
-    assert plan_advertising(addrs)[0] == told
+def test_plan_never_tells_loopback_beside_a_real_address(addrs: list[Addr], reported: list[Addr]) -> None:
+    assert plan_advertising(addrs)[0] == reported
 
 
 def test_plan_for_loopback_stays_on_loopback() -> None:

@@ -29,12 +29,12 @@ class AlertReceiver:
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 at = time.monotonic()
-                said = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                printed = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 receiver.refused += receiver.status != 200
                 if receiver.status == 200:
-                    found = ALERT.search(said["message"])
-                    word = {"failure": "firing", "success": "over"}.get(said["type"], said["type"])
-                    receiver.received.append({**said, "at": at, "id": found and found[1], "word": word})
+                    found = ALERT.search(printed["message"])
+                    word = {"failure": "firing", "success": "over"}.get(printed["type"], printed["type"])
+                    receiver.received.append({**printed, "at": at, "id": found and found[1], "word": word})
                 time.sleep(receiver.delay_s)
                 self.send_response(receiver.status)
                 self.send_header("Content-Length", "0")
@@ -61,7 +61,11 @@ class AlertReceiver:
 
     def of(self, text: str, word: str = "firing") -> list[dict[str, Any]]:
         """Returns the notifications of this kind that have the text in their message."""
-        return [said for said in list(self.received) if said["word"] == word and text in said["message"]]
+        return [
+            printed
+            for printed in list(self.received)
+            if printed["word"] == word and text in printed["message"]
+        ]
 
     def wait(
         self, text: str, word: str = "firing", count: int = 1, timeout_s: float = 60.0
@@ -76,5 +80,5 @@ class AlertReceiver:
 
     def duplicates(self) -> list[tuple[Any, str]]:
         """Returns (id, word) of every notification that came more than once."""
-        words = Counter((said["id"], said["word"]) for said in self.received if said["id"])
+        words = Counter((printed["id"], printed["word"]) for printed in self.received if printed["id"])
         return [key for key, count in words.items() if count > 1]

@@ -91,9 +91,9 @@ def test_two_joins_with_one_token_admit_only_one(fleet: Fleet, tmp_path: Path) -
         )
         for home in homes
     ]  # fmt: skip
-    told = [process.communicate(token + "\n", timeout=60)[1] for process in racing]
-    assert sorted(process.returncode for process in racing) == [0, 1], told
-    assert "invitation_used" in told[0] + told[1]
+    reported = [process.communicate(token + "\n", timeout=60)[1] for process in racing]
+    assert sorted(process.returncode for process in racing) == [0, 1], reported
+    assert "invitation_used" in reported[0] + reported[1]
     assert sorted(Home.open(home).meshes() for home in homes) == [[], ["alpha"]]
 
 
@@ -245,9 +245,9 @@ def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) 
             for f, one in ((fleet, a), (fleet, b), (second, c))
         ]
         try:
-            told = fleet.qd("rotate-key", "--mesh", "alpha", "--via", "a", "--retire", "60s")
-            assert told.returncode == 0 and "generation 2; 3 nodes use it" in told.stdout, told
-            assert "away: d; they can come back within 60 s" in told.stderr
+            reported = fleet.qd("rotate-key", "--mesh", "alpha", "--via", "a", "--retire", "60s")
+            assert reported.returncode == 0 and "generation 2; 3 nodes use it" in reported.stdout, reported
+            assert "away: d; they can come back within 60 s" in reported.stderr
             for one in (a, b, c):
                 stages = [e["stage"] for e in one.of("keys.rotated")]
                 assert stages == ["spreading", "switched"], one.name

@@ -73,8 +73,8 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
             lambda: sum(has_pids(agent, pids) for agent in others) >= 2, "two others know what runs there"
         )
         victim.signal(signal.SIGKILL)
-        said = receiver.wait(f"{victim.name} is dead")
-        assert victim.name in said["title"] and "its daemons: d0, d1, d2, d3" in said["message"]
+        printed = receiver.wait(f"{victim.name} is dead")
+        assert victim.name in printed["title"] and "its daemons: d0, d1, d2, d3" in printed["message"]
         (row,) = [row for row in alerts(fleet) if (row["node"], row["name"]) == (victim.name, "host down")]
         assert (row["state"], row["by"], row["name"]) == ("firing", first.name, "host down")
 
@@ -101,5 +101,5 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
             (row,) = [row for row in alerts(fleet) if row["id"] == lasting]
             assert (row["state"], row["note"]) == (state, "new disk") and row["operator"]
         assert [len(receiver.of(f"{agent.name} is dead")) for agent in (victim, first)] == [1, 1]
-        assert len([said for said in receiver.received if said["word"] == "firing"]) == 2
+        assert len([printed for printed in receiver.received if printed["word"] == "firing"]) == 2
         assert receiver.duplicates() == []

@@ -40,17 +40,17 @@ def test_every_death_is_notified_once_despite_kills_and_restarts(fleet: Fleet, r
     with AlertReceiver() as receiver:
         agents = fleet.boot("a", "b", "c", "d", "e")
         apply_alert(fleet, receiver.url)
-        told: Counter[str] = Counter()
+        reported: Counter[str] = Counter()
         for death in range(DEATHS):
             first = notifying_node(fleet, receiver)
             victim = first if death % 2 else rng.choice([agent for agent in agents if agent is not first])
             at = victim.signal(signal.SIGKILL)
             victim.wait_exit()
-            told[victim.name] += 1
-            said = receiver.wait(f"{victim.name} is dead", count=told[victim.name], timeout_s=60.0)
-            took.append(said["at"] - at)
+            reported[victim.name] += 1
+            printed = receiver.wait(f"{victim.name} is dead", count=reported[victim.name], timeout_s=60.0)
+            took.append(printed["at"] - at)
             victim.start()
-            receiver.wait(f"{victim.name} is back", "over", told[victim.name], 60.0)
+            receiver.wait(f"{victim.name} is back", "over", reported[victim.name], 60.0)
             wait_until_all_alive(fleet, agents)
             if death == DEATHS // 2:
                 for agent in agents:
@@ -58,8 +58,8 @@ def test_every_death_is_notified_once_despite_kills_and_restarts(fleet: Fleet, r
                 for agent in agents:
                     agent.start()
                 wait_until_all_alive(fleet, agents)
-        firing = Counter(said["title"] for said in receiver.received if said["word"] == "firing")
-        assert firing == {f"host down: {name}": count for name, count in told.items()}
+        firing = Counter(printed["title"] for printed in receiver.received if printed["word"] == "firing")
+        assert firing == {f"host down: {name}": count for name, count in reported.items()}
         assert receiver.duplicates() == []
         print(f"death to delivery: median {statistics.median(took):.2f} s, worst {max(took):.2f} s")
 
@@ -94,7 +94,7 @@ def test_part_without_half_of_the_mesh_notifies_of_itself_once(tmp_path: Path) -
         hosts = [net.host() for _ in range(4)]
         agents = [host.agent(f"n{host.number}", join=hosts[0]).start() for host in hosts]
 
-        def said(subject: str, state: str = "firing") -> list[dict[str, Any]]:
+        def printed(subject: str, state: str = "firing") -> list[dict[str, Any]]:
             lines = [json.loads(line) for line in heard.read_text().splitlines()] if heard.exists() else []
             return [line for line in lines if (line["subject"], line["state"]) == (subject, state)]
 
@@ -106,13 +106,13 @@ def test_part_without_half_of_the_mesh_notifies_of_itself_once(tmp_path: Path) -
         done = hosts[0].qd("apply", str(spec), "--json")
         assert done.returncode == 0, done.stderr
         agents[3].signal(signal.SIGKILL)
-        wait_for(lambda: said("n4"), "a death before the split", 60.0)
+        wait_for(lambda: printed("n4"), "a death before the split", 60.0)
         hosts[2].cut()
-        wait_for(lambda: len(said("n3")) == 2, "both parts tell of the one that is cut off", 90.0)
-        texts = sorted(line["text"].partition(":")[0].partition(",")[0] for line in said("n3"))
+        wait_for(lambda: len(printed("n3")) == 2, "both parts tell of the one that is cut off", 90.0)
+        texts = sorted(line["text"].partition(":")[0].partition(",")[0] for line in printed("n3"))
         assert texts == ["n3 is dead", "n3 sees only 1 of 4 nodes"]
         hosts[2].mend()
-        ids = {line["id"] for line in said("n3")}
+        ids = {line["id"] for line in printed("n3")}
 
         def ended() -> set[str]:
             return {
@@ -123,9 +123,11 @@ def test_part_without_half_of_the_mesh_notifies_of_itself_once(tmp_path: Path) -
 
         wait_for(lambda: ids <= ended(), "both alerts about n3 are over", 90.0)
         wait_for(
-            lambda: any("n3 is back" in line["text"] for line in said("n3", "over")), "its return is sent"
+            lambda: any("n3 is back" in line["text"] for line in printed("n3", "over")), "its return is sent"
         )
-        assert len(said("n4")) == 1 and not said("n4", "over") and not said("n1") and not said("n2")
+        assert (
+            len(printed("n4")) == 1 and not printed("n4", "over") and not printed("n1") and not printed("n2")
+        )
 
 
 def test_expired_mesh_is_notified_by_another_mesh(fleet: Fleet) -> None:
@@ -139,8 +141,8 @@ def test_expired_mesh_is_notified_by_another_mesh(fleet: Fleet) -> None:
         wait_for(lambda: {"beta", "gamma"} <= fleet.meshes(fleet.agents["a"]).keys(), "a sees both")
         closed.stop()
         b.signal(signal.SIGKILL)
-        said = receiver.wait("mesh beta")
-        assert said["title"] == "mesh dark: beta"
+        printed = receiver.wait("mesh beta")
+        assert printed["title"] == "mesh dark: beta"
         (row,) = alerts(fleet, "--mesh", "alpha")
         assert (row["node"], row["subject"], row["state"]) == (None, "beta", "firing")
         b.start()
@@ -157,8 +159,8 @@ def test_alert_of_a_crashing_daemon_names_its_node_and_ends_when_the_spec_drops_
         alert = f'[[alert]]\nname = "crash"\nwhen = "daemons state:backing_off,crash_looping"\nto = ["{receiver.url}"]\n'
         spec.write_text(f'{alert}[[daemon]]\nname = "web"\ncommand = ["false"]\non = "node=b"\n')
         assert fleet.qd("apply", str(spec), "--json").returncode == 0
-        said = receiver.wait("web on b")
-        assert said["title"] == "crash: web"
+        printed = receiver.wait("web on b")
+        assert printed["title"] == "crash: web"
         assert {row["node"] for row in alerts(fleet) if row["state"] == "firing"} <= {"b"}
         spec.write_text(f"daemon = []\n{alert}")
         assert fleet.qd("apply", str(spec), "--json").returncode == 0
@@ -180,7 +182,7 @@ def test_drain_and_update_silence_their_own_alerts(fleet: Fleet) -> None:
         assert fleet.qd("update", other.name, "--json", "--wait", "alive").returncode == 0
         assert fleet.qd("resume", one.name, "--json").returncode == 0
         wait_for(lambda: {row["state"] for row in alerts(fleet)} == {"over"}, "all well")
-        assert [said for said in receiver.received if said["word"] != "info"] == []
+        assert [printed for printed in receiver.received if printed["word"] != "info"] == []
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
@@ -190,7 +192,7 @@ def test_sent_notification_is_not_repeated_after_all_nodes_restart(fleet: Fleet,
         apply_alert(fleet, receiver.url)
         notifying_node(fleet, receiver)
         gone.signal(signal.SIGKILL)
-        told = receiver.wait("d is dead")
+        reported = receiver.wait("d is dead")
         wait_for(lambda: any(row["told_at_ms"] for row in alerts(fleet)), "that it was told is on the chain")
         for agent in others:
             agent.signal(how)
@@ -201,9 +203,9 @@ def test_sent_notification_is_not_repeated_after_all_nodes_restart(fleet: Fleet,
             agent.start()
         fleet.converged(others)
         notifying_node(fleet, receiver)
-        assert [said for said in receiver.received[before:] if said["word"] != "info"] == []
+        assert [printed for printed in receiver.received[before:] if printed["word"] != "info"] == []
         others[0].signal(signal.SIGKILL)
         receiver.wait("a is dead")
         gone.start()
-        assert receiver.wait("d is back", "over")["id"] == told["id"]
+        assert receiver.wait("d is back", "over")["id"] == reported["id"]
         assert receiver.duplicates() == [] and len(receiver.of("d is dead")) == 1

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fleet
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "said"),
+    ("words", "status", "printed"),
     [
         (["frobnicate"], 2, "`qd "),
         (["evnts"], 2, "`qd events`"),
@@ -60,7 +60,7 @@ pytestmark = pytest.mark.fleet
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
 def test_error_is_one_line_with_its_status_and_nothing_on_stdout(
-    fleet: Fleet, words: list[str], status: int, said: str
+    fleet: Fleet, words: list[str], status: int, printed: str
 ) -> None:
     flags = {} if words[0] in ("frobnicate", "evnts", "fleet", "state:dead", "demo") else {"home": fleet.home}
     if flags:
@@ -74,7 +74,7 @@ def test_error_is_one_line_with_its_status_and_nothing_on_stdout(
             stdin=subprocess.DEVNULL,
             env={**fleet.env, "QD_HOME": str(fleet.home)},
         )
-    assert said in assert_one_line_error(done, status)
+    assert printed in assert_one_line_error(done, status)
 
 
 def test_home_in_which_nothing_runs_is_status_three(fleet: Fleet, tmp_path: Path) -> None:

@@ -80,16 +80,16 @@ def test_node_page_meshes_events_and_view_hold_the_promised_keys(fleet: Fleet) -
 
 def test_json_log_lines_are_the_objects_of_events(fleet: Fleet) -> None:
     agent = fleet.agents["dee"]
-    told = fleet.qd_json("events", "--via", "dee")
+    reported = fleet.qd_json("events", "--via", "dee")
     logged = wait_for(
         lambda: (
-            len(agent.events) >= len(told)
+            len(agent.events) >= len(reported)
             and [{k: v for k, v in e.items() if k != "seen_at"} for e in agent.events]
         ),
         "as many lines as events",
     )
-    assert logged[: len(told)] == told
-    assert abs(told[0]["at_ms"] - time.time() * 1000) < 600_000
+    assert logged[: len(reported)] == reported
+    assert abs(reported[0]["at_ms"] - time.time() * 1000) < 600_000
     assert len(agent.lines) == len(agent.events), "nothing but event objects on stderr"
 
 

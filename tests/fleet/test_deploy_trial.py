@@ -60,31 +60,31 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
     home = Home.open(here.code / "home")
     create_mesh(home, "lab")
     place = UnitPaths(str(here.code), str(here.code / "home"), user=True)
-    told = {"mesh": "lab", "name": "one", "kind": "compute", "tags": {}}
-    told["unit"] = unit_text(["--mesh", "lab", "--name", "one"], place)
+    reported = {"mesh": "lab", "name": "one", "kind": "compute", "tags": {}}
+    reported["unit"] = unit_text(["--mesh", "lab", "--name", "one"], place)
 
     def pid() -> int:
         return int(json.loads(home.run_file("lab", "one").read_text())["pid"])
 
     try:
-        first = here.order("run", version=install_version(here, "1-a", ""), **told)
+        first = here.order("run", version=install_version(here, "1-a", ""), **reported)
         assert first["done"]["state"] == "alive", first
         seen = LocalHost(tmp_path / "another").order("stand")["done"]
         assert not seen["there"] and ("lab", "one") in [(a["mesh"], a["node"]) for a in seen["others"]]
         began = pid()
         refused = here.order(
-            "run", version=install_version(here, "2-b", "raise RuntimeError('not today')"), **told
+            "run", version=install_version(here, "2-b", "raise RuntimeError('not today')"), **reported
         )
         assert "not today" in refused["failed"] and "went back to 1-a" in refused["failed"]
         assert (here.code / "current").readlink().name == "1-a" and pid() == began
-        second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **told)
+        second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **reported)
         assert second["done"]["build"] != first["done"]["build"] and pid() == began
         assert sorted(path.name for path in (here.code / "versions").iterdir()) == ["1-a", "3-c"]
         assert here.order("self_test") == {"done": None}
         assert last_self_test(here)["ok"] is True
 
         no_commands = "import agent.exec.command_monitor as monitor; monitor.__file__ = '/nowhere.py'"
-        refused = here.order("run", version=install_version(here, "4-d", no_commands), **told)
+        refused = here.order("run", version=install_version(here, "4-d", no_commands), **reported)
         assert "self-test failed" in refused["failed"] and "/nowhere.py" in refused["failed"]
         assert "went back to 3-c" in refused["failed"]
         assert here.order("stand")["done"]["row"]["build"] == second["done"]["build"]

@@ -101,7 +101,7 @@ def test_controls_reach_sdk_programs_and_hook_commands(fleet: Fleet, tmp_path: P
         for (_, name), r in wait_for_states(fleet, "one", one_sdk="running", one_hooked="running").items()
     }
 
-    def told() -> list[str]:
+    def reported() -> list[str]:
         done = fleet.qd("logs", "one/sdk", "--json")
         assert done.returncode == 0, done.stderr
         return [json.loads(line)["line"] for line in done.stdout.splitlines()]
@@ -119,12 +119,12 @@ def test_controls_reach_sdk_programs_and_hook_commands(fleet: Fleet, tmp_path: P
         wait_for(look, f"{begins} in {lines()}", step_s=0.2)
 
     send_op(fleet, one, "drain", deadline_ms=60_000)
-    each(told, "DrainStart(grace_period_ms=", "Shutdown(grace_period_ms=")
+    each(reported, "DrainStart(grace_period_ms=", "Shutdown(grace_period_ms=")
     each(hooks, "start ")
     started, grace_ms, pid = hooks()[0].split()
     assert (started, pid) == ("start", str(pids["hooked"])) and grace_ms == "4000"
     send_op(fleet, one, "resume")
-    each(told, "DrainStart(", "Shutdown(", "DrainFinish()")
+    each(reported, "DrainStart(", "Shutdown(", "DrainFinish()")
     each(hooks, "start ", f"finish {pids['hooked']}")
     again = wait_for_states(fleet, "one", one_sdk="running", one_hooked="running")
     assert all(again["one", name]["pid"] != pid for name, pid in pids.items()), (
@@ -142,7 +142,9 @@ def test_controls_reach_sdk_programs_and_hook_commands(fleet: Fleet, tmp_path: P
     wait_for(lambda: f"on 1 {hooked}" in hooks(), f"backpressure on in {hooks()}", 40, 0.1)
     assert apply_spec_bytes(fleet, one, spec.encode())["result"] == "done"
     wait_for(lambda: f"off {hooked}" in hooks(), f"backpressure off in {hooks()}", 40, 0.1)
-    found = wait_for(lambda: (lines := told()) and "BackpressureOff()" in lines and lines, "the SDK hears it")
+    found = wait_for(
+        lambda: (lines := reported()) and "BackpressureOff()" in lines and lines, "the SDK hears it"
+    )
     assert found.index("BackpressureOn(level=1.0)") < found.index("BackpressureOff()")
     assert node_page(fleet, one)["stats"]["backpressure_edges"] >= 2
 

@@ -140,9 +140,11 @@ def test_hosts_of_other_meshes_of_a_home_are_asked_too(fleet: Fleet) -> None:
     for agent in (here, there):
         agent.wait("node.ready")
     wait_for(lambda: "b" in fleet.rows(here), "a sees b")
-    told = fleet.qd("services", "--via", "a", "--all")
-    assert "b refused: " in told.stderr  # `--via a` allows no other route
-    told = fleet.qd("services", "--all")
-    assert told.returncode == 0 and "no answer" not in told.stderr and "b refused" not in told.stderr
+    reported = fleet.qd("services", "--via", "a", "--all")
+    assert "b refused: " in reported.stderr  # `--via a` allows no other route
+    reported = fleet.qd("services", "--all")
+    assert (
+        reported.returncode == 0 and "no answer" not in reported.stderr and "b refused" not in reported.stderr
+    )
     rows = {row["node"] for row in fleet.qd_json("services", "--all")}
-    assert rows >= {"a", "b"} or "a, b: systemd doesn't answer" in told.stderr
+    assert rows >= {"a", "b"} or "a, b: systemd doesn't answer" in reported.stderr

@@ -47,8 +47,8 @@ def test_incident_file_has_what_happened_and_no_secret(fleet: Fleet, tmp_path: P
     opened = fleet.qd_json("incident", "open", file)
     assert opened.keys() == keys_of("incident open").keys()
     assert opened["nodes"] == ["a", "b"] and opened["verified"] is True
-    told = {(record["node"], record["kind"]) for record in opened["records"]}
-    assert told >= {("a", "event"), ("b", "log"), ("b", "command"), ("a", "load"), ("b", "load")}
+    reported = {(record["node"], record["kind"]) for record in opened["records"]}
+    assert reported >= {("a", "event"), ("b", "log"), ("b", "command"), ("a", "load"), ("b", "load")}
     assert {"shop: ERROR: db refuses •••", "busy: 2500"} <= {record["text"] for record in opened["records"]}
     times = [record["at_ms"] for record in opened["records"]]
     assert times == sorted(times)

@@ -25,10 +25,10 @@ def test_page_of_a_dead_node_shows_its_last_report(fleet: Fleet) -> None:
     b.start().wait("node.ready")
 
     def last_seen() -> Any:
-        told = fleet.qd(
+        reported = fleet.qd(
             "node", "a", "--via", "c", "--json"
         ).stdout  # empty until c lists it among the missing
-        seen = json.loads(told).get("last_seen") if told else None
+        seen = json.loads(reported).get("last_seen") if reported else None
         return seen if seen and seen["processes"] else None
 
     seen = wait_for(last_seen, "the last report of a")

@@ -122,8 +122,8 @@ def test_gateway_of_another_mesh_is_killed_by_message(world: Meshes) -> None:
 
 def agreed_publisher(candidates: list[Agent], mesh: str) -> str | None:
     """Returns the publisher of the mesh if all these views agree, otherwise None."""
-    said = {event["to"] for a in candidates for event in a.of("lease.changed", mesh=mesh)[-1:]}
-    return said.pop() if len(said) == 1 else None
+    printed = {event["to"] for a in candidates for event in a.of("lease.changed", mesh=mesh)[-1:]}
+    return printed.pop() if len(printed) == 1 else None
 
 
 @pytest.mark.parametrize("how", ["exit", "goodbye", "update", "stop"])

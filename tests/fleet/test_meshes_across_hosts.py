@@ -183,8 +183,10 @@ def test_node_of_another_mesh_without_a_route_is_reached_through_its_gateway(
         c = far.agent("c", *NO_TIMER, join=middle, mesh="beta").start()
         wait_for(lambda: mesh_is_live(one, a, "beta", 2), "a sees beta")
         assert not one.reaches(far.address, far.port)
-        told = [json.loads(line) for line in one.qd("logs", "c", "--via", "a", "--json").stdout.splitlines()]
-        assert ("node.ready", "c") in {(e["kind"], e["node"]) for e in told}
+        reported = [
+            json.loads(line) for line in one.qd("logs", "c", "--via", "a", "--json").stdout.splitlines()
+        ]
+        assert ("node.ready", "c") in {(e["kind"], e["node"]) for e in reported}
         argv = [*one.inside, str(BIN / "qd"), "logs", "--home", str(one.fleet.home), "c"]
         argv += ["--via", "a", "--follow", "--limit", "1"]
         with subprocess.Popen(

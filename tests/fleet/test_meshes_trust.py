@@ -73,8 +73,8 @@ def test_impostor_of_a_mesh_is_told_and_changes_nothing(ours: Fleet, theirs: Fle
     impostor = foreign_gateway(theirs, "fake", "beta", ours).start()
     assert impostor.wait("lease.changed", to="fake")["epoch"] > 4_000_000
 
-    told = ours.agents["gate"].wait("mesh.impostor", mesh="beta")
-    assert "another key" in told["reason"]
+    reported = ours.agents["gate"].wait("mesh.impostor", mesh="beta")
+    assert "another key" in reported["reason"]
     found = wait_for(
         lambda: (m := mesh_row(ours, "gate", "beta"))["impostors"] and m, "the impostor is shown"
     )

@@ -51,11 +51,11 @@ def test_problems_events_and_daemons_of_a_node_are_shown_before_and_after_its_de
         assert following.stdout is not None
         first: dict[str, Any] = json.loads(following.stdout.readline())
         assert fleet.qd_json("update", "one", "--via", "two")[0]["result"] == "accepted"
-        told = [first]
-        while told[-1]["kind"] != "node.ready" or told[-1]["at_ms"] <= first["at_ms"]:
-            told.append(json.loads(following.stdout.readline()))
+        reported = [first]
+        while reported[-1]["kind"] != "node.ready" or reported[-1]["at_ms"] <= first["at_ms"]:
+            reported.append(json.loads(following.stdout.readline()))
         following.send_signal(signal.SIGTERM)
-    assert len({json.dumps(event) for event in told}) == len(told)
+    assert len({json.dumps(event) for event in reported}) == len(reported)
 
     two.signal(signal.SIGKILL)
     wait_for(lambda: fleet.rows(one)["two"]["state"] == "dead", "two is dead")

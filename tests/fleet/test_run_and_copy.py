@@ -55,8 +55,8 @@ def test_program_runs_on_all_targets_and_is_audited_without_its_output(three: Fl
         ("b", "done", 1, "b said\n", "oh\n"),
         ("c", "done", 0, "c said\n", "oh\n"),
     ]
-    told = three.qd("run", "a", "--", "sh", "-c", 'echo "$QD_NODE_NAME $QD_NODE_ID"').stdout
-    assert f"a {three.rows('a')['a']['id']}" in told
+    reported = three.qd("run", "a", "--", "sh", "-c", 'echo "$QD_NODE_NAME $QD_NODE_ID"').stdout
+    assert f"a {three.rows('a')['a']['id']}" in reported
     done = three.qd("run", "a", "b", "tag.zone=b", "--", "sh", "-c", script)
     assert done.returncode == 1
     assert done.stdout.splitlines() == ["b:", "  b said", "! oh", "b: exit 1"]

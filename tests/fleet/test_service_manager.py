@@ -31,8 +31,8 @@ def receive_until(manager: socket.socket, until: str) -> list[str]:
 
 
 def test_agent_reports_ready_watchdog_and_stopping_to_systemd(tmp_path: Path, manager: socket.socket) -> None:
-    told = {"NOTIFY_SOCKET": manager.getsockname(), "WATCHDOG_USEC": "600000"}
-    with Fleet(tmp_path / "home", **told) as fleet:
+    reported = {"NOTIFY_SOCKET": manager.getsockname(), "WATCHDOG_USEC": "600000"}
+    with Fleet(tmp_path / "home", **reported) as fleet:
         fleet.init()
         agent = fleet.agent("one").start()
         assert receive_until(manager, "READY=1")[-1] == "READY=1"

@@ -70,9 +70,9 @@ def test_spawn_of_a_name_that_runs_and_of_an_unknown_mesh_is_usage(fleet: Fleet)
 def test_node_that_hangs_is_named_and_started_again(fleet: Fleet) -> None:
     first = fleet.qd_json("spawn", "--name", "x")
     os.kill(first["pid"], signal.SIGSTOP)
-    told = fleet.qd("nodes")
-    assert told.returncode == 3 and f"x: its process {first['pid']} hangs" in told.stderr
-    assert "qd spawn --mesh alpha --name x" in told.stderr
+    reported = fleet.qd("nodes")
+    assert reported.returncode == 3 and f"x: its process {first['pid']} hangs" in reported.stderr
+    assert "qd spawn --mesh alpha --name x" in reported.stderr
     home = Home.open(fleet.home)
     with pytest.raises(Hanging):  # `qd deploy` starts no second node beside it
         asyncio.run(MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha").client())

@@ -18,7 +18,7 @@ CANDIDATES = ("gateway", "console")
 
 
 @dataclass(frozen=True)
-class LeaseTold:
+class LeaseReport:
     """A change of the lease, as one node told it."""
 
     at: float
@@ -41,7 +41,7 @@ class Side:
     holder: int | None = None
     """Last holder when the candidates were set."""
     can_publish: bool = True
-    told: list[LeaseTold] = field(default_factory=list)
+    reported: list[LeaseReport] = field(default_factory=list)
     published: list[float] = field(default_factory=list)
     wake_at: float = inf
 
@@ -162,7 +162,7 @@ class LeaseNet(Net):
                             side.published.append(self.now)
                         lease.on_publish_result(side.can_publish, now)
                     case fx.LeaseChanged(holder, _, epoch, reason, mine):
-                        side.told.append(LeaseTold(self.now, holder, epoch, reason, mine))
+                        side.reported.append(LeaseReport(self.now, holder, epoch, reason, mine))
 
     def _push_pull_answered(self, node: SimNode, life: int, answer: bytes, other: int) -> None:
         super()._push_pull_answered(node, life, answer, other)

@@ -69,7 +69,7 @@ class Keys:
 
 
 @dataclass(frozen=True)
-class Told:
+class Report:
     """Something a node told its surroundings, with the values of the moment."""
 
     at: float
@@ -101,7 +101,7 @@ class SimNode:
     host_up: bool = True
     wake_at: float = inf
     wanted: tuple[int, ...] = ()
-    told: list[Told] = field(default_factory=list)
+    reported: list[Report] = field(default_factory=list)
     buffer: list[tuple[bytes, int, Addr]] = field(default_factory=list)
     left_at: float | None = None
     life: int = 0
@@ -257,7 +257,7 @@ class Net:
         """SIGKILL: the process is gone, its host answers for it."""
         node.up = False
         node.wake_at = inf
-        self._close_links(node, told=True)
+        self._close_links(node, reported=True)
 
     def crash_host(self, node: SimNode) -> None:
         """The host is gone: nothing answers, nothing is closed."""
@@ -442,11 +442,11 @@ class Net:
         self.call(node, "link_opened", other, target.addr)
         self.call(target, "link_opened", node.id, (node.addr[0], 50_000 + node.index))
 
-    def _close_links(self, node: SimNode, *, told: bool) -> None:
+    def _close_links(self, node: SimNode, *, reported: bool) -> None:
         for a, b in list(self.links):
             if node.id in (a, b):
                 self.links.discard((a, b))
-                if told:
+                if reported:
                     other = self.by_id[b if a == node.id else a]
                     if self.reachable(node, other):
                         self.at(self.now + self._hop() + 0.003, self._closed, other, node)
@@ -525,10 +525,10 @@ class Net:
         node.left_at = self.now
         node.up = False
         node.wake_at = inf
-        self._close_links(node, told=True)
+        self._close_links(node, reported=True)
 
     def _joined(self, node: SimNode, effect: Joined) -> None:
-        node.told.append(Told(self.now, "joined", effect.member.id, new=effect.member.state))
+        node.reported.append(Report(self.now, "joined", effect.member.id, new=effect.member.state))
 
     def _changed(self, node: SimNode, effect: Changed) -> None:
         subject = self.by_id.get(effect.member.id)
@@ -536,17 +536,19 @@ class Net:
             subject is not None and subject.up and subject.swim.local.record.incarnation == effect.incarnation
         )
         what = "changed" if effect.old is not effect.new else "renewed"
-        node.told.append(
-            Told(
+        node.reported.append(
+            Report(
                 self.now, what, effect.member.id, effect.old, effect.new, effect.evidence, effect.by, ran=ran
             )
         )
 
     def _evicted(self, node: SimNode, effect: Evicted) -> None:
-        node.told.append(Told(self.now, "evicted", effect.id, evidence=effect.evidence, by=tuple(effect.by)))
+        node.reported.append(
+            Report(self.now, "evicted", effect.id, evidence=effect.evidence, by=tuple(effect.by))
+        )
 
     def _synced(self, node: SimNode, effect: Synced) -> None:
-        node.told.append(Told(self.now, "synced", node.id))
+        node.reported.append(Report(self.now, "synced", node.id))
 
     def _counted(self, node: SimNode, effect: Counted) -> None:
         pass
@@ -597,6 +599,11 @@ class Net:
                 return False
         return True
 
-    def deaths(self) -> list[tuple[int, Told]]:
+    def deaths(self) -> list[tuple[int, Report]]:
         """Every verdict of Dead, with who passed it."""
-        return [(node.index, told) for node in self.nodes for told in node.told if told.new is State.DEAD]
+        return [
+            (node.index, reported)
+            for node in self.nodes
+            for reported in node.reported
+            if reported.new is State.DEAD
+        ]

@@ -78,5 +78,7 @@ def test_goodbye_under_loss_is_known_to_all_in_a_second() -> None:
     gone = net.nodes[4]
     net.leave(gone)
     assert net.run_until(lambda: net.all_hold(gone, None), 1.0)
-    evicted = [t for node in net.running() for t in node.told if t.what == "evicted" and t.node == gone.id]
+    evicted = [
+        t for node in net.running() for t in node.reported if t.what == "evicted" and t.node == gone.id
+    ]
     assert evicted and all(t.evidence is Evidence.LEFT for t in evicted)

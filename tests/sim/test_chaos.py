@@ -70,9 +70,9 @@ def test_views_are_right_after_chaos_and_no_running_node_was_exited(seed: int) -
     assert whole, (
         f"seed {seed}: {[(n.index, {net.by_id[i].index: s.name for i, s in n.view.items()}) for n in net.running()]}"
     )
-    for observer, told in net.deaths():
-        if told.evidence is Evidence.EXITED:
-            assert not told.ran, f"seed {seed}, observer {observer}: {told}"
+    for observer, reported in net.deaths():
+        if reported.evidence is Evidence.EXITED:
+            assert not reported.ran, f"seed {seed}, observer {observer}: {reported}"
     for node in net.nodes:
         for code in (
             "malformed",

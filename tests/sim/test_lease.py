@@ -39,7 +39,9 @@ def taken_over(net: LeaseNet, old: SimNode, within_s: float) -> float:
 
 
 def changes_since(net: LeaseNet, when: float) -> list[str]:
-    return [told.reason for side in net.sides.values() for told in side.told if told.at > when]
+    return [
+        reported.reason for side in net.sides.values() for reported in side.reported if reported.at > when
+    ]
 
 
 def test_a_lone_console_claims_after_listening_for_four_seconds() -> None:
@@ -148,7 +150,7 @@ def test_a_paused_holder_is_replaced_in_time_and_wakes_to_follow(seed: int, paus
     assert net.run_until(net.one_holder, 8), net.report()
     if holder:
         assert net.holders() == holder, net.report()
-        assert not [t for t in net.side(old).told if t.at > began and t.mine]
+        assert not [t for t in net.side(old).reported if t.at > began and t.mine]
     since = net.now
     net.run(60)
     assert net.one_holder() and changes_since(net, since) == [], net.report()
@@ -192,7 +194,7 @@ def test_a_holder_cut_off_from_one_candidate_only_keeps_the_lease() -> None:
     net.run(300)
     assert net.one_holder() and the_holder(net) is holder, net.report()
     assert changes_since(net, since) == [], "and it is not challenged again and again"
-    assert not any(told.mine for told in net.side(net.nodes[2]).told)
+    assert not any(reported.mine for reported in net.side(net.nodes[2]).reported)
 
 
 def test_a_holder_that_hears_but_is_not_heard_is_replaced_and_one_of_the_two_yields_when_it_is_heard() -> (
@@ -345,7 +347,7 @@ def test_a_gateway_that_is_back_soon_finds_nobody_in_its_place() -> None:
     net.start(gateway, (1,), kind="gateway")
     net.run(20)
     assert the_holder(net) is gateway
-    assert not any(told.mine for node in net.nodes[1:] for told in net.side(node).told)
+    assert not any(reported.mine for node in net.nodes[1:] for reported in net.side(node).reported)
 
 
 def test_a_large_mesh_without_gateways_tells_a_few_of_each_renewal() -> None:
@@ -365,7 +367,7 @@ def test_nodes_of_older_version_get_no_stand_in_claims(old_kind: str) -> None:
         net.start(node, (0,) if i else (), kind=old_kind if i == 0 else "compute")
     net.run(60)
     for node in net.nodes[:2]:
-        holders = [told.holder for told in net.side(node).told]
+        holders = [reported.holder for reported in net.side(node).reported]
         assert holders == ([net.nodes[0].id] if old_kind == "gateway" else [])
     new = {net.lease(node).holder for node in net.nodes[2:]}
     assert len(new) == 1 and None not in new

@@ -38,7 +38,7 @@ def _accuse(
 
 
 def _live(net: Net, target: SimNode) -> None:
-    dead = [told for _, told in net.deaths() if told.node == target.id]
+    dead = [reported for _, reported in net.deaths() if reported.node == target.id]
     assert not dead, f"seed {net.seed}: {dead[:3]}"
 
 
@@ -147,14 +147,14 @@ def test_replayed_packets_of_dead_node_do_not_revive_it() -> None:
     gone = {net.nodes[2].id, net.nodes[3].id}
     liar = net.nodes[1]
     for node in net.nodes:
-        node.told.clear()
+        node.reported.clear()
     for source, addr, body in heard:
         if source.id in gone or b"n2" in body or b"n3" in body:
             net.carry(liar, addr, body, source.id)
             net.run(0.002)
     net.run(100)
     for node in net.running():
-        assert not [t for t in node.told if t.node in gone and t.what != "evicted"]
+        assert not [t for t in node.reported if t.node in gone and t.what != "evicted"]
 
 
 def test_a_goodbye_for_another_is_refused() -> None:

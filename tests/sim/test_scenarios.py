@@ -94,10 +94,10 @@ def test_a_killed_process_is_dead_as_exited_within_half_a_second(n: int, seed: i
     victim, killed_at = net.nodes[n - 1], net.now
     net.kill(victim)
     assert net.run_until(lambda: net.all_hold(victim, State.DEAD, Evidence.EXITED), 1.0), f"seed {seed}"
-    times = [told.at - killed_at for _, told in net.deaths()]
+    times = [reported.at - killed_at for _, reported in net.deaths()]
     assert median(times) <= 0.05 and max(times) <= 0.5, f"seed {seed}: {sorted(times)}"
-    for _, told in net.deaths():
-        assert len(told.by) >= min(2, n - 1) and victim.id not in told.by
+    for _, reported in net.deaths():
+        assert len(reported.by) >= min(2, n - 1) and victim.id not in reported.by
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -133,7 +133,7 @@ def test_a_crashed_host_is_dead_as_silent_within_the_bound_of_the_formula(n: int
     first_asked = 6 * LAN.probe_interval_s
     bound = first_asked + suspicion_timeout_s(n, 0, LAN) + 2 * LAN.probe_interval_s
     assert net.run_until(lambda: net.all_hold(victim, State.DEAD, Evidence.SILENT), bound), f"seed {seed}"
-    earliest = min(told.at for _, told in net.deaths()) - crashed_at
+    earliest = min(reported.at for _, reported in net.deaths()) - crashed_at
     assert earliest >= suspicion_min_s(n, LAN)
 
 
@@ -141,7 +141,7 @@ def test_confirmations_bring_a_silent_death_down_to_the_least_timeout() -> None:
     net = play(2, [Grow(25), Converged(3), Run(20), CrashHost(4)])
     crashed_at = net.now
     assert net.run_until(lambda: net.all_hold(net.nodes[4], State.DEAD), 60)
-    times = sorted(told.at - crashed_at for _, told in net.deaths())
+    times = sorted(reported.at - crashed_at for _, reported in net.deaths())
     assert times[-1] <= suspicion_min_s(25, LAN) + 4 * LAN.probe_interval_s
 
 
@@ -163,7 +163,7 @@ def test_a_stopped_process_is_silent_never_exited_and_comes_back() -> None:
             Resume(3), Converged(1.0),
         ],
     )  # fmt: skip
-    assert {told.evidence for _, told in net.deaths()} == {Evidence.SILENT}
+    assert {reported.evidence for _, reported in net.deaths()} == {Evidence.SILENT}
 
 
 def test_round_trip_of_who_was_dead_is_unknown_until_it_answers_again() -> None:
@@ -182,14 +182,14 @@ def test_round_trip_of_who_was_dead_is_unknown_until_it_answers_again() -> None:
 def test_a_paused_node_accuses_nobody_when_it_wakes(pause_s: float, seed: int) -> None:
     net = play(seed, [Grow(8), Converged(3), Run(20), Pause(3), Run(pause_s)])
     sleeper = net.nodes[3]
-    told = len(sleeper.told)
+    reported = len(sleeper.reported)
     net.resume(sleeper)
     net.run(0.9)
     suspects = [member for member in sleeper.swim.members.values() if member.suspect_since is not None]
     assert not suspects, f"seed {seed}"
     assert net.run_until(net.all_see_all, 3.0), f"seed {seed}"
     net.run(20)
-    assert not [t for t in sleeper.told[told:] if t.new is State.DEAD], f"seed {seed}"
+    assert not [t for t in sleeper.reported[reported:] if t.new is State.DEAD], f"seed {seed}"
 
 
 def test_everybody_paused_at_once_wakes_to_a_whole_pool() -> None:
@@ -207,8 +207,12 @@ def test_a_goodbye_reaches_all(loss: float, seed: int) -> None:
     assert net.run_until(lambda: net.all_hold(leaver, None), 1.0), f"seed {seed}"
     assert net.now - began <= (0.05 if not loss else 0.5)
     for node in net.running():
-        ends = [told for told in node.told if told.node == leaver.id and told.what == "evicted"]
-        assert [told.evidence for told in ends] == [Evidence.LEFT]
+        ends = [
+            reported
+            for reported in node.reported
+            if reported.node == leaver.id and reported.what == "evicted"
+        ]
+        assert [reported.evidence for reported in ends] == [Evidence.LEFT]
     assert not net.deaths()
     assert leaver.left_at is not None or net.run_until(lambda: leaver.left_at is not None, 0.31)
 
@@ -238,7 +242,7 @@ def test_a_dead_node_is_shown_for_a_minute_then_evicted() -> None:
     )
     assert net.run_until(lambda: net.all_hold(net.nodes[4], None), 2.0)
     for node in net.running():
-        last = [told for told in node.told if told.node == net.nodes[4].id][-1]
+        last = [reported for reported in node.reported if reported.node == net.nodes[4].id][-1]
         assert (last.what, last.evidence) == ("evicted", Evidence.EXITED)
 
 
@@ -254,10 +258,14 @@ def test_late_and_duplicate_packets_revive_no_dead_node(seed: int) -> None:
     assert net.run_until(lambda: net.all_hold(left, None), 2), f"seed {seed}"
     assert net.run_until(lambda: net.all_hold(killed, State.DEAD) or net.all_hold(killed, None), 20)
     for node in net.running():
-        node.told.clear()
+        node.reported.clear()
     net.run(150)
     for node in net.running():
-        back = [told for told in node.told if told.node in (left.id, killed.id) and told.what != "evicted"]
+        back = [
+            reported
+            for reported in node.reported
+            if reported.node in (left.id, killed.id) and reported.what != "evicted"
+        ]
         assert not back, f"seed {seed}: {back}"
 
 

@@ -26,7 +26,7 @@ def freeze(net: Net, victim: SimNode) -> tuple[float, list[float]]:
     net.tap = lambda node, addr, body: pings.append(net.now) if addr == victim.addr else None
     net.pause(victim)
     assert net.run_until(lambda: net.all_hold(victim, State.DEAD, Evidence.SILENT), 60), f"seed {net.seed}"
-    return pings[0], [told.at for _, told in net.deaths() if told.at > stopped_at]
+    return pings[0], [reported.at for _, reported in net.deaths() if reported.at > stopped_at]
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -24,10 +24,10 @@ def test_starved_pool_accuses_no_member_and_sends_less_than_healthy_one() -> Non
     net = starved()
     before = sum(net.packets.values())
     net.run(120)
-    said = (sum(net.packets.values()) - before) / 120 / len(net.nodes)
+    printed = (sum(net.packets.values()) - before) / 120 / len(net.nodes)
     assert not net.deaths() and net.all_see_all()
     assert not any(node.swim.counters["refuted"] for node in net.nodes)
-    assert said < 1.0, "a ping and an answer a second, when it is well"
+    assert printed < 1.0, "a ping and an answer a second, when it is well"
 
 
 def test_round_trips_of_a_starved_host_are_no_figures_of_its_members() -> None:

@@ -16,7 +16,7 @@ ROW = {"id": "k3f9a2", "state": "firing"}
 
 
 @pytest.mark.parametrize(
-    ("row", "acked", "silence", "told"),
+    ("row", "acked", "silence", "reported"),
     [
         (ROW, False, None, ("firing", None, None, None)),
         (ROW, True, None, ("acked", "ops1", "mine", None)),
@@ -30,12 +30,12 @@ ROW = {"id": "k3f9a2", "state": "firing"}
     ],
 )
 def test_row_names_who_muted_the_alert(
-    row: dict[str, Any], acked: bool, silence: str | None, told: tuple[str | None, ...]
+    row: dict[str, Any], acked: bool, silence: str | None, reported: tuple[str | None, ...]
 ) -> None:
     state = AdminState(
         acks={"k3f9a2": Acked("ops1", 1_000, "mine")} if acked else {},
         silences={silence: Silence(silence, 9_000, "ops2", 2_000, "new disk")} if silence else {},
     )
     found = with_operator(row, state, silences_by_alert(state.silences.values(), 3_000), 3_000)
-    assert tuple(found[key] for key in ("state", "operator", "note", "silence")) == told
+    assert tuple(found[key] for key in ("state", "operator", "note", "silence")) == reported
     assert found["operator_ms"] == ({"ops1": 2_000, "ops2": 1_000}.get(found["operator"]))

@@ -22,7 +22,7 @@ DOWN = Alert(
 )
 
 
-def told(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "firing") -> dict[str, str]:
+def reported(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "firing") -> dict[str, str]:
     """Who was not told, and why."""
     spec = AlertSpec(name="host down", when="fleet", to=list(to), run=list(run))
     return asyncio.run(dispatch(Receivers(tmp_path), spec, make_notification(DOWN, word, "alpha")))[1]
@@ -32,8 +32,8 @@ def test_json_receiver_gets_the_same_request_as_from_apprise(tmp_path: Path) -> 
     if not has_apprise():
         pytest.skip("needs Apprise")
     with AlertReceiver() as receiver:
-        assert told(tmp_path, receiver.url, f"{receiver.url}?method=POST") == {}
-        ours, theirs = ({k: v for k, v in said.items() if k != "at"} for said in receiver.received)
+        assert reported(tmp_path, receiver.url, f"{receiver.url}?method=POST") == {}
+        ours, theirs = ({k: v for k, v in printed.items() if k != "at"} for printed in receiver.received)
         assert ours == theirs
         assert ours["title"] == "host down: web-1" and "web-1 is dead" in ours["message"]
     assert "apprise" not in sys.modules
@@ -45,10 +45,10 @@ def test_contact_with_a_failing_url_notifies_the_others_and_names_it(tmp_path: P
         (tmp_path / "contacts").mkdir()
         closed = f"json://127.0.0.1:{nobody.getsockname()[1]}/secret"
         (tmp_path / "contacts" / "oncall").write_text(f"{closed}\n{receiver.url}\n")
-        failed = told(tmp_path, "oncall", word="over")
+        failed = reported(tmp_path, "oncall", word="over")
         assert failed.keys() == {"oncall 1"} and "refused" in failed["oncall 1"].lower()
         assert "secret" not in str(failed)
-        assert [said["word"] for said in receiver.received] == ["over"]
+        assert [printed["word"] for printed in receiver.received] == ["over"]
 
 
 @pytest.mark.parametrize("url", ["json://127.0.0.1:99999/secret", "json://[::1/secret"])
@@ -56,7 +56,7 @@ def test_invalid_url_does_not_stop_other_notifications(tmp_path: Path, url: str)
     with AlertReceiver() as receiver:
         (tmp_path / "contacts").mkdir()
         (tmp_path / "contacts" / "oncall").write_text(f"{receiver.url}\n{url}\n")
-        assert "json://HOST:PORT/PATH" in told(tmp_path, "oncall")["oncall 2"]
+        assert "json://HOST:PORT/PATH" in reported(tmp_path, "oncall")["oncall 2"]
         assert len(receiver.received) == 1
 
 
@@ -78,7 +78,7 @@ def test_contact_file_in_any_encoding_is_read(tmp_path: Path, encoding: str) -> 
 
 def test_program_gets_the_alert_as_json_and_its_last_line_is_reported(tmp_path: Path) -> None:
     heard = tmp_path / "heard"
-    assert told(tmp_path, run=("/bin/sh", "-c", f"cat > {heard}")) == {}
+    assert reported(tmp_path, run=("/bin/sh", "-c", f"cat > {heard}")) == {}
     line = heard.read_text()
     assert line.count("\n") == 1
     found = json.loads(line)
@@ -93,13 +93,13 @@ def test_program_gets_the_alert_as_json_and_its_last_line_is_reported(tmp_path: 
         "state": "firing",
         "daemons": None,
     }
-    failed = told(tmp_path, run=("sh", "-c", "echo no modem >&2; exit 3"))
+    failed = reported(tmp_path, run=("sh", "-c", "echo no modem >&2; exit 3"))
     assert failed == {"run": "sh exited with 3: no modem"}
-    assert "not in PATH" in told(tmp_path, run=("no-such-program",))["run"]
+    assert "not in PATH" in reported(tmp_path, run=("no-such-program",))["run"]
 
 
 def test_missing_contact_is_named(tmp_path: Path) -> None:
     with AlertReceiver() as receiver:
-        failed = told(tmp_path, "oncall", receiver.url)
+        failed = reported(tmp_path, "oncall", receiver.url)
         assert failed == {"oncall": "contact oncall: no such file or directory"}
         assert len(receiver.received) == 1

@@ -49,7 +49,7 @@ class Play:
     def turn(self, after_s: float = 0.0, *, fails: bool = False) -> list[str]:
         """Time passes, and what is due is done; the words that were told."""
         self.now_s += after_s
-        said: list[str] = []
+        printed: list[str] = []
         for alert in self.due.due_changes(self.now, lambda name: True, lambda key, match: self.hushed):
             self.known_alerts.put(alert)
         while True:
@@ -59,9 +59,9 @@ class Play:
             for alert in changed:
                 self.known_alerts.put(alert)
             if fails or not words:
-                return said
+                return printed
             for alert, word in words:
-                said.append(word)
+                printed.append(word)
                 self.words.append((alert.id, word))
                 now_ms = self.now.ms
                 self.known_alerts.put(

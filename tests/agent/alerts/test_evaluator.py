@@ -510,8 +510,8 @@ async def test_muted_trouble_of_a_host_does_not_mute_its_death(
         mute(mesh, alert, how)
         assert await mesh.messages(0) == []
         mesh.change("dead", 2)
-        said = [text for _, state, text in await mesh.messages(1) if state == "firing"]
-        assert said == ["n2 is dead: no answer"]
+        printed = [text for _, state, text in await mesh.messages(1) if state == "firing"]
+        assert printed == ["n2 is dead: no answer"]
         (new,) = mesh.known_alerts.all_firing()
         assert new.id != alert.id and not new.quiet
         mute(mesh, new, "silence")

@@ -49,7 +49,7 @@ def test_alert_is_read_with_its_durations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "said"),
+    ("keys", "printed"),
     [
         (
             {"to": '["json://me:secret@127.0.0.1/x"]'},
@@ -67,10 +67,10 @@ def test_alert_is_read_with_its_durations() -> None:
         ({"fro": '"30s"'}, "no key `fro`; did you mean `for`?"),
     ],
 )
-def test_invalid_alert_is_refused_in_one_line(keys: dict[str, str], said: str) -> None:
+def test_invalid_alert_is_refused_in_one_line(keys: dict[str, str], printed: str) -> None:
     with pytest.raises(LocalError) as caught:
         read_spec(alert(**keys))
-    assert said in str(caught.value) and "\n" not in str(caught.value)
+    assert printed in str(caught.value) and "\n" not in str(caught.value)
     assert "secret@" not in str(caught.value)
 
 

@@ -85,7 +85,7 @@ def test_daemon_environment_has_no_variable_of_operator_or_agent(
 
 
 @pytest.mark.parametrize(
-    ("script", "signal_told", "reason"),
+    ("script", "signal_reported", "reason"),
     [
         ("echo cannot bind >&2; exit 3", "crashed", "exit status 3: cannot bind"),
         ("kill -SEGV $$", "crashed", "killed by SIGSEGV"),
@@ -94,14 +94,14 @@ def test_daemon_environment_has_no_variable_of_operator_or_agent(
     ],
 )
 def test_daemon_that_exits_is_reported_with_its_status(
-    tmp_path: Path, script: str, signal_told: str, reason: str
+    tmp_path: Path, script: str, signal_reported: str, reason: str
 ) -> None:
     async def play() -> None:
         async with supervised(tmp_path, sh(f"ulimit -c 0; {script}")) as harness:
             await harness.supervisor.start("d")
-            event = await harness.wait_for_event(signal_told)
+            event = await harness.wait_for_event(signal_reported)
             assert event.reason == reason
-            assert harness.signals() == ["started", signal_told]
+            assert harness.signals() == ["started", signal_reported]
 
     asyncio.run(play())
 

@@ -41,12 +41,12 @@ def member(of: Identity, **fields: Any) -> Member:
 
 
 class Host:
-    """A node around `wanted`, as far as it looks at one. `said`: what its engine was told, the latest of each."""
+    """A node around `wanted`, as far as it looks at one. `printed`: what its engine was told, the latest of each."""
 
     def __init__(
         self, *daemons: DaemonSpec, adopted: tuple[str, ...] = (), kept: Any = None, blind: bool = False
     ) -> None:
-        self.said: dict[str, DaemonIntent] = {}
+        self.printed: dict[str, DaemonIntent] = {}
         self.facts: dict[str, Any] = {} if kept is None else {"taken_on": kept}
         self.swim = SimpleNamespace(local=member(ME), members={}, watch_changes=set)
         self.admin = AdminState(nodes={})
@@ -54,7 +54,7 @@ class Host:
             admin=SimpleNamespace(state=lambda: self.admin),
             spec=FleetSpec(daemon=list(daemons)),
             spec_missing=blind,
-            users=SimpleNamespace(set_spec=lambda *told: None),
+            users=SimpleNamespace(set_spec=lambda *reported: None),
         )
         self.there = list(adopted)
         self.adopting = SimpleNamespace(
@@ -93,7 +93,7 @@ class Host:
         if isinstance(event, Surveyed):
             self.surveyed += 1
         else:
-            self.said[str(event.daemon)] = event
+            self.printed[str(event.daemon)] = event
 
     def _set_specs(self, specs: dict[str, DaemonSpec]) -> None:
         self.adopting.wanted = frozenset(specs)
@@ -105,7 +105,7 @@ class Host:
         me = self.swim.local
         me.record = msgspec.structs.replace(me.record, keeps=self.wanted.assignment_bits(cordoned=False))
 
-    def told(self) -> frozenset[str] | None:
+    def reported(self) -> frozenset[str] | None:
         """Returns the daemons in the node's member record, as peers decode them."""
         return self.wanted._assignment_bits.decode(self.swim.local.record.keeps)
 
@@ -115,7 +115,7 @@ class Host:
         self.wanted.evaluate()
 
     def runs(self) -> set[str]:
-        return {str(i.daemon) for i in self.said.values() if i.intent == "run" and not i.held}
+        return {str(i.daemon) for i in self.printed.values() if i.intent == "run" and not i.held}
 
 
 def sized(name: str, cpu: float = 1, **fields: Any) -> DaemonSpec:
@@ -142,9 +142,9 @@ def settled(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_daemon_that_fits_is_reserved_and_one_that_does_not_is_held_with_its_reason() -> None:
     def then(host: Host) -> None:
         host.wanted.evaluate()
-        assert host.runs() == {"a", "plain"} and host.told() == {"a"}
-        assert host.said["b"] == DaemonIntent(
-            "b", "run", None, (), host.said["b"].version, "needs 2 cores, 1 free of 4"
+        assert host.runs() == {"a", "plain"} and host.reported() == {"a"}
+        assert host.printed["b"] == DaemonIntent(
+            "b", "run", None, (), host.printed["b"].version, "needs 2 cores, 1 free of 4"
         )
 
     play(sized("a", 3), sized("b", 2), DaemonSpec(name="plain", command=["x"]), then=then)
@@ -158,14 +158,14 @@ def test_daemon_reserved_by_a_peer_is_left_to_it_and_own_ones_are_kept() -> None
             other.record, keeps=host.wanted._assignment_bits.encode({"a", "c"})
         )
         host.wanted.evaluate()
-        assert host.runs() == {"b"} == host.told()
+        assert host.runs() == {"b"} == host.reported()
 
     play(sized("a"), sized("b"), sized("c"), adopted=("b",), then=then)
 
 
 def test_daemons_adopted_or_reserved_before_an_update_are_published_before_the_first_evaluation() -> None:
     def then(host: Host) -> None:
-        assert host.told() == {"a", "b"}
+        assert host.reported() == {"a", "b"}
         host.wanted.hand_over()
         assert host.facts["taken_on"] == ["a", "b"]
 
@@ -206,17 +206,17 @@ def test_reason_why_a_daemon_ended_is_its_new_place_or_the_spec() -> None:
 def test_drained_node_gives_up_its_reserved_daemons_at_once_and_for_good() -> None:
     def then(host: Host) -> None:
         host.wanted.evaluate()
-        assert host.told() == {"a"}
+        assert host.reported() == {"a"}
         other = member(OTHER, keeps=host.wanted._assignment_bits.encode({"a"}))
         host.engine.loop.state.draining = True
         host.wanted.evaluate()
-        assert host.told() == frozenset()
+        assert host.reported() == frozenset()
         host.swim.members[OTHER.id] = other
         host.wanted.evaluate()
         assert host.runs() == set()
         host.engine.loop.state.draining = False
         host.wanted.evaluate()
-        assert host.runs() == set() and host.told() == frozenset()
+        assert host.runs() == set() and host.reported() == frozenset()
 
     play(sized("a"), then=then)
 
@@ -243,10 +243,12 @@ def test_drained_node_takes_back_only_what_no_other_node_has_taken() -> None:
 def test_node_with_a_missing_spec_leaves_running_daemons_alone_until_it_arrives() -> None:
     def then(host: Host) -> None:
         host.wanted.evaluate()
-        assert host.said == {} and not host.surveyed
+        assert host.printed == {} and not host.surveyed
         host.chains.spec_missing = False
         host.wanted.apply_spec(host.chains.spec)
-        assert host.said["stray"].intent == "stop" and host.surveyed == 1, "once, and behind what shall run"
+        assert host.printed["stray"].intent == "stop" and host.surveyed == 1, (
+            "once, and behind what shall run"
+        )
         host.wanted.evaluate()
         assert host.surveyed == 1
 
@@ -255,7 +257,7 @@ def test_node_with_a_missing_spec_leaves_running_daemons_alone_until_it_arrives(
 
 
 def assert_stopped(host: Host, name: str) -> None:
-    assert host.said[name].intent == "stop"
+    assert host.printed[name].intent == "stop"
 
 
 def test_daemon_class_is_held_until_the_resources_it_declares_are_free() -> None:
@@ -265,7 +267,7 @@ def test_daemon_class_is_held_until_the_resources_it_declares_are_free() -> None
         host.wanted.evaluate()
         assert host.runs() == {"a", "inner"} and host.wanted.required_resources("inner") is None
         assert not host.wanted.admit("inner", Resources(cpu=2))
-        assert host.said["inner"].held == "needs 2 cores, 1 free of 4" and host.runs() == {"a"}
+        assert host.printed["inner"].held == "needs 2 cores, 1 free of 4" and host.runs() == {"a"}
         assert host.wanted.required_resources("inner") == Resources(cpu=2)
         host.chains.spec = FleetSpec(daemon=[sized("a", 2), inner])
         host.wanted.apply_spec(host.chains.spec)
@@ -274,7 +276,7 @@ def test_daemon_class_is_held_until_the_resources_it_declares_are_free() -> None
         host.chains.spec = FleetSpec(daemon=[sized("a", 3), inner])
         host.wanted.apply_spec(host.chains.spec)
         assert host.runs() == {"a", "inner"}, "what runs is not ended"
-        assert host.told() == {"a"}, "others do not count on what only this node knows"
+        assert host.reported() == {"a"}, "others do not count on what only this node knows"
 
     play(sized("a", 3), inner, then=then)
 
@@ -284,8 +286,8 @@ def test_daemon_stopped_by_an_operator_is_held_here_and_started_nowhere_else() -
         host.stop("b", OTHER, "ops2")
         assert host.runs() == {"a"}
         host.stop("a", ME, "ops1")
-        assert host.said["a"].held == "stopped by ops1" and host.runs() == set()
-        assert host.told() == {"a"}, "its place and its room stay its own"
+        assert host.printed["a"].held == "stopped by ops1" and host.runs() == set()
+        assert host.reported() == {"a"}, "its place and its room stay its own"
         host.admin.nodes.clear()
         host.wanted.evaluate()
         assert host.runs() == {"a", "b"}
@@ -309,7 +311,7 @@ def test_adopted_unit_runs_where_it_exists_and_is_left_alone_where_the_selector_
         host.adopting.present = host.adopting.running = frozenset()  # the state after `set_specs`
         host.wanted.evaluate()
         assert host.adopting.wanted == frozenset()
-        assert host.said["web"].intent == "none"  # neither run nor stop
+        assert host.printed["web"].intent == "none"  # neither run nor stop
 
     play(adopted_unit(), then=then)
 
@@ -318,7 +320,7 @@ def test_adopted_unit_stopped_on_its_host_is_held() -> None:
     def then(host: Host) -> None:
         host.adopting.present, host.adopting.hold_reasons = frozenset({"web"}), {"web": "stopped on its host"}
         host.wanted.evaluate()
-        assert host.said["web"].held == "stopped on its host"
+        assert host.printed["web"].held == "stopped on its host"
 
     play(adopted_unit(), then=then)
 
@@ -331,13 +333,13 @@ def test_adopted_unit_with_a_count_is_stopped_on_outranked_nodes(
     def then(host: Host) -> None:
         host.adopting.present = host.adopting.running = frozenset({"web"})
         host.wanted.evaluate()
-        assert host.told() == {"web"}
+        assert host.reported() == {"web"}
         other = member(OTHER, keeps=host.swim.local.record.keeps)
         host.swim.members = {OTHER.id: other}
         host.wanted._settling = room.Settling(0)
         host.wanted.evaluate()
         mine = host.wanted.plan is not None and host.wanted.plan.placed["web"] == (ME.id,)
-        assert host.said["web"].intent == ("run" if mine else "stop")
+        assert host.printed["web"].intent == ("run" if mine else "stop")
         host.swim.members = {OTHER.id: member(OTHER)}  # the other node doesn't have that unit
         host.wanted.evaluate()
         assert host.runs() == {"web"}

@@ -56,11 +56,11 @@ class Bench:
 
     def __init__(self, config: EngineConfig = QUICK, dispatcher: Any = None, **options: Any) -> None:
         self.dispatcher = dispatcher or LoggingDispatcher()
-        self.told: list[Event] = []
-        self.executor = Executor(self.dispatcher, config, tell=self.told.append, **options)
+        self.reported: list[Event] = []
+        self.executor = Executor(self.dispatcher, config, tell=self.reported.append, **options)
 
     def outcomes(self) -> list[tuple[str, Any, str]]:
-        return [(e.kind, e.target, e.outcome) for e in self.told if isinstance(e, ActionOutcome)]
+        return [(e.kind, e.target, e.outcome) for e in self.reported if isinstance(e, ActionOutcome)]
 
     def run(self, body: Callable[[], Awaitable[Any]]) -> Any:
         async def main() -> Any:
@@ -80,7 +80,7 @@ def test_actions_are_dispatched_in_order_and_their_outcomes_published() -> None:
     async def body() -> None:
         for n in range(20):
             assert bench.executor.submit(StopDaemon(n, 0))
-        await until(lambda: len(bench.told) == 20)
+        await until(lambda: len(bench.reported) == 20)
 
     bench.run(body)
     assert bench.dispatcher.dispatched == [StopDaemon(n, 0) for n in range(20)]
@@ -95,11 +95,11 @@ def test_dispatcher_that_raises_fails_one_action_and_the_next_is_dispatched() ->
     async def body() -> None:
         bench.executor.submit(StopDaemon("a", 0))
         bench.executor.submit(StopDaemon("b", 0))
-        await until(lambda: len(bench.told) == 2)
+        await until(lambda: len(bench.reported) == 2)
 
     bench.run(body)
     assert bench.outcomes() == [("stop_daemon", "a", "failed"), ("stop_daemon", "b", "dispatched")]
-    failed = bench.told[0]
+    failed = bench.reported[0]
     assert isinstance(failed, ActionOutcome) and failed.reason == "RuntimeError: boom"
 
 
@@ -141,7 +141,7 @@ def test_dispatch_that_hangs_blocks_no_other_and_times_out() -> None:
     async def body() -> None:
         bench.executor.submit(StopDaemon("hangs", 0))
         bench.executor.submit(StopDaemon("next", 0))
-        await until(lambda: len(bench.told) == 2)
+        await until(lambda: len(bench.reported) == 2)
 
     bench.run(body)
     assert bench.outcomes() == [("stop_daemon", "next", "dispatched"), ("stop_daemon", "hangs", "failed")]
@@ -152,10 +152,10 @@ def test_gated_start_is_reported_with_its_time_and_not_dispatched() -> None:
 
     async def body() -> None:
         bench.executor.submit(StartDaemon("web"))
-        await until(lambda: bench.told)
+        await until(lambda: bench.reported)
 
     bench.run(body)
-    assert bench.told == [ActionOutcome("start_daemon", "web", "gated", "daemon-backoff", None, 10**15)]
+    assert bench.reported == [ActionOutcome("start_daemon", "web", "gated", "daemon-backoff", None, 10**15)]
     assert bench.dispatcher.dispatched == []
 
 
@@ -178,10 +178,10 @@ def test_backpressure_changes_are_published_once_each() -> None:
     async def body() -> None:
         for n in range(6):
             bench.executor.submit(StopDaemon(n, 0))
-        await until(lambda: len(bench.told) == 8)
+        await until(lambda: len(bench.reported) == 8)
 
     bench.run(body)
-    assert [e for e in bench.told if isinstance(e, Backpressure)] == [
+    assert [e for e in bench.reported if isinstance(e, Backpressure)] == [
         Backpressure(True, 6),
         Backpressure(False, 2),
     ]
@@ -197,7 +197,7 @@ def test_journal_that_fails_is_counted_and_stops_nothing() -> None:
     async def body() -> None:
         bench.executor.submit(StopDaemon("a", 0))
         bench.executor.submit(StopDaemon("b", 0))
-        await until(lambda: len(bench.told) == 2)
+        await until(lambda: len(bench.reported) == 2)
 
     bench.run(body)
     assert bench.executor.stats()["append_failures"] == 2
@@ -211,7 +211,7 @@ def test_dispatcher_that_raises_system_exit_ends_nothing(why: BaseException) -> 
     async def body() -> None:
         bench.executor.submit(StopDaemon("a", 0))
         bench.executor.submit(StopDaemon("b", 0))
-        await until(lambda: len(bench.told) == 2)
+        await until(lambda: len(bench.reported) == 2)
 
     bench.run(body)
     assert bench.outcomes() == [("stop_daemon", "a", "failed"), ("stop_daemon", "b", "dispatched")]
@@ -224,7 +224,7 @@ def test_dispatch_cancelled_from_inside_is_sent_again(monkeypatch: pytest.Monkey
 
     async def body() -> None:
         bench.executor.submit(StopDaemon("a", 0))
-        await until(lambda: len(bench.told) == 2)
+        await until(lambda: len(bench.reported) == 2)
 
     bench.run(body)
     assert bench.outcomes() == [("stop_daemon", "a", "failed"), ("stop_daemon", "a", "dispatched")]
@@ -247,7 +247,7 @@ def test_outcomes_are_stored_in_the_journal_and_folded_into_recent_failures(tmp_
     async def body() -> None:
         for action in (MigrateBlob("x", 7), StartDaemon("web"), MarkAvoid(9, "slow", 5)):
             bench.executor.submit(action)
-        await until(lambda: len(bench.told) == 3)
+        await until(lambda: len(bench.reported) == 3)
 
     bench.run(body)
     records = journal.tail(10)

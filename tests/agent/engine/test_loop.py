@@ -171,11 +171,11 @@ def test_tick_with_unchanged_samples_makes_no_new_snapshot() -> None:
 
 def test_probe_with_a_new_value_is_folded_at_once() -> None:
     hand = Hand()
-    said = {"rtt": 5.0, "health": Health.HEALTHY}
-    hand.loop.install_rtt_probe("rtt", lambda: [(7, said["rtt"])])  # type: ignore[list-item]
-    hand.loop.install_health_probe("health", lambda: [(7, said["health"], "")])  # type: ignore[list-item]
+    printed = {"rtt": 5.0, "health": Health.HEALTHY}
+    hand.loop.install_rtt_probe("rtt", lambda: [(7, printed["rtt"])])  # type: ignore[list-item]
+    hand.loop.install_health_probe("health", lambda: [(7, printed["health"], "")])  # type: ignore[list-item]
     hand.tick()
-    said |= {"rtt": 6.0, "health": Health.UNREACHABLE}
+    printed |= {"rtt": 6.0, "health": Health.UNREACHABLE}
     hand.tick()
     peer = hand.loop.snapshot.peers[7]
     assert (peer.rtt_ms, peer.health) == (6.0, Health.UNREACHABLE)
@@ -294,8 +294,8 @@ def test_events_published_without_waiting_are_all_folded_in_order() -> None:
             await asyncio.sleep(0)
         hand.tick()
         assert waits.done()
-        told = [failure.reason for failure in hand.loop.state.failures if failure.source == "t"]
-        assert told == [str(n) for n in range(101)]
+        reported = [failure.reason for failure in hand.loop.state.failures if failure.source == "t"]
+        assert reported == [str(n) for n in range(101)]
 
     asyncio.run(main())
 

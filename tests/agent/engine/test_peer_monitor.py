@@ -45,12 +45,12 @@ def test_peer_state_is_published_once_and_after_each_change() -> None:
 def test_tick_in_a_large_mesh_samples_changed_members_and_a_share_of_the_others() -> None:
     members, news = {number: member(number) for number in range(1_500)}, set[int]()
     peers = PeerMonitor(members, news, lambda node: None)
-    told: set[Any] = set()
+    reported: set[Any] = set()
     for _ in range(ROUND_TICKS):
         about = {node for node, _ in peers.rtts()}
         assert len(about) <= max(MIN_PER_TICK, 1_500 // ROUND_TICKS + 1)
-        told |= about
-    assert told == members.keys()
+        reported |= about
+    assert reported == members.keys()
     members[5].state = State.DEAD
     news.add(5)
     list(peers.rtts())
@@ -64,12 +64,12 @@ def test_tick_in_a_huge_mesh_samples_no_more_and_unhealthy_members_in_time() -> 
         members[number].state = State.DEAD
         news.add(number)
     for _ in range(2):
-        told: set[Any] = set()
+        reported: set[Any] = set()
         for _ in range(ROUND_TICKS):
             about = {node for node, _ in peers.rtts()}
             assert len(about) <= MAX_HEALTHY_PER_TICK + MIN_PER_TICK + 2
-            told |= {node for node, health, _ in peers.healths() if health is Health.UNREACHABLE}
-        assert told == {3, 7_000}
+            reported |= {node for node, health, _ in peers.healths() if health is Health.UNREACHABLE}
+        assert reported == {3, 7_000}
 
 
 def test_tick_after_an_idle_time_samples_as_many_members_as_the_ticks_that_it_replaces(
@@ -79,8 +79,8 @@ def test_tick_after_an_idle_time_samples_as_many_members_as_the_ticks_that_it_re
     members = {number: member(number) for number in range(400)}
     monkeypatch.setattr("agent.engine.peer_monitor.time.monotonic", lambda: now[0])
     peers = PeerMonitor(members, set(), lambda node: None)
-    told: set[Any] = set()
+    reported: set[Any] = set()
     for _ in range(4):
         now[0] += 5.0
-        told |= {node for node, _ in peers.rtts()}
-    assert told == members.keys()
+        reported |= {node for node, _ in peers.rtts()}
+    assert reported == members.keys()

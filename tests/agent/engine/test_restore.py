@@ -47,8 +47,8 @@ def life(cordon: bool = False, drain: bool = False, maintenance: str = "active")
 def test_missing_ops_bring_the_node_to_the_state_in_the_chain(
     desired: Desired, own: NodeLifecycle, ops: list[str]
 ) -> None:
-    said = Desired(desired.cordoned, desired.drain, desired.maintenance, changed=SPOKEN)
-    assert [op.op for op in missing_ops(said, own, ME, NOW_MS, 300_000)] == ops
+    printed = Desired(desired.cordoned, desired.drain, desired.maintenance, changed=SPOKEN)
+    assert [op.op for op in missing_ops(printed, own, ME, NOW_MS, 300_000)] == ops
 
 
 def test_restored_drain_has_the_remaining_time_and_never_more_than_its_deadline() -> None:

@@ -176,9 +176,9 @@ def test_terminated_command_ends_with_its_process_group(tmp_path: Path) -> None:
         command = await start(tmp_path / "a", ["sh", "-c", script])
         await until(lambda: stubborn.exists() and stubborn.read_text().strip(), "its grandchild runs")
         pieces = command.output()
-        said = (await anext(pieces)).data
+        wording = (await anext(pieces)).data
         await pieces.aclose()
-        pids = [int(word) for word in (*said.split(), stubborn.read_text())]
+        pids = [int(word) for word in (*wording.split(), stubborn.read_text())]
         pids.append(int((tmp_path / "a" / command_monitor.MONITOR).read_text()))
         command.terminate()
         await until(lambda: not any(map(is_running, pids)), f"{pids}, the last one its monitor, have ended")

@@ -63,15 +63,15 @@ def test_change_that_another_mesh_follows_costs_the_same_among_many_as_among_few
                 async for _ in server._own_frames():
                     pass
 
-            def told() -> None:
+            def reported() -> None:
                 there.change()
                 server._update()
 
             following = asyncio.create_task(follow())
             await asyncio.sleep(0.5)
-            there.told = told
+            there.reported = reported
             try:
-                return await work_of(there, "told")
+                return await work_of(there, "reported")
             finally:
                 following.cancel()
                 await asyncio.gather(following, return_exceptions=True)

@@ -112,7 +112,7 @@ OBSERVE, ADMIN = 'environment="QD_ROLE=observe"', 'environment="QD_ROLE=admin"'
 
 
 @pytest.mark.parametrize(
-    ("change", "told", "code"),
+    ("change", "announced", "code"),
     [
         (lambda world: world.revoke(), "revoked", "revoked"),
         (lambda world: world.roster(f'{ADMIN},expiry-time="20200101Z"'), "key_expired", "key_expired"),
@@ -123,7 +123,7 @@ OBSERVE, ADMIN = 'environment="QD_ROLE=observe"', 'environment="QD_ROLE=admin"'
     ids=["revoked", "expired", "elsewhere", "gone", "less"],
 )
 def test_link_ends_as_soon_as_its_key_may_no_longer_what_it_might(
-    world: World, change: Callable[[World], None], told: str, code: str | None
+    world: World, change: Callable[[World], None], announced: str, code: str | None
 ) -> None:
     async def run() -> None:
         world.roster(ADMIN)
@@ -135,7 +135,7 @@ def test_link_ends_as_soon_as_its_key_may_no_longer_what_it_might(
                 async with asyncio.timeout(60):
                     async for _ in items:
                         pass
-            assert taken.value.code == told
+            assert taken.value.code == announced
             await asyncio.wait_for(link.wait_closed(), 60)
             if code is None:
                 await (await again()).close()

@@ -29,7 +29,7 @@ class World:
 
     def __init__(self) -> None:
         self.other = member(2)
-        self.told: list[str] = []
+        self.reported: list[str] = []
         self.counted = 0
         self.life = Shutdown()
         self.lost: set[int] = set()
@@ -53,7 +53,7 @@ class World:
         me.topics.members_changed.subscribe(self._count, self._count)
 
     def _emit(self, kind: str, **fields: Any) -> None:
-        self.told.append(kind)
+        self.reported.append(kind)
 
     def _count(self) -> None:
         self.counted += 1
@@ -76,20 +76,20 @@ def test_member_that_udp_does_not_reach_is_told_once_and_once_when_it_does(world
     world.lost.clear()
     world.again()
     world.again()
-    assert world.told == ["udp.lost", "udp.back"]
+    assert world.reported == ["udp.lost", "udp.back"]
 
 
 def test_member_that_came_and_went_is_told_to_every_room_that_counts_members(world: World) -> None:
     world.hearing.take(Joined(world.other))
     world.hearing.take(Evicted(world.other.id, "web2", "compute", "lab", Evidence.LEFT, 1))
-    assert world.told == ["node.joined", "node.evicted"]
+    assert world.reported == ["node.joined", "node.evicted"]
     assert world.counted == 4
 
 
 def test_peer_of_another_wire_version_is_told_once_and_shown_as_such(world: World) -> None:
     for _ in range(3):
         world.hearing.incompatible(("10.0.0.9", 7420), 2, 1)
-    assert world.told == ["wire.incompatible"]
+    assert world.reported == ["wire.incompatible"]
     assert world.view.incompatible == {world.other.id}
 
 

@@ -195,12 +195,12 @@ def test_login_in_the_address_is_used_and_never_shown(
 
 def test_password_is_not_told_to_a_server_without_tls_when_tls_is_asked_for() -> None:
     async def run() -> None:
-        said = bytearray()
+        printed = bytearray()
 
         async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b'INFO {"server_id":"x","version":"2.9.10","max_payload":1048576}\r\n')
             with contextlib.suppress(ConnectionError):
-                said.extend(await reader.read())
+                printed.extend(await reader.read())
             writer.close()
 
         impostor = await asyncio.start_server(greet, "127.0.0.1", 0)
@@ -211,7 +211,7 @@ def test_password_is_not_told_to_a_server_without_tls_when_tls_is_asked_for() ->
         assert node.statuses[0][0] is False and "offers no TLS" in node.statuses[0][1]
         await node.backbone.close()
         impostor.close()
-        assert b"password" not in said
+        assert b"password" not in printed
 
     asyncio.run(run())
 

@@ -76,12 +76,12 @@ def node_of(node: object) -> int:
     return int.from_bytes(pub(node)[:8], "little")
 
 
-def book(**changes: Any) -> Directory:
+def new_directory(**changes: Any) -> Directory:
     return Directory(**{"home": "alpha", "home_pub": pub("alpha"), "verify": fits, **changes})
 
 
 def fed(*entries: NodeEntry, now: float = 0.0, **changes: Any) -> Directory:
-    one = book(**changes)
+    one = new_directory(**changes)
     one.merge_summary(summary(), 0, now)
     one.merge_rows("beta", entries, [], now, full=True)
     one.drain()

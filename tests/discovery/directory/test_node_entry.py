@@ -14,7 +14,7 @@ from discovery.identity import Identity, verify
 from discovery.lifecycle import Evidence, State
 from discovery.member import Member, Record, SignedRecord, Vitals, seal_record
 from discovery.summary import SUMMARY_CONTEXT, SignedSummary, Summary, seal_summary
-from tests.discovery.directory.directories import book, entry, fed, node_of, signed_record, summary
+from tests.discovery.directory.directories import entry, fed, new_directory, node_of, signed_record, summary
 
 
 def member(**changes: Any) -> Member:
@@ -40,11 +40,11 @@ def test_a_member_arrives_as_the_row_that_its_publisher_has() -> None:
 
 def test_an_entry_names_who_found_it_dead_also_when_passed_on_a_second_time() -> None:
     dead = member(state=State.DEAD, evidence=Evidence.EXITED, evidence_by=(7, 8), suspect_since=1.0)
-    told = d.entry_of(dead, 100.0, lambda node: f"n{node}")
-    assert (told.by, told.evidence, told.suspect) == (["n7", "n8"], Evidence.EXITED, False)
-    row = fed(told, now=100.0).find(node_of(1))
+    reported = d.entry_of(dead, 100.0, lambda node: f"n{node}")
+    assert (reported.by, reported.evidence, reported.suspect) == (["n7", "n8"], Evidence.EXITED, False)
+    row = fed(reported, now=100.0).find(node_of(1))
     assert row is not None
-    assert d.entry_of(row, 100.0, str) == told
+    assert d.entry_of(row, 100.0, str) == reported
 
 
 def test_a_publishers_own_row_is_always_just_seen() -> None:
@@ -99,7 +99,7 @@ def test_an_entry_of_a_newer_publisher_is_taken_without_what_it_adds() -> None:
 
 def test_real_keys_prove_what_stands_in_for_them_here_does() -> None:
     mesh, node = Identity.generate(), Identity.generate()
-    one = book(verify=verify)
+    one = new_directory(verify=verify)
     fields = msgspec.structs.asdict(msgspec.msgpack.decode(summary().blob, type=Summary))
     signed = seal_summary(Summary(**{**fields, "mesh_pub": mesh.pub}), mesh.sign)
     assert not one.merge_summary(SignedSummary(signed.blob, node.sign(SUMMARY_CONTEXT + signed.blob)), 0, 0.0)

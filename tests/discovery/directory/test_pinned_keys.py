@@ -5,7 +5,17 @@ from __future__ import annotations
 from discovery import directory as d
 from discovery.directory import DirectoryConfig
 from discovery.summary import SignedSummary
-from tests.discovery.directory.directories import ADDR, beta, book, entry, fed, fits, kinds, pub, summary
+from tests.discovery.directory.directories import (
+    ADDR,
+    beta,
+    entry,
+    fed,
+    fits,
+    kinds,
+    new_directory,
+    pub,
+    summary,
+)
 
 
 def test_another_key_under_a_heard_name_is_an_impostor_however_high_its_epoch() -> None:
@@ -21,12 +31,12 @@ def test_another_key_under_a_heard_name_is_an_impostor_however_high_its_epoch() 
 
 
 def test_an_impostor_is_told_of_once_a_minute_and_forgotten_ten_minutes_after_its_last_word() -> None:
-    one = book(pins={"beta": pub("beta")})
+    one = new_directory(pins={"beta": pub("beta")})
     for at in range(0, 121, 2):
         one.merge_summary(summary(key=pub("stranger"), epoch=at), 0, float(at))
-    told = one.drain()
-    assert [type(event) for event in told] == [d.ImpostorSeen] * 3
-    assert [event.count for event in told if isinstance(event, d.ImpostorSeen)] == [1, 31, 61]
+    reported = one.drain()
+    assert [type(event) for event in reported] == [d.ImpostorSeen] * 3
+    assert [event.count for event in reported if isinstance(event, d.ImpostorSeen)] == [1, 31, 61]
     one.wake(719.9)
     assert set(one.impostors) == {"beta"}
     one.wake(720.0)
@@ -34,7 +44,7 @@ def test_an_impostor_is_told_of_once_a_minute_and_forgotten_ten_minutes_after_it
 
 
 def test_an_impostor_of_a_pinned_mesh_never_heard_is_shown_without_a_listing() -> None:
-    one = book(pins={"beta": pub("beta")})
+    one = new_directory(pins={"beta": pub("beta")})
     one.merge_summary(summary(key=pub("stranger")), 0, 0.0)
     assert dict(one.meshes) == {}
     assert set(one.impostors["beta"]) == {pub("stranger")}
@@ -43,7 +53,7 @@ def test_an_impostor_of_a_pinned_mesh_never_heard_is_shown_without_a_listing() -
 
 
 def test_an_impostor_of_ones_own_mesh_is_told() -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_summary(summary("alpha", key=pub("stranger"), publisher_name="evil"), 0, 0.0, ADDR)
     assert one.drain() == [d.ImpostorSeen("alpha", pub("stranger"), "evil", ADDR, 1)]
     assert set(one.impostors["alpha"]) == {pub("stranger")}
@@ -51,7 +61,7 @@ def test_an_impostor_of_ones_own_mesh_is_told() -> None:
 
 
 def test_impostors_beyond_the_limit_are_counted_and_push_out_none_that_speaks() -> None:
-    one = book(config=DirectoryConfig(max_impostors=3), pins={"beta": pub("beta")})
+    one = new_directory(config=DirectoryConfig(max_impostors=3), pins={"beta": pub("beta")})
     for i in range(50):
         one.merge_summary(summary(key=pub(("stranger", i))), 0, i / 10)
     assert set(one.impostors["beta"]) == {pub(("stranger", i)) for i in range(3)}
@@ -61,7 +71,7 @@ def test_impostors_beyond_the_limit_are_counted_and_push_out_none_that_speaks() 
 
 
 def test_an_impostor_that_can_not_sign_for_its_key_is_none() -> None:
-    one = book(pins={"beta": pub("beta")})
+    one = new_directory(pins={"beta": pub("beta")})
     one.merge_summary(SignedSummary(summary(key=pub("stranger")).blob, bytes(64)), 0, 0.0)
     assert (one.impostors, one.drain(), one.counters["bad_summary"]) == ({}, [], 1)
 
@@ -73,7 +83,7 @@ def test_an_impostor_that_talks_without_end_is_looked_at_once_a_second() -> None
         checked.append(key)
         return fits(key, data, sig)
 
-    one = book(pins={"beta": pub("beta")}, verify=counting)
+    one = new_directory(pins={"beta": pub("beta")}, verify=counting)
     for i in range(100):
         one.merge_summary(summary(key=pub("stranger"), renewal=i), 0, i / 50)
     assert len(checked) == 2
@@ -94,7 +104,7 @@ def test_a_mesh_pinned_anew_is_dropped_and_its_new_key_believed() -> None:
 
 
 def test_a_mesh_that_was_dropped_stays_pinned() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.wake(10_000.0)
     one.drain()
@@ -105,7 +115,7 @@ def test_a_mesh_that_was_dropped_stays_pinned() -> None:
 
 
 def test_pins_beyond_the_limit_cost_the_oldest_that_is_neither_listed_nor_configured() -> None:
-    one = book(config=DirectoryConfig(max_meshes=2, max_pins=3), pins={"mine": pub("mine")})
+    one = new_directory(config=DirectoryConfig(max_meshes=2, max_pins=3), pins={"mine": pub("mine")})
     for i in range(8):
         assert one.merge_summary(summary(f"m{i}"), 0, 700.0 * i)
     one.drain()
@@ -116,13 +126,15 @@ def test_pins_beyond_the_limit_cost_the_oldest_that_is_neither_listed_nor_config
 
 
 def test_keys_first_seen_bind_the_next_process_too_and_no_more_of_them_than_fit() -> None:
-    first = book(config=DirectoryConfig(max_pins=2), pins={"mine": pub("mine")})
+    first = new_directory(config=DirectoryConfig(max_pins=2), pins={"mine": pub("mine")})
     for i in range(3):
         first.merge_summary(summary(f"m{i}"), 0, 700.0 * i)
     assert first.remembered == {"m1": pub("m1"), "m2": pub("m2")}
-    later = book(config=DirectoryConfig(max_pins=1), remembered={**first.remembered, "alpha": pub("old")})
+    later = new_directory(
+        config=DirectoryConfig(max_pins=1), remembered={**first.remembered, "alpha": pub("old")}
+    )
     assert later.remembered == {}
-    later = book(config=DirectoryConfig(max_pins=2), remembered=first.remembered)
+    later = new_directory(config=DirectoryConfig(max_pins=2), remembered=first.remembered)
     later.merge_summary(summary("m2", key=pub("stranger")), 0, 0.0)
     assert later.merge_summary(summary("m2"), 0, 0.0)
     assert kinds(later) == ["ImpostorSeen", "MeshSeen"]
@@ -131,7 +143,7 @@ def test_keys_first_seen_bind_the_next_process_too_and_no_more_of_them_than_fit(
 
 
 def test_configured_pins_cost_the_others_no_room() -> None:
-    one = book(config=DirectoryConfig(max_meshes=2, max_pins=3))
+    one = new_directory(config=DirectoryConfig(max_meshes=2, max_pins=3))
     for i in range(5):
         one.pin(f"mine{i}", pub(i))
         one.pin(f"mine{i}", pub(i))

@@ -15,7 +15,17 @@ from discovery.errors import RemoteError
 from discovery.lifecycle import State
 from discovery.member import Addr, Record, Vitals
 from discovery.summary import SignedSummary
-from tests.discovery.directory.directories import ADDR, TTL_S, beta, book, entry, fed, node_of, pub, summary
+from tests.discovery.directory.directories import (
+    ADDR,
+    TTL_S,
+    beta,
+    entry,
+    fed,
+    new_directory,
+    node_of,
+    pub,
+    summary,
+)
 
 ORDERS = st.tuples(st.integers(0, 3), st.integers(0, 3), st.integers(0, 2), st.sampled_from("ab"))
 
@@ -34,7 +44,7 @@ def test_summaries_in_any_order_and_number_end_in_the_same_listing(
     random.shuffle(shuffled)
     outcomes = []
     for sequence in (orders, shuffled, sorted(orders), sorted(orders, reverse=True)):
-        one = book()
+        one = new_directory()
         for order in sequence:
             one.merge_summary(ordered(order), 1.0, 0.0)
         outcomes.append((beta(one).summary, beta(one).signed, beta(one).expires_at))
@@ -70,8 +80,8 @@ def test_impostors_never_change_a_pinned_mesh(
             for directory in (alone, beset)
         ]
         assert views[0] == views[1]
-    told = [event for event in beset.drain() if not isinstance(event, d.ImpostorSeen)]
-    assert told == alone.drain()
+    reported = [event for event in beset.drain() if not isinstance(event, d.ImpostorSeen)]
+    assert reported == alone.drain()
 
 
 @settings(deadline=None)
@@ -84,7 +94,7 @@ def test_impostors_never_change_a_pinned_mesh(
 def test_nothing_is_live_a_ttl_after_it_was_first_taken_without_newer_news(
     steps: list[tuple[int, float, float, bool, bool]],
 ) -> None:
-    one = book()
+    one = new_directory()
     first: dict[bytes, float] = {}
     now = 0.0
     for renewal, age_s, pause_s, late, woken in steps:
@@ -179,7 +189,7 @@ def test_any_bytes_are_entries_or_the_senders_fault(noise: bytes, at: int, patch
 def test_any_bytes_are_a_summary_or_are_counted(noise: bytes, at: int, patch: bytes, age_s: float) -> None:
     good = summary().blob
     for blob in (noise, good[:at] + patch + good[at + len(patch) :], b"\x91" * 800):
-        one = book()
+        one = new_directory()
         if blob != good:
             assert not one.merge_summary(SignedSummary(blob, summary().sig), age_s, 0.0)
             assert sum(one.counters.values()) == 1
@@ -199,7 +209,7 @@ ANYONE: list[tuple[str, Addr | None]] = [("beta", None), ("alpha", ADDR), ("gamm
 def test_whatever_happens_the_tables_agree_with_each_other(
     steps: list[tuple[int, tuple[str, Addr | None], int, float]],
 ) -> None:
-    one = book(config=DirectoryConfig(max_meshes=1, max_pins=2, max_rows=3, max_impostors=1))
+    one = new_directory(config=DirectoryConfig(max_meshes=1, max_pins=2, max_rows=3, max_impostors=1))
     listed: set[str] = set()
     now = 0.0
     for action, (mesh, addr), number, pause_s in steps:
@@ -232,7 +242,7 @@ def test_whatever_happens_the_tables_agree_with_each_other(
 def test_every_pair_of_summaries_has_one_that_counts() -> None:
     orders = list(itertools.product((1, 2), (1, 2), (1, 2), "ab"))
     for old, new in itertools.product(orders, orders):
-        one = book()
+        one = new_directory()
         one.merge_summary(ordered(old), 0, 0.0)
         one.merge_summary(ordered(new), 0, 0.0)
         if old[:3] != new[:3]:

@@ -11,7 +11,17 @@ from discovery import directory as d
 from discovery.directory import DirectoryConfig, NodeEntry
 from discovery.lifecycle import Evidence, State
 from discovery.member import RECORD_CONTEXT, SignedRecord, Vitals
-from tests.discovery.directory.directories import ADDR, beta, book, entry, fed, fits, node_of, pub, summary
+from tests.discovery.directory.directories import (
+    ADDR,
+    beta,
+    entry,
+    fed,
+    fits,
+    new_directory,
+    node_of,
+    pub,
+    summary,
+)
 
 
 def test_a_row_is_in_this_nodes_own_clock() -> None:
@@ -86,7 +96,7 @@ def test_a_feed_of_many_unproven_records_is_refused_whole() -> None:
 
 
 def test_a_feed_of_a_mesh_nobody_published_is_refused() -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_rows("beta", [entry()], [], 0.0, full=True)
     assert not one.merge_rows("alpha", [entry("alpha")], [], 0.0, full=True)
     assert (one.rows, one.counters["unknown_mesh"]) == (0, 2)
@@ -149,7 +159,7 @@ def test_a_row_that_came_and_went_between_two_drains_is_told_as_gone() -> None:
 
 
 def test_rows_of_a_mesh_count_as_known_from_the_first_full_feed() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.merge_rows("beta", [entry()], [], 1.0, full=False)
     assert (len(beta(one).members), beta(one).has_rows) == (1, False)
@@ -198,7 +208,7 @@ def test_a_record_is_verified_once_however_often_it_is_fed() -> None:
             checked.append(sig)
         return fits(key, data, sig)
 
-    one = book(verify=counting)
+    one = new_directory(verify=counting)
     one.merge_summary(summary(), 0, 0.0)
     one.verified_record(entry().record)
     for at in range(5):
@@ -215,7 +225,7 @@ def test_a_keepalive_makes_known_rows_current_and_keeps_no_mesh_alive() -> None:
     assert beta(one).rows_at == 5.0
     one.wake(6.0)
     assert beta(one).expired
-    bare = book()
+    bare = new_directory()
     bare.merge_summary(summary(), 0, 0.0)
     bare.mark_rows_current("beta", 1.0)
     bare.mark_rows_current("nobody", 1.0)
@@ -223,7 +233,7 @@ def test_a_keepalive_makes_known_rows_current_and_keeps_no_mesh_alive() -> None:
 
 
 def test_rows_beyond_the_limits_are_refused_and_counted() -> None:
-    one = book(config=DirectoryConfig(max_rows=5, max_rows_of_mesh=3))
+    one = new_directory(config=DirectoryConfig(max_rows=5, max_rows_of_mesh=3))
     for mesh in ("beta", "gamma"):
         one.merge_summary(summary(mesh), 0, 0.0)
         one.merge_rows(mesh, [entry(mesh, (mesh, i)) for i in range(4)], [], 0.0, full=True)

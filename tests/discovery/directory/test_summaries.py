@@ -15,10 +15,10 @@ from tests.discovery.directory.directories import (
     ADDR,
     TTL_S,
     beta,
-    book,
     entry,
     fed,
     kinds,
+    new_directory,
     node_of,
     pub,
     summary,
@@ -26,7 +26,7 @@ from tests.discovery.directory.directories import (
 
 
 def test_a_mesh_heard_of_first_is_listed_pinned_and_passed_on() -> None:
-    one = book()
+    one = new_directory()
     assert one.merge_summary(summary(), 1.5, 10.0, ADDR)
     assert one.drain() == [d.Pinned("beta", pub("beta")), d.MeshSeen("beta")]
     assert beta(one).summary.counts == {State.ALIVE: 3}
@@ -36,7 +36,7 @@ def test_a_mesh_heard_of_first_is_listed_pinned_and_passed_on() -> None:
 
 
 def test_a_mere_renewal_extends_life_and_is_not_passed_on() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.drain()
     assert not one.merge_summary(summary(renewal=1, version=5, cpu=None), 0, 2.0)
@@ -57,7 +57,7 @@ def test_a_mere_renewal_extends_life_and_is_not_passed_on() -> None:
     ],
 )
 def test_a_newer_summary_that_says_something_new_is_passed_on_once(changes: dict[str, Any]) -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     assert one.merge_summary(summary(**changes), 0.1, 1.0)
     assert not one.merge_summary(summary(**changes), 0.1, 1.0)
@@ -66,7 +66,7 @@ def test_a_newer_summary_that_says_something_new_is_passed_on_once(changes: dict
 
 
 def test_a_load_that_creeps_is_passed_on_when_it_has_moved_five_points() -> None:
-    one = book()
+    one = new_directory()
     loads = [100, 120, 149, 150, 170, 199, 220]
     news = [one.merge_summary(summary(renewal=i, cpu=cpu), 0, float(i)) for i, cpu in enumerate(loads)]
     assert news == [True, False, False, True, False, False, True]
@@ -74,7 +74,7 @@ def test_a_load_that_creeps_is_passed_on_when_it_has_moved_five_points() -> None
 
 @pytest.mark.parametrize("older", [{"epoch": 1, "renewal": 99}, {"epoch": 2, "renewal": 4}, {"epoch": 2}])
 def test_an_older_summary_of_a_live_mesh_changes_nothing(older: dict[str, Any]) -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(epoch=2, renewal=5), 0, 0.0)
     one.drain()
     assert not one.merge_summary(summary(**{**older, "counts": {}}), 0, 5.9)
@@ -84,13 +84,13 @@ def test_an_older_summary_of_a_live_mesh_changes_nothing(older: dict[str, Any]) 
 
 @pytest.mark.parametrize("age_s", [TTL_S, 7.0, 1e12, inf, nan])
 def test_a_summary_past_its_ttl_is_not_taken(age_s: float) -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_summary(summary(), age_s, 0.0)
     assert (dict(one.meshes), one.drain(), one.counters["late_summary"]) == ({}, [], 1)
 
 
 def test_a_ttl_out_of_all_proportion_counts_as_the_longest_allowed() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(ttl_ms=600_000), 0, 0.0)
     assert one.expires_in_s("beta", 0.0) == DirectoryConfig().ttl_max_s
 
@@ -111,7 +111,7 @@ def test_a_mesh_unheard_for_its_ttl_expires_is_revived_by_a_renewal_and_keeps_it
 
 
 def test_a_mesh_past_its_ttl_counts_as_expired_even_before_anybody_woke() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.drain()
     assert not beta(one).is_live(TTL_S)
@@ -133,7 +133,7 @@ def test_an_expired_mesh_is_dropped_after_ten_minutes_with_its_rows() -> None:
 
 
 def test_a_replayed_summary_never_makes_a_silent_mesh_live_again() -> None:
-    one = book()
+    one = new_directory()
     recording = [summary(renewal=i) for i in range(4)]
     for i, signed in enumerate(recording):
         one.merge_summary(signed, 0, 2.0 * i)
@@ -147,7 +147,7 @@ def test_a_replayed_summary_never_makes_a_silent_mesh_live_again() -> None:
 
 
 def test_a_younger_copy_counts_but_never_beyond_one_ttl_from_when_it_was_first_taken() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 5.0, 10.0)
     one.merge_summary(summary(), 3.0, 10.5)
     assert one.expires_in_s("beta", 10.5) == 3.0
@@ -156,7 +156,7 @@ def test_a_younger_copy_counts_but_never_beyond_one_ttl_from_when_it_was_first_t
 
 
 def test_a_mesh_that_expired_on_a_liars_word_is_revived_by_a_younger_copy_and_passed_on() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 5.0, 0.0)
     one.wake(1.0)
     assert one.merge_summary(summary(), 1.5, 1.5)
@@ -166,7 +166,7 @@ def test_a_mesh_that_expired_on_a_liars_word_is_revived_by_a_younger_copy_and_pa
 
 
 def test_a_ttl_that_was_shortened_counts_at_once() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(ttl_ms=60_000), 0, 0.0)
     one.merge_summary(summary(renewal=1), 0, 1.0)
     assert one.deadline() == 7.0
@@ -176,13 +176,13 @@ def test_a_ttl_that_was_shortened_counts_at_once() -> None:
 
 @pytest.mark.parametrize("host", ["example.org", "", "fe80::1%\x1b[2J", "10.0.0.1 "])
 def test_a_summary_whose_address_is_none_is_refused(host: str) -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_summary(summary(addrs=[ADDR, (host, 22)]), 0, 0.0)
     assert (dict(one.meshes), one.counters) == ({}, {"bad_addr": 1})
 
 
 def test_a_copy_that_claims_a_greater_age_shortens_nothing() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.merge_summary(summary(), 5.9, 1.0)
     one.merge_summary(summary(renewal=1), 5.9, 2.0)
@@ -192,7 +192,7 @@ def test_a_copy_that_claims_a_greater_age_shortens_nothing() -> None:
 
 
 def test_publisher_with_reset_epoch_gets_newest_summary_and_is_accepted_above_it() -> None:
-    one = book()
+    one = new_directory()
     newest = summary(epoch=7, renewal=3)
     one.merge_summary(newest, 0, 0.0)
     one.wake(6.0)
@@ -204,7 +204,7 @@ def test_publisher_with_reset_epoch_gets_newest_summary_and_is_accepted_above_it
     assert one.drain() == []
     one.merge_summary(anew[2], 0, 15.0)
     assert kinds(one) == ["PublisherBehind"]
-    publisher = book(home="beta", home_pub=pub("beta"))
+    publisher = new_directory(home="beta", home_pub=pub("beta"))
     assert not publisher.merge_summary(newest, 10.0, 0.0)
     assert publisher.home_order == (7, 3)
     assert one.merge_summary(summary(epoch=8, publisher=pub("anew")), 0, 16.0)
@@ -212,7 +212,7 @@ def test_publisher_with_reset_epoch_gets_newest_summary_and_is_accepted_above_it
 
 
 def test_nobody_is_told_to_be_behind_on_a_strangers_word() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(epoch=7), 0, 0.0)
     one.wake(6.0)
     one.drain()
@@ -231,7 +231,7 @@ def test_a_takeover_is_told_and_blanks_no_row() -> None:
 
 
 def test_a_summary_of_ones_own_mesh_is_no_news_and_tells_the_order_to_go_on_above() -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_summary(summary("alpha", epoch=4, renewal=2), 1e6, 0.0)
     assert not one.merge_summary(summary("alpha", epoch=3), 0, 0.0)
     assert one.home_order == (4, 2)
@@ -241,13 +241,13 @@ def test_a_summary_of_ones_own_mesh_is_no_news_and_tells_the_order_to_go_on_abov
 
 
 def test_a_home_without_a_key_takes_no_notice_of_its_own_name() -> None:
-    one = book(home_pub=None)
+    one = new_directory(home_pub=None)
     assert not one.merge_summary(summary("alpha"), 0, 0.0)
     assert (dict(one.meshes), one.impostors, one.drain()) == ({}, {}, [])
 
 
 def test_an_expired_mesh_told_by_a_member_of_ones_own_is_listed_as_expired() -> None:
-    one = book()
+    one = new_directory()
     assert not one.merge_summary(summary(), 48.0, 100.0, even_expired=True)
     assert one.drain() == [d.Pinned("beta", pub("beta")), d.MeshSeen("beta"), d.Expired("beta", 48.0)]
     assert beta(one).expired
@@ -261,7 +261,7 @@ def test_an_expired_mesh_told_by_a_member_of_ones_own_is_listed_as_expired() -> 
 
 
 def test_a_newer_summary_told_late_neither_blanks_a_live_mesh_nor_revives_a_silent_one() -> None:
-    one = book()
+    one = new_directory()
     one.merge_summary(summary(), 0, 0.0)
     one.merge_summary(summary(renewal=1, ttl_ms=60_000), 61.0, 1.0, even_expired=True)
     assert (one.expires_in_s("beta", 1.0), beta(one).summary.renewal) == (5.0, 0)
@@ -273,7 +273,7 @@ def test_a_newer_summary_told_late_neither_blanks_a_live_mesh_nor_revives_a_sile
 
 
 def test_meshes_beyond_the_limit_are_refused_until_one_has_expired() -> None:
-    one = book(config=DirectoryConfig(max_meshes=2), pins={"mine": pub("mine")})
+    one = new_directory(config=DirectoryConfig(max_meshes=2), pins={"mine": pub("mine")})
     assert one.merge_summary(summary("a"), 3.0, 0.0) and one.merge_summary(summary("b"), 0, 0.0)
     assert not one.merge_summary(summary("c"), 0, 1.0)
     assert one.counters["meshes_full"] == 1
@@ -283,7 +283,7 @@ def test_meshes_beyond_the_limit_are_refused_until_one_has_expired() -> None:
 
 
 def test_awakenings_of_many_meshes_fall_together() -> None:
-    one = book()
+    one = new_directory()
     for i in range(40):
         one.merge_summary(summary(f"m{i}"), 0, i / 1_000)
     awakenings = 0

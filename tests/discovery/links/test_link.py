@@ -306,7 +306,7 @@ def test_stream_in_a_hurry_lets_calls_through() -> None:
 
 
 def test_link_closed_here_tells_everybody_once() -> None:
-    told: list[str] = []
+    reported: list[str] = []
 
     async def hang(link: Link, params: Any) -> Any:
         await asyncio.sleep(60)
@@ -314,13 +314,13 @@ def test_link_closed_here_tells_everybody_once() -> None:
     async def run() -> None:
         closed = asyncio.Event()
         async with linked({"hang": hang, "endless": endless([], closed)}) as (link, accepted, listener):
-            link.on_close(lambda: told.append("here"))
-            accepted.on_close(lambda: told.append("there"))
+            link.on_close(lambda: reported.append("here"))
+            accepted.on_close(lambda: reported.append("there"))
             call = asyncio.create_task(link.call("hang"))
             items = link.stream("endless")
             await anext(items)
             await link.close()
-            await until(lambda: sorted(told) == ["here", "there"])
+            await until(lambda: sorted(reported) == ["here", "there"])
             with pytest.raises(Unreachable) as why:
                 await call
             assert why.value.maybe_arrived
@@ -332,10 +332,10 @@ def test_link_closed_here_tells_everybody_once() -> None:
                 await link.call("hang")
             assert not after.value.maybe_arrived
             assert link.closed and accepted.closed and not listener.links
-            link.on_close(lambda: told.append("late"))
-            await until(lambda: "late" in told)
+            link.on_close(lambda: reported.append("late"))
+            await until(lambda: "late" in reported)
             await link.close()
-            assert len(told) == 3
+            assert len(reported) == 3
 
     asyncio.run(run())
 

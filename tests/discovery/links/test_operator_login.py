@@ -118,8 +118,8 @@ def test_reason_is_told_to_whoever_has_the_key_and_to_nobody_else() -> None:
             )
             forged = bytes(touched(OPS1).sign(b"something else"))
             for stranger in (touched(SERVER), touched(OPS2, signature=forged)):
-                told = await code(addr, stranger)
-                assert told[0] == "login" and "ops2" not in told[1]
+                reported = await code(addr, stranger)
+                assert reported[0] == "login" and "ops2" not in reported[1]
             link = await dial(addr, identity=[touched(OPS2), touched(OPS1)], username="op", expect_pub=None)
             await link.close()
             with pytest.raises(Refused):

@@ -120,8 +120,8 @@ def test_a_greeting_ends_with_both_in_each_others_view_and_a_push_pull() -> None
 def test_the_answer_to_a_hello_introduces_other_members() -> None:
     swim = with_members(2, 3)
     got = sent(tell(swim, 1, wire.Hello(9, seal_record(record(1), IDS[1].sign))))
-    told = {m.record.blob for _, m in got if isinstance(m, wire.Update)}
-    assert {swim.members[IDS[i].id].signed.blob for i in (2, 3)} <= told
+    reported = {m.record.blob for _, m in got if isinstance(m, wire.Update)}
+    assert {swim.members[IDS[i].id].signed.blob for i in (2, 3)} <= reported
     assert [m.members for _, m in got if isinstance(m, wire.HelloAck)] == [2]
 
 
@@ -488,10 +488,10 @@ def test_an_accuser_that_gets_an_answer_takes_its_refusal_back_for_all() -> None
 def test_a_refusal_taken_back_before_it_is_heard_of_is_void_from_the_start() -> None:
     other = with_members(1, 2, 3)
     refused = [addr(1)]
-    said = IDS[2].sign(wire.accuse_statement("alpha", IDS[1].id, 1, IDS[2].id, 5, refused))
+    printed = IDS[2].sign(wire.accuse_statement("alpha", IDS[1].id, 1, IDS[2].id, 5, refused))
     back = IDS[2].sign(wire.retract_statement("alpha", IDS[1].id, 1, IDS[2].id, 5))
     tell(other, 3, wire.Retract(IDS[1].id, 1, IDS[2].id, 5, back))
-    tell(other, 3, wire.Accuse(IDS[1].id, 1, IDS[2].id, 5, refused, said))
+    tell(other, 3, wire.Accuse(IDS[1].id, 1, IDS[2].id, 5, refused, printed))
     assert other.members[IDS[1].id].suspect_since is None
 
 

@@ -55,7 +55,7 @@ def real_bodies() -> list[bytes]:
 def survive(net: Net, victim: SimNode, before: set[int]) -> None:
     """Nobody died, and the pool is whole again in a moment."""
     net.run(8)
-    assert not [told for _, told in net.deaths() if told.node in before]
+    assert not [reported for _, reported in net.deaths() if reported.node in before]
     assert before <= {node for node, member in victim.swim.members.items() if member.present}
     gone = {net.nodes[NODES].id, net.nodes[NODES + 1].id}
     assert not any(member.present for node, member in victim.swim.members.items() if node in gone)

@@ -284,7 +284,7 @@ def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) 
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "printed"),
     [
         ("[[daemon]]\nname='web'\ncmd=['x']", "spec.toml: daemon web: no key `cmd`; did you mean `command`?"),
         ("[[daemon]", "spec.toml: line 1: "),
@@ -295,9 +295,9 @@ def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) 
         ("x" * 300_000, "spec.toml: larger than 262144 bytes"),
     ],
 )
-def test_file_that_is_wrong_is_usage_naming_it(qd: Qd, agent: JudgingAgent, text: str, said: str) -> None:
+def test_file_that_is_wrong_is_usage_naming_it(qd: Qd, agent: JudgingAgent, text: str, printed: str) -> None:
     assert qd(text) == 2
-    assert said in qd.err and qd.err.count("\n") == 1 and agent.asked == []
+    assert printed in qd.err and qd.err.count("\n") == 1 and agent.asked == []
 
 
 def test_new_alert_that_could_never_fire_is_refused_and_one_in_force_stays(

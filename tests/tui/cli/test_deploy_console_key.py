@@ -105,5 +105,5 @@ def test_refused_grant_is_reported_with_its_reason_and_the_command(
 ) -> None:
     answers.append(True)
     offer(Membership(refusal="it takes an admin"), tmp_path, LoginKey(KEY, None), asks=True)
-    said = capsys.readouterr().err
-    assert "it takes an admin" in said and "qd operators grant" in said
+    printed = capsys.readouterr().err
+    assert "it takes an admin" in printed and "qd operators grant" in printed

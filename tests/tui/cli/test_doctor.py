@@ -25,9 +25,9 @@ def test_multicast_is_tried_only_where_mdns_is_on(
 
     monkeypatch.setenv("QD_NO_MDNS", off)
     monkeypatch.setattr(socket, "socket", Socket)
-    (told,) = [check for check in local_checks(home, []) if check["what"] == "mDNS"]
+    (reported,) = [check for check in local_checks(home, []) if check["what"] == "mDNS"]
     assert bool(joined) is not bool(off)
-    assert told["ok"] and ("switched off by QD_NO_MDNS" in told["text"]) is bool(off)
+    assert reported["ok"] and ("switched off by QD_NO_MDNS" in reported["text"]) is bool(off)
 
 
 ROW = {"name": "web-1", "host": "web-1", "kind": "compute", "build": "aaa", "state": "alive"}

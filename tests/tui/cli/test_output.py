@@ -34,8 +34,8 @@ def test_non_utf8_output_replaces_symbols_and_json_stays_complete(tmp_path: Path
     with CannedAgent(home, "alpha.gateway.aaaaaa") as agent:
         agent.rows.append(row("web", "b1" * 8, tags={"owner": "Büro 漢"}))
         assert b"web" in qd("nodes", "--home", str(home.root))
-        told = json.loads(qd("nodes", "--json", "--home", str(home.root)).decode("utf-8"))
-    assert told[1]["tags"] == {"owner": "Büro 漢"}
+        reported = json.loads(qd("nodes", "--json", "--home", str(home.root)).decode("utf-8"))
+    assert reported[1]["tags"] == {"owner": "Büro 漢"}
     assert b"Usage: qd agent" in qd("agent", "--help")
 
 
@@ -44,7 +44,7 @@ def test_op_without_a_terminal_reads_no_answer_and_says_that_it_asked_nobody(tmp
     env = {k: v for k, v in os.environ.items() if not k.startswith("QD_")}
     with CannedAgent(home, "alpha.gateway.aaaaaa") as agent:
         words = ["restart-daemons", "alpha.gateway.aaaaaa", "--home", str(home.root)]
-        for more, said in (([], 1), (["--yes"], 0), (["--json"], 0)):
+        for more, printed in (([], 1), (["--yes"], 0), (["--json"], 0)):
             done = subprocess.run(
                 [sys.executable, "-m", "tui.cli", *words, *more],
                 cwd=ROOT,
@@ -56,6 +56,6 @@ def test_op_without_a_terminal_reads_no_answer_and_says_that_it_asked_nobody(tmp
             )
             assert (
                 done.returncode == 0
-                and done.stderr.count("no terminal: continued without confirmation") == said
+                and done.stderr.count("no terminal: continued without confirmation") == printed
             )
         assert len(agent.ops) == 3

@@ -18,15 +18,15 @@ from tui.cli.text_table import SPOKEN, table
 def test_newest_events_come_first_and_the_rest_where_it_is_wanted() -> None:
     events = [event("daemon.started", "web-1", at, daemon=f"job-{at}") for at in range(PAGE + 2)]
     rows = Rows()
-    said = rows.begin(VIEWS["events"], events, Locator("events"), "").splitlines()
-    assert f"job-{PAGE + 1} started" in said[0] and said[-1] == "2 more; type more to hear them"
+    printed = rows.begin(VIEWS["events"], events, Locator("events"), "").splitlines()
+    assert f"job-{PAGE + 1} started" in printed[0] and printed[-1] == "2 more; type more to hear them"
     assert "job-0 started" in rows.more().splitlines()[-1]
     assert rows.more() == "there is no more"
 
 
 def test_services_are_told_with_their_reasons() -> None:
-    said = Rows().begin(VIEWS["daemons"], daemons(), Locator("daemons"), "").splitlines()
-    assert said[0].startswith("crasher: crash looping, exit status 1")
+    printed = Rows().begin(VIEWS["daemons"], daemons(), Locator("daemons"), "").splitlines()
+    assert printed[0].startswith("crasher: crash looping, exit status 1")
 
 
 def test_output_of_a_command_is_complete_without_signs() -> None:
@@ -42,7 +42,7 @@ def test_output_of_a_command_is_complete_without_signs() -> None:
 def test_table_of_a_command_is_said_row_by_row() -> None:
     token = SPOKEN.set(True)
     try:
-        said = table(["CPU>", "NODE", "STATE"], [["9%", "web-1", "● alive"], ["–", "web-2", "✕ dead"]])
+        printed = table(["CPU>", "NODE", "STATE"], [["9%", "web-1", "● alive"], ["–", "web-2", "✕ dead"]])
     finally:
         SPOKEN.reset(token)
-    assert said.splitlines() == ["", "cpu 9%: alive, node web-1", "–: dead, node web-2"]
+    assert printed.splitlines() == ["", "cpu 9%: alive, node web-1", "–: dead, node web-2"]

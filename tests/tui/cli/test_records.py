@@ -56,8 +56,8 @@ class ChainHolder(CannedAgent):
         assert isinstance(op.args, Append) and op.message.target == params["target"]
         assert op.args.sha256 == hashlib.sha256(params["content"]).hexdigest()
         self.appended.append((params["target"], params["content"]))
-        told = self.answers.pop(0) if self.answers else {"result": "done", "recorded": "replicated"}
-        return {"op_id": op.op_id, "route": "local", "state": "alive", **told}
+        reported = self.answers.pop(0) if self.answers else {"result": "done", "recorded": "replicated"}
+        return {"op_id": op.op_id, "route": "local", "state": "alive", **reported}
 
     async def _tail(self, link: Any, params: Any) -> AsyncIterator[Any]:
         self.asked.append(params)
@@ -99,10 +99,10 @@ def test_append_signs_the_content_of_a_file_and_hands_it_to_the_first_holder(
     assert qd("append", "log", str(tmp_path / "record")) == 0
     assert holder.appended == [(holder.id, b"\x00whatever\n")]
     assert qd.out.startswith("append log: done at alpha.gateway.aaaaaa, replicated, ") and qd.err == ""
-    [told] = qd.json("append", "log", str(tmp_path / "record"))
-    assert told.keys() >= {*RESULT_KEYS, "chain", "recorded", "code"}
-    assert (told["op"], told["chain"], told["result"]) == ("append", "log", "done")
-    assert (told["id"], told["mesh"]) == (holder.id, "alpha")
+    [reported] = qd.json("append", "log", str(tmp_path / "record"))
+    assert reported.keys() >= {*RESULT_KEYS, "chain", "recorded", "code"}
+    assert (reported["op"], reported["chain"], reported["result"]) == ("append", "log", "done")
+    assert (reported["id"], reported["mesh"]) == (holder.id, "alpha")
 
 
 def test_append_reads_standard_input_and_says_when_only_one_has_it(
@@ -134,13 +134,13 @@ def test_append_goes_on_to_the_next_holder_only_where_nothing_was_written(
 def test_impossible_append_is_one_line_and_sends_nothing(holder: ChainHolder, qd: Qd, tmp_path: Path) -> None:
     large = tmp_path / "large"
     large.write_bytes(bytes(APPEND_MAX_BYTES + 1))
-    for words, said in (
+    for words, printed in (
         (["log", str(large)], f"larger than {APPEND_MAX_BYTES} bytes"),
         (["log", str(tmp_path / "none")], "name a file that you can read"),
         (["admin", str(large)], "not the name of a chain"),
     ):
         assert qd("append", *words) == 2
-        assert said in one_line(qd.err)
+        assert printed in one_line(qd.err)
     (tmp_path / "record").write_bytes(b"x")
     assert qd("append", "other", str(tmp_path / "record")) != 0
     assert "name it in a [[chain]]" in one_line(qd.err)

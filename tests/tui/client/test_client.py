@@ -47,9 +47,9 @@ def test_agent_with_another_host_key_than_its_run_entry_is_passed_over(home: Hom
         home.run_file("alpha", agent.name).write_text(
             text.replace(entry.pub, CannedAgent(home, "x").entry.pub)
         )
-        with pytest.raises(Refused) as told:
+        with pytest.raises(Refused) as reported:
             asyncio.run(hello(home))
-        assert told.value.code == "host_key"
+        assert reported.value.code == "host_key"
 
 
 def test_agent_of_the_mesh_asked_about_is_tried_first(home: Home) -> None:
@@ -63,12 +63,12 @@ def test_agent_of_the_mesh_asked_about_is_tried_first(home: Home) -> None:
 
 
 def test_outside_agent_is_pinned_at_first_sight_and_told_once(home: Home, tmp_path: Path) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     with CannedAgent(home, "far", listed=False) as agent:
         for _ in range(2):
-            asyncio.run(hello(home, host=agent.addr, tell=told.append))
+            asyncio.run(hello(home, host=agent.addr, tell=reported.append))
         assert [user for user, _ in agent.logins] == ["op", "op"]
-        assert len(told) == 1 and pub_fingerprint(agent.identity.pub) in told[0]
+        assert len(reported) == 1 and pub_fingerprint(agent.identity.pub) in reported[0]
         assert KnownAgents(home).get(("127.0.0.1", agent.port)) == agent.identity.pub
         assert asyncio.run(hello(home, host="127.0.0.1"))["id"] == agent.id, "its port is known by now"
 
@@ -77,22 +77,22 @@ def test_outside_agent_with_a_changed_host_key_is_refused_with_both_fingerprints
     other = Identity.generate()
     with CannedAgent(home, "far", listed=False) as agent:
         KnownAgents(home).add(("127.0.0.1", agent.port), other.pub)
-        with pytest.raises(Refused) as told:
+        with pytest.raises(Refused) as reported:
             asyncio.run(hello(home, host=agent.addr))
         assert agent.logins == [], "nothing was offered to it"
-    assert told.value.code == "host_key"
+    assert reported.value.code == "host_key"
     assert (
-        pub_fingerprint(other.pub) in told.value.sentence
-        and pub_fingerprint(agent.identity.pub) in told.value.sentence
+        pub_fingerprint(other.pub) in reported.value.sentence
+        and pub_fingerprint(agent.identity.pub) in reported.value.sentence
     )
 
 
 def test_refused_login_is_told_as_such(home: Home) -> None:
     with CannedAgent(home, "far", listed=False) as agent:
         agent.refuse_login = True
-        with pytest.raises(Refused) as told:
+        with pytest.raises(Refused) as reported:
             asyncio.run(hello(home, host=agent.addr))
-    assert told.value.code == "login"
+    assert reported.value.code == "login"
 
 
 def test_only_agent_is_waited_for_as_long_as_a_busy_host_takes(

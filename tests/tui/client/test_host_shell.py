@@ -30,8 +30,8 @@ class FakeAgent:
 
     id, name, entry = "1" * 16, "a", "an agent of this home"
 
-    def __init__(self, told: Any) -> None:
-        self._told = told
+    def __init__(self, reported: Any) -> None:
+        self._told = reported
 
     async def ask(self, method: str, params: dict[str, Any]) -> dict[str, Any]:
         assert (method, params) == ("sshd", {"target": NODE})
@@ -52,8 +52,8 @@ def home(tmp_path: Path) -> Home:
     return Home.open(tmp_path / "home")
 
 
-def route_to_host(home: Home, told: Any) -> SshRoute:
-    client: Any = FakeAgent(told)
+def route_to_host(home: Home, reported: Any) -> SshRoute:
+    client: Any = FakeAgent(reported)
     return asyncio.run(find_route(client, {"id": NODE, "name": "web", "addr": "127.0.0.1:7420"}, home))
 
 
@@ -64,17 +64,17 @@ def test_host_with_its_own_sshd_at_its_address_is_reached_directly(home: Home, s
 
 
 def test_sshd_is_asked_for_its_key_once_a_minute(home: Home, sshd: Sshd) -> None:
-    told = (sshd.host_key, sshd.port)
+    reported = (sshd.host_key, sshd.port)
     before = sshd.log.read_text().count("[preauth]")
     for _ in range(5):
-        assert route_to_host(home, told).route == "direct"
+        assert route_to_host(home, reported).route == "direct"
     wait_for(lambda: sshd.log.read_text().count("[preauth]") == before + 1, "one connection without a login")
     assert route_to_host(home, (OTHER_KEY, sshd.port)).route == "mesh", "a new key is checked at once"
 
 
 def test_host_with_foreign_sshd_at_its_address_is_reached_through_the_mesh(home: Home, sshd: Sshd) -> None:
-    for told in ((OTHER_KEY, sshd.port), (OTHER_KEY, free_port())):
-        found = route_to_host(home, told)
+    for reported in ((OTHER_KEY, sshd.port), (OTHER_KEY, free_port())):
+        found = route_to_host(home, reported)
         assert found.route == "mesh" and "StrictHostKeyChecking=yes" in found.options
         assert f"connect --via {FakeAgent.id} --home {home.root} {NODE}" in found.options[0]
 

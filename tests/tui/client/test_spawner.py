@@ -99,7 +99,7 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
 
 
 @pytest.mark.parametrize(
-    ("answer", "said", "stays"),
+    ("answer", "printed", "stays"),
     [
         (
             SpawnFailed(2, "spawn: the node ended: mesh alpha: key is \x1b[31mdamaged; see /l"),
@@ -116,7 +116,7 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
     ],
 )
 def test_start_that_fails_tells_the_last_words_and_shows_no_node_that_is_gone(
-    answer: Exception, said: str, stays: bool
+    answer: Exception, printed: str, stays: bool
 ) -> None:
     async def main() -> None:
         spawner = FakeSpawner(answer)
@@ -124,7 +124,7 @@ def test_start_that_fails_tells_the_last_words_and_shows_no_node_that_is_gone(
             await spawn(here)
             await here.shows("18 nodes")
             spawner.go.set()
-            await here.shows(said)
+            await here.shows(printed)
             await here.shows("18 nodes" if stays else "17 nodes")
             assert "\x1b" not in here.text
 
@@ -146,19 +146,21 @@ def test_started_node_that_ends_unheard_of_leaves_the_fleet() -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "said"),
+    ("keys", "printed"),
     [
         (("shift+tab", "tab", "ctrl+u", "=delta"), "no keys for delta"),
         (("ctrl+u",), "no keys for"),
         (("tab", "ctrl+u", "=Not A Kind"), "not a kind"),
     ],
 )
-def test_mesh_without_keys_and_a_bad_kind_are_refused_in_the_panel(keys: tuple[str, ...], said: str) -> None:
+def test_mesh_without_keys_and_a_bad_kind_are_refused_in_the_panel(
+    keys: tuple[str, ...], printed: str
+) -> None:
     async def main() -> None:
         spawner = FakeSpawner()
         async with console(wide_frame(), spawner=spawner) as here:
             await spawn(here, *keys)
-            await here.shows(said, "Start a node here")
+            await here.shows(printed, "Start a node here")
             assert spawner.began == []
             await here.press("escape")
             await here.hides("Start a node here")
@@ -181,19 +183,19 @@ def test_default_mesh_is_the_one_of_the_view_only_where_this_home_has_its_keys()
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "printed"),
     [
         ({"spawner": FakeSpawner, "read_only": True}, "read-only mode: no node is started"),
         ({}, "no configuration folder here: a node can't be started"),
         ({"spawner": lambda: FakeSpawner(known=[])}, "there is no mesh yet: `qd init` creates one"),
     ],
 )
-def test_impossible_start_is_not_offered_and_says_why(options: dict[str, Any], said: str) -> None:
+def test_impossible_start_is_not_offered_and_says_why(options: dict[str, Any], printed: str) -> None:
     async def main() -> None:
         made = {key: value() if callable(value) else value for key, value in options.items()}
         async with console(wide_frame(), **made) as here:
             await here.press("N")
-            await here.shows(said)
+            await here.shows(printed)
             assert here.app.panel.dialog is None
 
     asyncio.run(main())

@@ -366,12 +366,12 @@ def test_remapped_key_acts_and_the_old_one_does_not() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("keys", "said"), [({"op_kil": "K"}, "op_kill"), ({"op_kill": "d"}, "'d'")])
-def test_bad_keys_are_refused_with_a_sentence(keys: dict[str, str], said: str) -> None:
+@pytest.mark.parametrize(("keys", "printed"), [({"op_kil": "K"}, "op_kill"), ({"op_kill": "d"}, "'d'")])
+def test_bad_keys_are_refused_with_a_sentence(keys: dict[str, str], printed: str) -> None:
     async def connect() -> Any:
         return FakeClient()
 
-    with pytest.raises(LocalError, match=said):
+    with pytest.raises(LocalError, match=printed):
         QuarterdeckApp(connect, send_done, ConsoleOptions(keys=keys))
 
 
@@ -385,16 +385,16 @@ def test_export_writes_what_is_shown_and_says_where(kind: str, tmp_path: Path) -
             (path,) = tmp_path.iterdir()
             text = path.read_text("utf-8")
             assert "alpha.evil.0000aa" in text and "alpha.gateway" not in text
-            said = "fleet evil: 1 of 15 rows"
+            printed = "fleet evil: 1 of 15 rows"
             if kind == "c":
                 assert ",=cmd" not in text
             if kind == "j":
                 [found] = json.loads(text)
-                assert found["id"] == evil["id"] and found["saved"]["rows"] == said
+                assert found["id"] == evil["id"] and found["saved"]["rows"] == printed
                 assert found["saved"]["at_ms"] - 60_000 < found["read_at_ms"] <= found["saved"]["at_ms"]
             else:
                 first = text.splitlines()[0]
-                assert said in first and re.search(
+                assert printed in first and re.search(
                     r"saved 20\d\d-\d\d-\d\d \d\d:\d\d:\d\d[+-]\d\d:\d\d by \S+@", first
                 )
 
@@ -453,8 +453,10 @@ def test_ctrl_c_twice_leaves_and_once_does_not() -> None:
 def test_escape_delay_is_set_before_textual_reads_it() -> None:
     env = {key: value for key, value in os.environ.items() if key != "ESCDELAY"}
     code = "import tui.console.app; from textual.constants import ESCAPE_DELAY; print(ESCAPE_DELAY)"
-    told = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
-    assert told.stdout.strip() == "0.025"
+    reported = subprocess.run(
+        [sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True
+    )
+    assert reported.stdout.strip() == "0.025"
 
 
 def test_mesh_option_is_shown_in_every_title_and_stays() -> None:

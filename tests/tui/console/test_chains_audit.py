@@ -49,26 +49,26 @@ def test_chain_filter_leaves_exactly_these(line: str, found: list[str]) -> None:
 
 
 def test_chain_row_counts_missing_moving_and_waiting_copies() -> None:
-    told = {row.name: row for row in Chains.read(chains(), 100.0)}
-    assert told["model-v7.bin"].detail(100.0) == "1 more wanted: being copied to alpha.compute.e91b04 43%"
-    assert told["site.tar"].detail(102.0) == "2 more wanted: made again in 0:40"
+    reported = {row.name: row for row in Chains.read(chains(), 100.0)}
+    assert reported["model-v7.bin"].detail(100.0) == "1 more wanted: being copied to alpha.compute.e91b04 43%"
+    assert reported["site.tar"].detail(102.0) == "2 more wanted: made again in 0:40"
     [spare] = Chains.read([chain("spare", 4, stabilising_ms=42_000)], 100.0)
     assert spare.detail(102.0) == "1 more than wanted, changes to its copies wait for another 0:40"
-    assert told["site.tar"].detail(200.0) == "2 more wanted: about to be made again"
+    assert reported["site.tar"].detail(200.0) == "2 more wanted: about to be made again"
     [soon] = Chains.read([chain("db.sql", 2) | {"stabilising_ms": 60_000}], 100.0)
     assert soon.detail(108.0) == "1 more wanted: made again in 0:52"
     assert soon.detail(161.0) == "1 more wanted: about to be made again"
     [last] = Chains.read([chain("last.sql", 1)])
-    assert told["gone.iso"].rank < last.rank < soon.rank, "the worst comes first"
-    assert told["gone.iso"].detail(100.0) == "no node has a copy: no copy is being made"
-    assert told["spare.img"].detail(100.0) == "1 more than wanted"
+    assert reported["gone.iso"].rank < last.rank < soon.rank, "the worst comes first"
+    assert reported["gone.iso"].detail(100.0) == "no node has a copy: no copy is being made"
+    assert reported["spare.img"].detail(100.0) == "1 more than wanted"
     [waiting] = Chains.read(
         [chain("log", 2) | {"held": 0, "holders": [], "held_back": "no node\x1b can take it: 2 cordoned"}]
     )
     assert waiting.detail(0.0) == "no node has a copy: no node can take it: 2 cordoned"
     [drained] = Chains.read([chain("x", 3) | {"held": 2}])
     assert drained.detail(0.0).endswith("1 holder is drained or in maintenance and not counted")
-    assert told["orders"].detail(100.0) == "" and told["orders"].held_text == "3/3"
+    assert reported["orders"].detail(100.0) == "" and reported["orders"].held_text == "3/3"
 
 
 def test_chain_without_figures_shows_them_as_unknown() -> None:
@@ -85,10 +85,10 @@ def test_chain_without_figures_shows_them_as_unknown() -> None:
     )
 )
 def test_chain_rows_of_nonsense_never_raise(data: dict[str, Any]) -> None:
-    book = Chains()
-    book.fold({"rows": [chain("x", 1) | data]}, 0.0)
-    VIEWS["chains"].row_texts(list(book.rows.values()), 1.0)
-    for made in book.rows.values():
+    model = Chains()
+    model.fold({"rows": [chain("x", 1) | data]}, 0.0)
+    VIEWS["chains"].row_texts(list(model.rows.values()), 1.0)
+    for made in model.rows.values():
         made.paragraph(1.0)
 
 
@@ -131,19 +131,19 @@ def test_ops_of_several_meshes_stand_in_the_order_of_their_time() -> None:
 
 
 def test_unchanged_audit_is_not_rebuilt() -> None:
-    book = Audit()
-    book.fold({"rows": audit()}, 0.0)
-    version, rows = book.version, book.rows
-    book.fold({"rows": audit()}, 9.0)
-    assert book.version == version and book.rows is rows and book.answered_at == 9.0
-    book.fold({"rows": [*audit(), op(5, "kill", 1)]}, 10.0)
-    assert len(book.rows) == 6 and next(iter(book.rows.values())).op == "kill"
+    model = Audit()
+    model.fold({"rows": audit()}, 0.0)
+    version, rows = model.version, model.rows
+    model.fold({"rows": audit()}, 9.0)
+    assert model.version == version and model.rows is rows and model.answered_at == 9.0
+    model.fold({"rows": [*audit(), op(5, "kill", 1)]}, 10.0)
+    assert len(model.rows) == 6 and next(iter(model.rows.values())).op == "kill"
 
 
 def test_audit_names_targets_that_the_view_knows() -> None:
-    book = Audit()
-    book.fold({"rows": audit(), "names": {f"{0x4F1A77:016x}": "alpha.gateway.4f1a77"}}, 0.0)
-    killed = next(entry for entry in book.rows.values() if entry.op == "kill")
+    model = Audit()
+    model.fold({"rows": audit(), "names": {f"{0x4F1A77:016x}": "alpha.gateway.4f1a77"}}, 0.0)
+    killed = next(entry for entry in model.rows.values() if entry.op == "kill")
     assert killed.target == "alpha.gateway.4f1a77"
     assert "refused: replay: op_id seen before" in killed.paragraph(0.0)
     assert "recorded by alpha.gateway.4f1a77" in killed.paragraph(0.0)
@@ -156,10 +156,10 @@ def test_audit_names_targets_that_the_view_knows() -> None:
     )
 )
 def test_audit_rows_of_nonsense_never_raise(data: dict[str, Any]) -> None:
-    book = Audit()
-    book.fold({"rows": [op(0, "kill", 1) | data, None, 7], "names": 3, "first": "x"}, 0.0)
-    VIEWS["audit"].row_texts(list(book.rows.values()), 1.0)
-    for made in book.rows.values():
+    model = Audit()
+    model.fold({"rows": [op(0, "kill", 1) | data, None, 7], "names": 3, "first": "x"}, 0.0)
+    VIEWS["audit"].row_texts(list(model.rows.values()), 1.0)
+    for made in model.rows.values():
         made.paragraph(1.0)
 
 
@@ -264,9 +264,12 @@ def test_kill_forecast_counts_lost_copies_over_all_targets() -> None:
             chain("node/alpha.broker.000001", 3, kind="chain", holders=held),
         ]
     )
-    told = forecast(rows, [rows[0]["id"], rows[1]["id"]], "kill", holdings=kept)
-    assert "orders 3 → 1 of 3 held, log 2 → 0 of 2 held; record of 1 node short of copies" in told.lines[0][1]
-    assert "no other node has a copy of log" in told.warnings and told.danger
+    reported = forecast(rows, [rows[0]["id"], rows[1]["id"]], "kill", holdings=kept)
+    assert (
+        "orders 3 → 1 of 3 held, log 2 → 0 of 2 held; record of 1 node short of copies"
+        in reported.lines[0][1]
+    )
+    assert "no other node has a copy of log" in reported.warnings and reported.danger
     one = forecast(rows, [rows[2]["id"]], "kill", holdings=kept)
     assert "orders 3 → 2 of 3 held" in one.lines[0][1] and "log" not in one.lines[0][1] and not one.danger
     assert "held" not in forecast(rows, [rows[2]["id"]], "drain", holdings=kept).lines[0][1]
@@ -276,8 +279,8 @@ def test_kill_of_uncounted_holder_loses_nothing_unless_it_is_the_last() -> None:
     held = [f"alpha.broker.{n:06x}" for n in (1, 2)]
     rows = [row(held[0], 1, state="draining"), row(held[1], 2)]
     kept = Chains.read([chain("orders", 1, 3, holders=held), chain("log", 0, 2, holders=held[:1])])
-    told = forecast(rows, [rows[0]["id"]], "kill", holdings=kept)
-    assert "orders" not in told.lines[0][1] and "no other node has a copy of log" in told.warnings
+    reported = forecast(rows, [rows[0]["id"]], "kill", holdings=kept)
+    assert "orders" not in reported.lines[0][1] and "no other node has a copy of log" in reported.warnings
     both = forecast(rows, [r["id"] for r in rows], "kill", holdings=kept)
     assert "no other node has a copy of orders, log" in both.warnings
 

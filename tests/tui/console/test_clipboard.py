@@ -35,7 +35,7 @@ def test_copied_text_arrives_in_the_terminal_around_tmux(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("env", "said"),
+    ("env", "printed"),
     [
         ({"TERM": "xterm-256color"}, "copied, if your terminal takes OSC 52"),
         ({"TERM": "tmux-256color"}, "copied, if your tmux has `set -g set-clipboard on` in ~/.tmux.conf"),
@@ -46,11 +46,11 @@ def test_copied_text_arrives_in_the_terminal_around_tmux(tmp_path: Path) -> None
     ],
 )
 def test_text_goes_to_the_terminal_and_the_answer_names_what_it_depends_on(
-    monkeypatch: pytest.MonkeyPatch, env: dict[str, str], said: str
+    monkeypatch: pytest.MonkeyPatch, env: dict[str, str], printed: str
 ) -> None:
     monkeypatch.delenv("TMUX", raising=False)
     for key, value in env.items():
         monkeypatch.setenv(key, value)
     written: list[str] = []
     app: Any = SimpleNamespace(copy_to_clipboard=written.append)
-    assert (copy(app, "web-1"), written) == (said, ["web-1"])
+    assert (copy(app, "web-1"), written) == (printed, ["web-1"])

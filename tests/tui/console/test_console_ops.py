@@ -121,8 +121,8 @@ def test_update_of_several_says_how_it_goes_and_stops_at_the_first_that_does_not
 def test_update_tells_which_daemons_restart_with_it() -> None:
     running = {"running": 2, "total": 2}
     rows = [row("alpha.broker.1", 1, daemons=running), row("alpha.broker.2", 2, daemons=running)]
-    told = forecast(rows, [r["id"] for r in rows], "update", daemons={rows[0]["id"]: ["web"]})
-    assert dict(told.lines) == {
+    reported = forecast(rows, [r["id"] for r in rows], "update", daemons={rows[0]["id"]: ["web"]})
+    assert dict(reported.lines) == {
         "alpha.broker.1": "restarts; already runs the installed version; "
         "1 daemon (web) restarts, except with restart_on_update = false",
         "alpha.broker.2": "restarts; already runs the installed version; "

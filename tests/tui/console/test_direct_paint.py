@@ -51,12 +51,12 @@ class CellTerminal:
 
     def feed(self, text: str, x: int = 0, y: int = 0) -> None:
         look = ""
-        for args, command, said in SEQUENCE.findall(text):
+        for args, command, printed in SEQUENCE.findall(text):
             if command == "H":
                 y, x = (int(n) - 1 for n in args.split(";"))
             elif command == "m":
                 look = "" if args == "0" else args
-            for sign in said:
+            for sign in printed:
                 if sign == "\n":
                     x, y = 0, y + 1
                     continue

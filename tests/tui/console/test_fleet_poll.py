@@ -224,10 +224,10 @@ def test_admin_op_is_told_in_words_and_sent_after_enter() -> None:
     async def main() -> None:
         async with console(size=(80, 40)) as here:
             await here.press("down")
-            for key, verb, title, said in ADMIN:
+            for key, verb, title, printed in ADMIN:
                 sent = len(here.client.ops)
                 await here.press(key)
-                await here.shows(title, said, "Enter to confirm")
+                await here.shows(title, printed, "Enter to confirm")
                 assert len(here.client.ops) == sent
                 await here.press("enter")
                 await here.until(lambda sent=sent: len(here.client.ops) > sent, verb)

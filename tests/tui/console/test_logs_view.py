@@ -27,9 +27,9 @@ from tests.tui.console.fake_client import event
     ],
 )
 def test_colours_of_a_log_are_not_shown(line: str, shown: str, esc: str) -> None:
-    book = LogBuffer()
-    book.add(LogSource("a", "n", daemon="web"), {"at_ms": 1, "line": line.format(esc=esc)})
-    assert book.newest()[0].text == shown
+    model = LogBuffer()
+    model.add(LogSource("a", "n", daemon="web"), {"at_ms": 1, "line": line.format(esc=esc)})
+    assert model.newest()[0].text == shown
 
 
 def test_log_opens_at_its_newest_line_after_another_was_left_looking_back() -> None:

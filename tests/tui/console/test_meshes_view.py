@@ -234,9 +234,9 @@ def test_meshes_are_readable_without_colour_and_in_ascii(monkeypatch: pytest.Mon
 
     async def main() -> None:
         async with console(wide_frame(), glyphs="ascii") as here:
-            for key, said in (("3", "L "), ("2", "L "), ("1", "EXPIRED")):
+            for key, printed in (("3", "L "), ("2", "L "), ("1", "EXPIRED")):
                 await here.press(key)
-                await here.shows(said)
+                await here.shows(printed)
                 assert here.text.isascii(), [c for c in here.text if not c.isascii()]
             await here.press("3")
             await here.shows("expired ", "?3")

@@ -76,17 +76,17 @@ def test_hostile_names_are_plain_text_in_every_view(size: tuple[int, int]) -> No
         )
         for at, name in enumerate(HOSTILE)
     ]
-    told = [
+    reported = [
         event(name, "x.y.z", at, node=name, reason=name, **{"from": name, "to": name}, by=[name])
         for at, name in enumerate(HOSTILE)
     ]
 
     async def main() -> None:
-        frame = first_frame(rows, events=told, counters=dict.fromkeys(HOSTILE, 1))
+        frame = first_frame(rows, events=reported, counters=dict.fromkeys(HOSTILE, 1))
         async with console(frame, size=size) as here:
             await here.shows("[/x][bold]")
             here.client.doc = {name: [{name: name}, name] for name in HOSTILE} | {
-                "why": told,
+                "why": reported,
                 "stats": {n: n for n in HOSTILE},
             }
             for keys in (
@@ -139,7 +139,7 @@ def test_flood_of_frames_keeps_the_screen_alive_and_ends_right() -> None:
             here.client.put(delta([row("alpha.gateway.4f1a77", 0x4F1A77, cpu=0.77, state="degraded")]))
             await here.press("down")
             await here.until(
-                lambda: all(said in here.row("alpha.gateway.4f1a77") for said in ("77%", "degraded"))
+                lambda: all(printed in here.row("alpha.gateway.4f1a77") for printed in ("77%", "degraded"))
             )
             assert here.app.view_shown().cursor_id() == f"{0x77B1E9:016x}"
             assert len(here.app.fleet.events.items) == 2012

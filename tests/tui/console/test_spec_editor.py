@@ -123,13 +123,13 @@ def test_text_saved_by_a_failed_editor_is_kept_as_draft_until_dropped(
     monkeypatch.setenv("EDITOR", "edit")
     monkeypatch.setattr("tui.console.suspend.Suspend.lend", lend)
 
-    async def main(said: str) -> None:
+    async def main(printed: str) -> None:
         async with console(drafts=tmp_path) as here:
             serve_spec(here)
             await here.press("E")
             await here.shows("Spec of mesh alpha")
             await here.press("e")
-            await here.shows(said, "kept as a draft")
+            await here.shows(printed, "kept as a draft")
 
     async def later() -> None:
         async with console(drafts=tmp_path) as here:

@@ -108,8 +108,8 @@ def test_only_what_ssh_reads_as_a_host_is_one() -> None:
 
 
 def test_failed_proxy_command_is_named() -> None:
-    said = "kex_exchange_identification: Connection closed by remote host\nConnection closed by UNKNOWN port 65535\n"
-    assert "--ssh-option ProxyCommand=none" in str(_why(said))
+    printed = "kex_exchange_identification: Connection closed by remote host\nConnection closed by UNKNOWN port 65535\n"
+    assert "--ssh-option ProxyCommand=none" in str(_why(printed))
     assert "check that the host is on" in str(_why("ssh: connect to host db port 22: Connection refused\n"))
 
 
@@ -126,15 +126,15 @@ def test_words_of_a_unit_are_what_systemd_makes_of_them() -> None:
 
 @pytest.mark.parametrize("folder", ["a 50%% $HOME `é` \\t", 'o\'brien "q" $$'])
 def test_loop_runs_the_agent_as_the_unit_says_wherever_it_lies(tmp_path: Path, folder: str) -> None:
-    code, said = tmp_path / folder, tmp_path / "said"
+    code, printed = tmp_path / folder, tmp_path / "said"
     program = code / "current" / "bin" / "qd-agent"
     program.parent.mkdir(parents=True)
-    program.write_text(f'#!/bin/sh\nprintf "%s\\n" "$0" "$QD_HOME" "$@" > {said}\n')
+    program.write_text(f'#!/bin/sh\nprintf "%s\\n" "$0" "$QD_HOME" "$@" > {printed}\n')
     program.chmod(0o755)
     loop = Loop(code)
     loop.install(unit_text(["--tag", "a=50% $HOME"], UnitPaths(str(code), f"{code}/home", user=True)))
     subprocess.run(["/bin/sh", str(loop.unit)], check=True, timeout=60)
-    assert said.read_text().splitlines() == [str(program), f"{code}/home", "--tag", "a=50% $HOME"]
+    assert printed.read_text().splitlines() == [str(program), f"{code}/home", "--tag", "a=50% $HOME"]
 
 
 @pytest.mark.parametrize("folder", ["plain", "with a space and $HOME"])
@@ -160,13 +160,13 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     if os.geteuid() == 0:
         for path in (here.code, *here.code.rglob("*")):
             assert path.is_symlink() or path.name == ".lock" or path.stat().st_mode & 0o055 >= 0o044, path
-    said = subprocess.run(
+    printed = subprocess.run(
         [folder / "bin" / "python3", "-P", "-m", "tui.cli", "--version"],
         capture_output=True,
         text=True,
         cwd="/",
     )
-    assert said.stdout.startswith(f"quarterdeck {parcel.number} (build "), said.stderr
+    assert printed.stdout.startswith(f"quarterdeck {parcel.number} (build "), printed.stderr
     with tarfile.open(fileobj=io.BytesIO(data)) as file:
         assert not [name for name in file.getnames() if "__pycache__" in name or name.startswith(("/", ".."))]
     assert here.order("remove") == {"done": {"there": True}}

@@ -81,16 +81,16 @@ def test_previews_variants_and_nonsense_in_a_list_are_passed_over() -> None:
 def test_build_is_fetched_once_from_a_mirror_with_a_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, said = Home.open(tmp_path / "home"), list[str]()
+    home, printed = Home.open(tmp_path / "home"), list[str]()
     data = archive_of(python_files())
     monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", use_list(tmp_path, build_list(data)))
     monkeypatch.setenv("UV_PYTHON_CACHE_DIR", str(tmp_path / "cache"))
     with PythonMirror(data) as mirror:
         monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", mirror.url)
-        found = bundled_python("x86_64", "glibc", home, said.append)
-        assert bundled_python("x86_64", "glibc", home, said.append) == found
+        found = bundled_python("x86_64", "glibc", home, printed.append)
+        assert bundled_python("x86_64", "glibc", home, printed.append) == found
     assert (found.number, found.version, found.arch, found.libc) == ("3.11.9", (3, 11), "x86_64", "glibc")
-    assert said == ["fetching Python 3.11.9 for x86_64, once"]
+    assert printed == ["fetching Python 3.11.9 for x86_64, once"]
     name = "cpython-3.11.9%2B20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
     assert mirror.asked == [f"/builds/20260101/{name}"]
     (kept,) = (tmp_path / "cache").iterdir()
@@ -230,12 +230,16 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
 
 
 def test_host_keeps_a_python_that_fits_when_none_can_be_fetched(tmp_path: Path) -> None:
-    said = list[str]()
-    chooser = PythonChooser(None, Home.open(tmp_path / "home"), said.append)
+    printed = list[str]()
+    chooser = PythonChooser(None, Home.open(tmp_path / "home"), printed.append)
     brought = HostPython("3.13.1", "/opt/q/python/3.13.1-0a/bin/python3", True)
     assert asyncio.run(chooser.choose(host(python=OWN))).path == OWN["path"]
     assert asyncio.run(chooser.choose(host(python=OWN, brought_python=lambda: brought))) is brought
-    assert len(said) == 2 and "uses its system's Python, 3.11.2" in said[0] and "missing.json" in said[0]
+    assert (
+        len(printed) == 2
+        and "uses its system's Python, 3.11.2" in printed[0]
+        and "missing.json" in printed[0]
+    )
     with pytest.raises(LocalError, match=r"missing\.json"):
         asyncio.run(chooser.choose(host()))
 
@@ -270,7 +274,7 @@ def test_full_disk_of_a_host_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "libc"),
+    ("printed", "libc"),
     [
         ("glibc 2.36", ["glibc", [2, 36]]),
         ("ldd (Ubuntu GLIBC 2.35-0ubuntu3.8) 2.35 ", ["glibc", [2, 35]]),
@@ -278,8 +282,8 @@ def test_full_disk_of_a_host_is_named(tmp_path: Path) -> None:
         ("musl libc (x86_64) Version 1.2.4 ", ["musl", [1, 2]]),
     ],
 )
-def test_c_library_of_a_host_is_known_without_python(said: str, libc: list[Any]) -> None:
-    assert list(read_libc(said)) == libc
+def test_c_library_of_a_host_is_known_without_python(printed: str, libc: list[Any]) -> None:
+    assert list(read_libc(printed)) == libc
 
 
 def test_host_with_programs_of_32_bits_gets_none_of_64() -> None:

@@ -183,22 +183,24 @@ def test_file_of_a_token_without_its_library_is_told_with_what_to_install(
 def test_refused_key_gets_advice(code: str, cure: str) -> None:
     from tui.exit_codes import error_line, refusal_status
 
-    said = error_line(f"cordon n1: no ({code})", refusal_status(code), "cordon")
-    assert refusal_status(code) == 4 and said.startswith(f"qd: cordon n1: no ({code}); ") and cure in said
+    printed = error_line(f"cordon n1: no ({code})", refusal_status(code), "cordon")
+    assert (
+        refusal_status(code) == 4 and printed.startswith(f"qd: cordon n1: no ({code}); ") and cure in printed
+    )
 
 
 def test_key_that_waits_for_a_touch_is_named(home: Home, tmp_path: Path, monkeypatch: Any) -> None:
     make_key(tmp_path, "op")
     monkeypatch.setattr("discovery.links.dialer.TOUCH_NOTICE_AFTER_S", 0.01)
     monkeypatch.setattr("discovery.links.dialer.PERSON_TIMEOUT_S", 0.1)
-    told: list[str] = []
+    reported: list[str] = []
 
     async def run() -> None:
         signer: Any = await find_signer(home, tmp_path / "op")
-        signer.on_person = told.append
+        signer.on_person = reported.append
         signer._pair.sign_async = lambda data: asyncio.Event().wait()
         with pytest.raises(Refused, match="it was not touched"):
             await signer.sign(b"an op", NAMESPACE)
 
     asyncio.run(run())
-    assert told == [str(tmp_path / "op")]
+    assert reported == [str(tmp_path / "op")]

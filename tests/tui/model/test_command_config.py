@@ -24,7 +24,7 @@ def test_entry_is_a_command_with_its_views() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "printed"),
     [
         ({"key": "d"}, "command ping: key 'd' is drain; give it another key"),
         ({"key": ""}, "key: missing, or no text"),
@@ -41,10 +41,10 @@ def test_entry_is_a_command_with_its_views() -> None:
         ({"wait": "no"}, "wait: neither true nor false"),
     ],
 )
-def test_bad_entry_is_one_line_and_the_others_stay(changes: dict[str, Any], said: str) -> None:
+def test_bad_entry_is_one_line_and_the_others_stay(changes: dict[str, Any], printed: str) -> None:
     found, wrong = read({**PING, **changes}, {**PING, "key": "f7"})
     assert [command.key for command in found] == ["f7"]
-    assert len(wrong) == 1 and said in wrong[0] and "\n" not in wrong[0]
+    assert len(wrong) == 1 and printed in wrong[0] and "\n" not in wrong[0]
 
 
 @pytest.mark.parametrize("entries", [None, 7, "x", {"key": "x"}, [None], [[]], [{"key": 3}]])

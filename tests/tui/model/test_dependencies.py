@@ -53,11 +53,11 @@ def test_dependents_list_what_would_be_missing_without_the_node() -> None:
         ]
     )
     orders = ChainRow(chain("orders", 2, 2, holders=["gate", "web-1"]), 0.0)
-    told = dependent_texts(
+    reported = dependent_texts(
         NodeRow(gateway, 0.0), rows(gateway, WEB_1, WEB_2).values(), me="", now=0.0, daemons=daemons, holdings=[orders],
         after={"api": ["ledger"]},
     )  # fmt: skip
-    assert told == [
+    assert reported == [
         "the last gateway of alpha",
         "orders 2 → 1 of 2 held",
         "api: also on web-1",

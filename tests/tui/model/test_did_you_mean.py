@@ -55,6 +55,6 @@ def test_name_of_no_node_gets_a_hint(typed: str, hint: str) -> None:
 )
 def test_locator_that_finds_nothing_is_corrected_where_a_word_is_alike(line: str, right: str | None) -> None:
     locator = parse_locator(line)
-    said = suggest_correction(VIEWS["fleet"], fleet(), locator)
+    printed = suggest_correction(VIEWS["fleet"], fleet(), locator)
     assert VIEWS["fleet"].select_documents(fleet(), locator) == []
-    assert (said or "").endswith(f"; did you mean {right}?") if right else said is None
+    assert (printed or "").endswith(f"; did you mean {right}?") if right else printed is None

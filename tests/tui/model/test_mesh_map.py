@@ -107,7 +107,7 @@ def test_mesh_without_rows_uses_its_own_count() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "after_s", "said"),
+    ("changes", "after_s", "printed"),
     [
         ({"expires_in_ms": 4_600}, 0.0, "5s"),
         ({"expires_in_ms": 4_600}, 1.0, "4s"),
@@ -121,8 +121,10 @@ def test_mesh_without_rows_uses_its_own_count() -> None:
         ({"publisher": None}, 6.0, "none"),
     ],
 )
-def test_lease_counts_down_by_the_viewers_clock(changes: dict[str, Any], after_s: float, said: str) -> None:
-    assert mesh_row(**changes).lease_text(100.0 + after_s) == said
+def test_lease_counts_down_by_the_viewers_clock(
+    changes: dict[str, Any], after_s: float, printed: str
+) -> None:
+    assert mesh_row(**changes).lease_text(100.0 + after_s) == printed
 
 
 def test_expired_mesh_shows_no_live_nodes() -> None:
@@ -166,18 +168,18 @@ def test_alarms_and_notices_last_as_long_as_the_trouble() -> None:
     bad[0] |= {"backbone": "pool (nats away)"}
     view = fleet_with_meshes(meshes=bad)
     assert line_text(alarms(view)).split("  ")[:3] == ["IMPOSTOR", "EXPIRED", "NATS AWAY"]
-    said = notices(view, 0.0, now=10.0)
-    assert said[0].startswith("another key publishes beta")
-    assert said[1] == "mesh delta expired: no reports from it for 52s; its nodes are unreachable"
-    assert said[2].startswith("nats away: ")
+    printed = notices(view, 0.0, now=10.0)
+    assert printed[0].startswith("another key publishes beta")
+    assert printed[1] == "mesh delta expired: no reports from it for 52s; its nodes are unreachable"
+    assert printed[2].startswith("nats away: ")
     view.fold(delta(meshes=[m for m in meshes() if not m["expired"]]), 11.0)
     assert alarms(view) == [] and not any("delta" in text for text in notices(view, 0.0, now=11.0))
 
 
 def test_many_expired_meshes_are_one_notice() -> None:
     view = fleet_with_meshes(meshes=[mesh(f"m{at}", 2, at, expired=True) for at in range(1, 5)])
-    said = [text for text in notices(view, 0.0) if "expired" in text]
-    assert said == ["4 meshes expired, their nodes are unreachable: m1, m2, m3, m4"]
+    printed = [text for text in notices(view, 0.0) if "expired" in text]
+    assert printed == ["4 meshes expired, their nodes are unreachable: m1, m2, m3, m4"]
 
 
 def test_lease_text_fits_a_title() -> None:
@@ -221,20 +223,20 @@ def test_columns_of_the_meshes_fit_any_screen(cells: int, ascii_only: bool) -> N
         mesh("m" * 64, 9999, 1, backbone="pool (nats away)", impostors=[EVIL], listed=False),
     ]
     items = mesh_rows(given_list)
-    scene = CellContext(
+    scenario = CellContext(
         facts=mesh_facts(items, "alpha"), own_mesh="alpha", **({"glyphs": ASCII} if ascii_only else {})
     )
-    placed = layout(MESHES, cells, scene, items)
+    placed = layout(MESHES, cells, scenario, items)
     assert placed and placed[-1].x + placed[-1].width <= cells
     for place in placed:
         for item in items:
-            assert line_width(place.column.cell(item, scene, place.width)) <= place.width, place.column.key
+            assert line_width(place.column.cell(item, scenario, place.width)) <= place.width, place.column.key
 
 
 def test_mesh_columns_are_dropped_by_priority() -> None:
     items = mesh_rows(meshes())
-    scene = CellContext(facts=mesh_facts(items, "alpha"))
-    at = {cells: {p.column.key for p in layout(MESHES, cells, scene, items)} for cells in (44, 79, 160)}
+    scenario = CellContext(facts=mesh_facts(items, "alpha"))
+    at = {cells: {p.column.key for p in layout(MESHES, cells, scenario, items)} for cells in (44, 79, 160)}
     assert {"mesh", "lease", "nodes"} <= at[44]
     assert at[79] >= {"mesh", "nodes", "states", "publisher", "lease", "cpu", "mem", "age"}
     assert at[160] >= {column.key for column in MESHES} - {"notes"}
@@ -370,20 +372,20 @@ def test_forecast_of_a_drain_keeps_the_lease_where_it_is() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "said"),
+    ("verb", "printed"),
     [
         ("kill", "no other node can publish beta: other meshes lose sight of it"),
         ("update", "no other node can publish beta: other meshes lose sight of it until it is back"),
     ],
 )
-def test_forecast_warns_when_nobody_is_left_who_can_speak_for_a_mesh(verb: str, said: str) -> None:
+def test_forecast_warns_when_nobody_is_left_who_can_speak_for_a_mesh(verb: str, printed: str) -> None:
     done = forecast_for(["beta.gateway.b03c21"], verb)
-    assert said not in done.warnings, "another node stands in"
+    assert printed not in done.warnings, "another node stands in"
     assert "another node then publishes its mesh" in done.lines[0][1]
     done = forecast_for(
         ["beta.gateway.b03c21"], verb, [{**row, "fresh": None} for row in rows_of_all_meshes()]
     )  # rows of earlier versions
-    assert said in done.warnings
+    assert printed in done.warnings
     assert "no node publishes its mesh then" in done.lines[0][1]
     assert done.danger == (verb == "kill")
 

@@ -61,8 +61,8 @@ def test_cause_is_on_a_narrow_screen_without_a_key() -> None:
         chain("short.tar", 2, 3, pulls=[]),
     ]
     overdue = row("web-3", 3, state="draining", maintenance="maintenance", overdue=True)
-    told = overview_lines(overdue, daemons=Daemons.read(services), chains=Chains.read(files), cells=80)
-    assert [line[:72].strip() for line in told] == [
+    reported = overview_lines(overdue, daemons=Daemons.read(services), chains=Chains.read(files), cells=80)
+    assert [line[:72].strip() for line in reported] == [
         "✕ late runs on 0 of 1 nodes 2h: web-1 is cordoned, web-2 is cordoned",
         "✕ lost.tar without any copy: no copy is being made",
         "◐ backup.tar down to one copy: no other node has room",
@@ -85,19 +85,19 @@ def test_firing_alert_is_listed_unless_its_cause_is() -> None:
             "state": "acked",
         },
     ]
-    told = overview_lines(row("web-3", 3, since_ms=12_000, **DEAD), alerts=Alerts.read(alerts))
-    assert [line.strip().removesuffix("alerts").strip() for line in told[1:]] == [
+    reported = overview_lines(row("web-3", 3, since_ms=12_000, **DEAD), alerts=Alerts.read(alerts))
+    assert [line.strip().removesuffix("alerts").strip() for line in reported[1:]] == [
         "✕ alert room fires 1m: web-4: disk 94 %"
     ]
-    assert "web-3 dead" in told[0]
+    assert "web-3 dead" in reported[0]
 
 
 def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:
     reason = "exit status 1: OSError: [Errno 98] Address already in use"
     proxy = daemon("proxy", "web-2", 1, state="crash_looping", reason=reason, until_ms=60_000)
-    for cells, said in ((120, f"{reason}; retry in 1:00"), (96, "[Errno 98] Address already in use")):
+    for cells, printed in ((120, f"{reason}; retry in 1:00"), (96, "[Errno 98] Address already in use")):
         ((line, _),) = trouble_lines(overview([], 0.0, daemons=Daemons.read([proxy])), cells, most=1)
-        assert said in line_text(line) and ("retry" in line_text(line)) is ("retry" in said)
+        assert printed in line_text(line) and ("retry" in line_text(line)) is ("retry" in printed)
 
 
 def test_reason_that_does_not_fit_gets_its_own_line_unless_another_trouble_needs_it() -> None:
@@ -106,8 +106,8 @@ def test_reason_that_does_not_fit_gets_its_own_line_unless_another_trouble_needs
     first, second = overview_lines(daemons=Daemons.read([proxy]), cells=80)
     assert "proxy on web-2 crash looping" in first and second.strip() == reason
     notes = [notice(NOTED, "", f"note {number}") for number in range(4)]
-    told = overview_lines(daemons=Daemons.read([proxy]), cells=80, notes=notes)
-    assert len(told) == 5 and "exit status 1" in told[0] and "note 3" in told[4]
+    reported = overview_lines(daemons=Daemons.read([proxy]), cells=80, notes=notes)
+    assert len(reported) == 5 and "exit status 1" in reported[0] and "note 3" in reported[4]
 
 
 def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
@@ -116,7 +116,7 @@ def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
         daemon("redis", "", 0, state=None, wanted=1, placed=0, reason="no node has 4G memory"),
         daemon("ledger", "web-3", 3, state=None, last_state="running"),
     ]
-    told = overview_lines(
+    reported = overview_lines(
         row("web-2", 2, state="degraded", reason="disk 97 % full"),
         row("web-4", 4, state="degraded", reason="cpu over 95 % for 15 s"),
         row("web-3", 3, since_ms=12_000, **DEAD),
@@ -127,27 +127,29 @@ def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
             )
         ],
     )
-    assert told[0].startswith(" ✕ web-3 dead 12s: ran ledger; process gone") and told[0].endswith("  fleet ")
-    assert told[1].startswith(" ✕ redis runs on 0 of 1 nodes") and "no node has 4G memory" in told[1]
-    assert "billing on web-1 crash looping" in told[2] and "exit status 3; retry in 1:00" in told[2]
-    assert "web-2 degraded" in told[3] and "disk 97 % full" in told[3]
-    assert told[4].strip() == "and web-4 busy, 1 node runs stale code"
+    assert reported[0].startswith(" ✕ web-3 dead 12s: ran ledger; process gone") and reported[0].endswith(
+        "  fleet "
+    )
+    assert reported[1].startswith(" ✕ redis runs on 0 of 1 nodes") and "no node has 4G memory" in reported[1]
+    assert "billing on web-1 crash looping" in reported[2] and "exit status 3; retry in 1:00" in reported[2]
+    assert "web-2 degraded" in reported[3] and "disk 97 % full" in reported[3]
+    assert reported[4].strip() == "and web-4 busy, 1 node runs stale code"
 
 
 def test_many_in_the_same_trouble_are_one_line_with_as_many_names_as_fit() -> None:
     given = [row(f"web-{at}", at, **DEAD) for at in range(1, 41)]
     looping = [daemon(name, "web-50", 50, state="crash_looping") for name in ("a", "b", "c")]
     for cells in (60, 100, 200):
-        told = overview_lines(*given, cells=cells, daemons=Daemons.read(looping))
-        assert len(told) == 2 and all(len(line) <= cells for line in told)
-        assert told[0].startswith(" ✕ 40 nodes dead: web-1, web-10") and "more" in told[0]
-        assert "3 services crash looping: a, b, c" in told[1]
+        reported = overview_lines(*given, cells=cells, daemons=Daemons.read(looping))
+        assert len(reported) == 2 and all(len(line) <= cells for line in reported)
+        assert reported[0].startswith(" ✕ 40 nodes dead: web-1, web-10") and "more" in reported[0]
+        assert "3 services crash looping: a, b, c" in reported[1]
 
 
 def test_several_services_that_run_nowhere_are_told_in_the_plural() -> None:
     absent = [daemon(name, "", 0, state=None, wanted=1, placed=0) for name in ("a", "b", "c", "d")]
-    [told] = overview_lines(row("web-1", 1), daemons=Daemons.read(absent))
-    assert told.startswith(" ✕ 4 services do not run: a, b, c, d")
+    [reported] = overview_lines(row("web-1", 1), daemons=Daemons.read(absent))
+    assert reported.startswith(" ✕ 4 services do not run: a, b, c, d")
 
 
 def test_crash_loop_is_listed_once_and_not_as_its_nodes_trouble() -> None:
@@ -191,8 +193,10 @@ def test_node_that_has_just_joined_learns_since_when_others_are_as_they_are() ->
 def test_recovered_nodes_are_listed_last() -> None:
     fleet = Fleet()
     fleet.fold(first_frame([row("web-1", 1), row("web-2", 2), row("web-3", 3, **DEAD)], events=[]), 0.0)
-    told = [(1, "dead", -600), (2, "degraded", -900), (3, "dead", -30), (2, "dead", -90_000)]
-    fleet.events.extend(event("node.changed", f"web-{n}", at, id=f"{n:016x}", to=to) for n, to, at in told)
+    reported = [(1, "dead", -600), (2, "degraded", -900), (3, "dead", -30), (2, "dead", -90_000)]
+    fleet.events.extend(
+        event("node.changed", f"web-{n}", at, id=f"{n:016x}", to=to) for n, to, at in reported
+    )
     over = recovered(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
     assert over is not None and over.names == ("web-1 (dead)", "web-2 (degraded)")
     assert "2 nodes healthy again: web-1 (dead), web-2 (degraded)" in line_text(

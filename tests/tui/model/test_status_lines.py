@@ -11,9 +11,9 @@ CLOCK = "clock 1h ahead of the others"
 
 def test_counters_become_sentences_only_if_somebody_can_act() -> None:
     assert reject_text({"backbone_push_pull_failed": 19, "relay_no_route": 2, "paused": 4}) == []
-    said = reject_text({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
-    assert [text.split()[:2] for text, _ in said] == [["9", "packets"], ["3", "ssh"]]
-    assert all("_" not in what + why for what, why in said)
+    printed = reject_text({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
+    assert [text.split()[:2] for text, _ in printed] == [["9", "packets"], ["3", "ssh"]]
+    assert all("_" not in what + why for what, why in printed)
 
 
 def test_change_is_shown_once_with_its_nodes_and_the_time_left() -> None:
@@ -40,8 +40,8 @@ def test_wrong_clock_has_a_notice_and_a_mark() -> None:
     view.fold(
         first_frame([row(name, at, reason=why) for at, (name, why) in enumerate(reasons.items(), 1)]), 0.0
     )
-    told = [said for said in notices(view, 0) if "clock" in said]
-    assert told == [f"web-1: {CLOCK}: check time synchronisation"]
+    reported = [printed for printed in notices(view, 0) if "clock" in printed]
+    assert reported == [f"web-1: {CLOCK}: check time synchronisation"]
     marked = {one.name for one in view.rows.values() if "CLOCK" in [word for word, _, _ in node_marks(one)]}
     assert marked == {"web-1"}
 

@@ -26,8 +26,8 @@ def test_busy_host_is_tried_again_after_another_one_ended() -> None:
         free += 1
         return {"code": None, "at": at}
 
-    told = asyncio.run(exec_on_all(7, one, 7, lambda at, told: ended.append(at)))
-    assert [each["at"] for each in told] == list(range(7)) == sorted(ended)
+    reported = asyncio.run(exec_on_all(7, one, 7, lambda at, reported: ended.append(at)))
+    assert [each["at"] for each in reported] == list(range(7)) == sorted(ended)
 
 
 def test_host_that_is_busy_with_others_is_told_as_such() -> None:

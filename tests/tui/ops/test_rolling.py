@@ -22,7 +22,7 @@ def node_page(name: str = "web1", state: str = "alive", life: int = 1, **more: A
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "said"),
+    ("before", "after", "printed"),
     [
         (node_page(cache="running"), node_page(life=2, cache="running"), None),
         (node_page(), node_page(life=1), "is alive, and has not restarted"),
@@ -47,9 +47,9 @@ def node_page(name: str = "web1", state: str = "alive", life: int = 1, **more: A
     ],
 )
 def test_updated_node_is_healthy_once_its_state_is_as_before(
-    before: Any, after: Any, said: str | None
+    before: Any, after: Any, printed: str | None
 ) -> None:
-    assert health_problem("update", health_before("web1", before), after, 0) == said
+    assert health_problem("update", health_before("web1", before), after, 0) == printed
 
 
 def test_restarted_daemon_counts_once_it_is_another_process_or_began_since() -> None:

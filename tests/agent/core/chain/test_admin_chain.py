@@ -123,8 +123,8 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
         state = await chain.catch_up()
         wanted, verdicts = scratch(seed, None)
         assert state == wanted and chain.state() == wanted
-        told = dict(verdicts)
-        by_position = {event.position: told[event.digest] for event in history(seed)}
+        reported = dict(verdicts)
+        by_position = {event.position: reported[event.digest] for event in history(seed)}
         for event, verdict in await chain.verdicts():
             assert by_position[event.position] == verdict
         await store.close()
@@ -331,7 +331,7 @@ def test_what_was_checked_is_known_by_number_and_doubts_stay_few() -> None:
 def test_audit_is_listed_once_and_read_page_by_page(tmp_path: Path, read: list[int]) -> None:
     async def scenario() -> None:
         made = drains(50)
-        told = [
+        reported = [
             (
                 NODES[n % 5],
                 1,
@@ -341,7 +341,7 @@ def test_audit_is_listed_once_and_read_page_by_page(tmp_path: Path, read: list[i
             )
             for n in (1, 2)
         ]
-        store = await filled(tmp_path, [*made, *told, *drains(3, C, STRANGER, 500)])
+        store = await filled(tmp_path, [*made, *reported, *drains(3, C, STRANGER, 500)])
         journal = Journal(tmp_path / "journal.db", READER, now_ms=lambda: NOW_MS + 20)
         refused = {"op_id": None, "op": "kill", "code": "role", "reason": "no", "by": "ops3"}
         journal.append("control.refused", refused, Gated("no"))

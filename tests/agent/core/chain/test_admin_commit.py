@@ -46,8 +46,8 @@ def test_commit_says_local_and_why_when_nobody_confirms_it(tmp_path: Path) -> No
             await one.commit(node_op("cordon", 1, one.identity))
             await until(lambda: alike([one, *others]))
             net.tear = lambda: True
-            said = await one.replicas.commit(ADMIN, "admin.own", {"verb": "x"}, timeout_s=0.05)
-            assert said.recorded == "local" and "none of 2 other nodes" in said.reason
+            printed = await one.replicas.commit(ADMIN, "admin.own", {"verb": "x"}, timeout_s=0.05)
+            assert printed.recorded == "local" and "none of 2 other nodes" in printed.reason
             net.tear = None
             await until(lambda: not one.replicas._pushing)
             await one.replicas.tick()

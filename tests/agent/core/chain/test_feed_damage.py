@@ -25,8 +25,8 @@ def test_scrub_looks_at_a_share_of_all_where_that_is_more(path: Path) -> None:
                 (b"x",),
             )
         async with opened(path) as store:
-            said = [await store.scrub(1, 0.2) for _ in range(3)]
-            assert [bool(problems) for problems in said] == [False, True, False]
+            printed = [await store.scrub(1, 0.2) for _ in range(3)]
+            assert [bool(problems) for problems in printed] == [False, True, False]
 
     asyncio.run(scenario())
 

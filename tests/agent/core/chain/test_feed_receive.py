@@ -181,8 +181,8 @@ def test_gap_is_taken_only_where_the_sender_says_that_it_lacks_it(path: Path, tm
                 "admin", [RecordRun(ME.pub, start, rows[:10] + rows[12:])], durable=False
             )
             assert jumped.behind == [ME.pub] and numbers(replica) == list(range(1, 11))
-            told = RecordRun(ME.pub, start, rows[:10] + rows[12:], [(11, 12)])
-            assert (await replica.take("admin", [told], durable=False)).behind == []
+            reported = RecordRun(ME.pub, start, rows[:10] + rows[12:], [(11, 12)])
+            assert (await replica.take("admin", [reported], durable=False)).behind == []
             assert replica.missing()[0].spans == ((11, 12),)
             assert replica.head_of("admin", ME.pub).id == 30
         async with opened(path) as mine, opened(tmp_path / "r.db", OTHER) as replica:

@@ -97,16 +97,16 @@ def written_by_a_process(path: Path, until: int) -> list[tuple[int, int, int]]:
         finally:
             os._exit(1)
     os.close(write)
-    told = []
+    reported = []
     with os.fdopen(read) as lines:
         for line in lines:
             if line.endswith("\n"):
                 number, lane, n = map(int, line.split())
-                told.append((number, lane, n))
-            if len(told) == until:
+                reported.append((number, lane, n))
+            if len(reported) == until:
                 os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
-    return told
+    return reported
 
 
 async def _write_for_ever(path: Path, out: int) -> None:

@@ -38,8 +38,8 @@ def test_record_of_a_node_whose_clock_is_a_year_ahead_counts_at_once_and_moves_n
             await ahead.commit(node_op("cordon", 1, NODES[3], NOW_MS + year_ms))
             await until(lambda: alike([one, ahead]))
             assert one.admin.state().desired(id_text(NODES[3].id)).cordoned
-            said = await one.commit(node_op("uncordon", 2, NODES[3]))
-            assert said.stamp.wall_ms == NOW_MS
+            printed = await one.commit(node_op("uncordon", 2, NODES[3]))
+            assert printed.stamp.wall_ms == NOW_MS
             await until(lambda: alike([one, ahead]))
             for passed_ms in (0, 2 * year_ms):
                 net.now_ms += passed_ms

@@ -38,9 +38,13 @@ def test_altered_record_is_named_set_aside_and_the_chain_goes_on(path: Path) -> 
     flip(path, 90)
     with Journal(path, ME) as journal:
         assert journal.problems == ["journal record 90: its bytes don't fit the writer's signature"]
-        said = journal.tail(1)[0]
-        assert said.kind == "chain.damage"
-        assert said.body == {"first": 90, "last": 90, "reason": "its bytes don't fit the writer's signature"}
+        printed = journal.tail(1)[0]
+        assert printed.kind == "chain.damage"
+        assert printed.body == {
+            "first": 90,
+            "last": 90,
+            "reason": "its bytes don't fit the writer's signature",
+        }
         journal.append("after", durable=True)
         report = journal.verify()
         assert report.ok, report.damage

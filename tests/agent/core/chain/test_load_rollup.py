@@ -60,11 +60,11 @@ def test_hour_under_way_is_not_rolled_up_and_one_that_is_done_not_twice() -> Non
 def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
     rolled = run(24 * 400)
     assert len(rolled.hours) + len(rolled.days) == 5 * (HOURS_KEPT + DAYS_KEPT)
-    told = list(parts(rolled))
-    assert told[0].from_ms == BEGIN_MS + (400 - DAYS_KEPT) * DAY_MS
-    assert told[-1].to_ms == BEGIN_MS + 400 * DAY_MS
-    assert all(one.to_ms == next.from_ms for one, next in pairwise(told))
-    assert all(part.values[0] == 205 for part in told)
+    reported = list(parts(rolled))
+    assert reported[0].from_ms == BEGIN_MS + (400 - DAYS_KEPT) * DAY_MS
+    assert reported[-1].to_ms == BEGIN_MS + 400 * DAY_MS
+    assert all(one.to_ms == next.from_ms for one, next in pairwise(reported))
+    assert all(part.values[0] == 205 for part in reported)
 
 
 def hours_of(rolled: Rollup) -> list[tuple[float, float]]:
@@ -92,8 +92,8 @@ def test_hours_of_version_0_2_0_count_as_measured_throughout() -> None:
 
 def test_what_a_clock_in_the_future_wrote_is_dropped() -> None:
     ahead = run(3, first_hour=24 * 365)
-    told = list(parts(run(1, ahead)))
-    assert [part.from_ms for part in told] == [BEGIN_MS]
+    reported = list(parts(run(1, ahead)))
+    assert [part.from_ms for part in reported] == [BEGIN_MS]
 
 
 def test_clock_that_began_in_1970_costs_no_years_of_gaps() -> None:
@@ -137,7 +137,7 @@ def chain_of(hours: int, rolled_up: bool = True) -> Chain:
     return Chain(*records)
 
 
-def told(chain: Chain, from_hour: int, to_hour: int, steps: int, base: int = 0) -> LoadCurve:
+def reported(chain: Chain, from_hour: int, to_hour: int, steps: int, base: int = 0) -> LoadCurve:
     from_ms, to_ms = BEGIN_MS + from_hour * HOUR_MS, BEGIN_MS + to_hour * HOUR_MS
     spread = LoadSpread(from_ms, to_ms, steps)
     after = NONE._replace(id=base)
@@ -148,14 +148,14 @@ def told(chain: Chain, from_hour: int, to_hour: int, steps: int, base: int = 0) 
 
 
 def test_day_is_told_by_its_minutes() -> None:
-    course = told(chain_of(30), 6, 30, 24 * 12)
+    course = reported(chain_of(30), 6, 30, 24 * 12)
     assert course.cpu.count(None) == 0
     assert max(value or 0 for value in course.cpu_most) == 400 and course.mem[0] == 500
 
 
 def test_week_is_told_without_reading_it() -> None:
     chain = chain_of(24 * 7)
-    course = told(chain, 0, 24 * 7, 7)
+    course = reported(chain, 0, 24 * 7, 7)
     assert course.cpu == [205] * 7 and course.cpu_most == [400] * 7
     assert chain.read < 1_000
 
@@ -164,16 +164,16 @@ def test_cut_chain_still_tells_its_hours() -> None:
     chain = chain_of(20)
     cut = len(chain.rows) - 90
     chain.rows = {number: row for number, row in chain.rows.items() if number > cut}
-    assert told(chain, 0, 20, 20, cut).cpu.count(None) == 0
+    assert reported(chain, 0, 20, 20, cut).cpu.count(None) == 0
 
 
 def test_chain_of_an_earlier_build_is_told_by_its_minutes_however_long() -> None:
-    course = told(chain_of(48, rolled_up=False), 0, 48, 48)
+    course = reported(chain_of(48, rolled_up=False), 0, 48, 48)
     assert course.cpu.count(None) == 0
 
 
 def test_time_before_the_first_record_is_unknown() -> None:
-    assert told(chain_of(3), -3, 3, 6).cpu[:2] == [None] * 2
+    assert reported(chain_of(3), -3, 3, 6).cpu[:2] == [None] * 2
 
 
 def test_hour_after_a_start_shows_nothing_of_the_time_before() -> None:
@@ -190,6 +190,6 @@ def test_hour_after_a_start_shows_nothing_of_the_time_before() -> None:
     records.append(
         record(len(records) + 1, BEGIN_MS + 2 * HOUR_MS, ROLLUP_KIND, **msgspec.structs.asdict(rolled))
     )
-    by_minute = told(Chain(*records), 1, 2, 60).cpu
+    by_minute = reported(Chain(*records), 1, 2, 60).cpu
     assert by_minute == [None] * 29 + [250] * 30 + [None]
-    assert told(Chain(*records), 0, 2, 24).cpu == [250] * 4 + [None] * 13 + [250] * 7
+    assert reported(Chain(*records), 0, 2, 24).cpu == [250] * 4 + [None] * 13 + [250] * 7

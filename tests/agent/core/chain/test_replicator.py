@@ -224,8 +224,8 @@ def test_node_set_back_to_an_old_disk_takes_up_its_own_later_records(tmp_path: P
                 file.write_bytes(content)
             one = net.add(NODES[0])
             assert one.store.head_of(ADMIN, one.identity.pub).id == 1
-            said = await one.commit(node_op("cordon", 9, NODES[3]))
-            assert said.link.id == 6
+            printed = await one.commit(node_op("cordon", 9, NODES[3]))
+            assert printed.link.id == 6
             await until(lambda: alike([one, two]))
             assert two.store.counters["forks"] == one.store.counters["forks"] == 0
 

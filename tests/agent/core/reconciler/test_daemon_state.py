@@ -36,7 +36,7 @@ def test_unhealthy_daemon_that_is_being_stopped_degrades_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("signal", "run_ms", "told"),
+    ("signal", "run_ms", "reported"),
     [
         ("crashed", 90_000, "boom"),
         ("exited_cleanly", 20, "exited after 20 ms"),
@@ -44,15 +44,15 @@ def test_unhealthy_daemon_that_is_being_stopped_degrades_nothing() -> None:
         ("killed", 90_000, "boom"),
     ],
 )
-def test_crash_becomes_one_failure_record(signal: str, run_ms: int, told: str | None) -> None:
+def test_crash_becomes_one_failure_record(signal: str, run_ms: int, reported: str | None) -> None:
     node = (
         SimulatedNode()
         .running("web")
         .at(run_ms)
-        .signal("web", signal, reason="boom" if told == "boom" else "")
+        .signal("web", signal, reason="boom" if reported == "boom" else "")
     )
     failures = [(f["source"], f["target"], f["reason"]) for f in node.snapshot()["recent_failures"]]
-    assert failures == ([] if told is None else [("daemon", "web", told)])
+    assert failures == ([] if reported is None else [("daemon", "web", reported)])
 
 
 def test_unhealthy_daemon_degrades_the_node_until_it_recovers() -> None:

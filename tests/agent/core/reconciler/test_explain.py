@@ -32,7 +32,7 @@ def state() -> EngineState:
 
 
 @pytest.mark.parametrize(
-    ("action", "said"),
+    ("action", "printed"),
     [
         (
             RequestEviction("orders", 2, True),
@@ -47,9 +47,9 @@ def state() -> EngineState:
         (StartDaemon("web"), None),
     ],
 )  # fmt: skip
-def test_explanation_names_the_target_and_the_reason(action: Action, said: str | None) -> None:
+def test_explanation_names_the_target_and_the_reason(action: Action, printed: str | None) -> None:
     deed = explain(state(), action, lambda key: NAMES.get(key, str(key)))  # type: ignore[call-overload]
-    assert (None if deed is None else f"{deed.kind} {deed.target} {deed.reason}") == said
+    assert (None if deed is None else f"{deed.kind} {deed.target} {deed.reason}") == printed
 
 
 def test_explanation_of_moving_an_avoided_holder_names_the_avoid_list() -> None:

@@ -97,8 +97,8 @@ def test_recovery_names_the_cause() -> None:
         "memory over 95 % for 15 s",
         "loop late by 500 ms or more for 15 s",
     ]
-    said = [health.sample(0, 0, CONFIG) for _ in range(3)]
-    assert said == [[], [], ["memory back under 90 % for 15 s", "loop on time for 15 s"]]
+    printed = [health.sample(0, 0, CONFIG) for _ in range(3)]
+    assert printed == [[], [], ["memory back under 90 % for 15 s", "loop on time for 15 s"]]
 
 
 def test_hysteresis_reports_exactly_its_changes() -> None:

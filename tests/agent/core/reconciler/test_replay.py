@@ -281,18 +281,18 @@ def test_command_prints_one_json_line_per_tick_and_the_snapshot(
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "printed"),
     [('{"this_node":1}\n{"at_ms":1,"event":"no"}\n', "line 2: unknown event `no`"), (None, "No such file")],
 )
 def test_command_with_bad_input_prints_one_line_and_exits_2(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str | None, said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str | None, printed: str
 ) -> None:
     path = tmp_path / "run.jsonl"
     if text is not None:
         path.write_text(text)
     status, out, err = qd(capsys, str(path))
     assert (status, out) == (2, "")
-    assert err.startswith("qd: ") and err.count("\n") == 1 and said in err
+    assert err.startswith("qd: ") and err.count("\n") == 1 and printed in err
 
 
 # --- an incident

@@ -149,7 +149,7 @@ def test_settings_absent_file_is_an_empty_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "printed"),
     [
         ("mem_budgte = 1", "unknown key 'mem_budgte'; did you mean mem_budget?"),
         (
@@ -181,10 +181,10 @@ def test_settings_absent_file_is_an_empty_one(tmp_path: Path) -> None:
     ],
 )
 def test_file_with_a_mistake_is_refused_in_one_line_that_names_it(
-    tmp_path: Path, text: str, said: str
+    tmp_path: Path, text: str, printed: str
 ) -> None:
     line = refused(tmp_path, text)
-    assert said in line
+    assert printed in line
     assert str(tmp_path / "config.toml") in line
 
 

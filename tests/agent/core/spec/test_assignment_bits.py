@@ -13,8 +13,8 @@ NAMES = st.sets(st.from_regex(r"[a-z0-9][a-z0-9._-]{0,8}", fullmatch=True), max_
 
 @given(NAMES, NAMES)
 def test_bits_are_decoded_with_the_same_names_in_any_order(names: set[str], running: set[str]) -> None:
-    told = AssignmentBits(sorted(names, reverse=True)).encode(running)
-    assert AssignmentBits(sorted(names)).decode(told) == names & running
+    reported = AssignmentBits(sorted(names, reverse=True)).encode(running)
+    assert AssignmentBits(sorted(names)).decode(reported) == names & running
 
 
 @given(NAMES, NAMES, NAMES)
@@ -22,8 +22,8 @@ def test_running_daemons_are_decoded_beside_the_kept_ones(
     names: set[str], kept: set[str], running: set[str]
 ) -> None:
     bits = AssignmentBits(names)
-    told = bits.encode(kept, running)
-    assert (bits.decode(told), bits.decode_running(told)) == (names & kept, names & running)
+    reported = bits.encode(kept, running)
+    assert (bits.decode(reported), bits.decode_running(reported)) == (names & kept, names & running)
 
 
 def test_bits_of_other_names_are_unknown_and_empty_ones_mean_none() -> None:

@@ -125,8 +125,8 @@ def test_document_is_json_with_every_key() -> None:
     document = diff_specs(read_spec(OLD), read_spec(NEW), NODES).document()
     again = msgspec.json.decode(msgspec.json.encode(document))
     assert again == document
-    said = {"added", "removed", "changed", "unchanged", "nodes", "shortfalls", "placed", "held", "stopped"}
-    assert set(document) == said
+    printed = {"added", "removed", "changed", "unchanged", "nodes", "shortfalls", "placed", "held", "stopped"}
+    assert set(document) == printed
     assert document["nodes"][0] == {
         "node": "n1",
         "id": "0000000000000001",

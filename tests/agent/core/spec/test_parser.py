@@ -114,7 +114,7 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "printed"),
     [
         (daemon('cmd = ["x"]', "web"), "daemon web: no key `cmd`; did you mean `command`?"),
         (daemon("depends_on = []"), "daemon a: no key `depends_on`; did you mean `after`?"),
@@ -243,19 +243,19 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         ("[[daemon]]\n" * (ENTRIES_MAX + 1), f"daemon: {ENTRIES_MAX + 1} of them; {ENTRIES_MAX} at most"),
     ],
 )
-def test_invalid_spec_gives_one_line_with_entry_key_and_cure(text: str, said: str) -> None:
+def test_invalid_spec_gives_one_line_with_entry_key_and_cure(text: str, printed: str) -> None:
     with pytest.raises(LocalError) as why:
         read_spec(text)
-    assert str(why.value).startswith(said) and "\n" not in str(why.value) and len(str(why.value)) < 400
+    assert str(why.value).startswith(printed) and "\n" not in str(why.value) and len(str(why.value)) < 400
 
 
 def test_chain_without_limits_keeps_64_mebibytes_of_any_age() -> None:
-    said = (
+    printed = (
         "name='a'",
         "name='b'\nkeep_bytes='2G'\nkeep_for='7d'",
         "name='c'\nkeep_bytes=5000000\nkeep_for=600",
     )
-    plain, both, bare = read_spec("".join(f"[[chain]]\n{keys}\n" for keys in said)).chain
+    plain, both, bare = read_spec("".join(f"[[chain]]\n{keys}\n" for keys in printed)).chain
     assert plain.keep == (64 << 20, None) == user_chains.DEFAULT_RETENTION
     assert both.keep == (2 << 30, 7 * 86_400_000) and bare.keep == (5_000_000, 600_000)
 
@@ -396,7 +396,7 @@ def test_unit_and_container_without_a_count_run_on_all_nodes(text: str, adopts: 
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "printed"),
     [
         ("unit = 'x.timer'", "not a service of systemd; name the service that it starts, mostly x.service"),
         ("unit = 'getty@'", "not a service of systemd"),
@@ -408,6 +408,6 @@ def test_unit_and_container_without_a_count_run_on_all_nodes(text: str, adopts: 
         ("unit = 'nginx'\ncommand = ['x']", "`command` and `unit`; give exactly one"),
     ],
 )
-def test_invalid_unit_or_container_is_refused_with_the_reason(text: str, said: str) -> None:
-    with pytest.raises(LocalError, match=re.escape(said)):
+def test_invalid_unit_or_container_is_refused_with_the_reason(text: str, printed: str) -> None:
+    with pytest.raises(LocalError, match=re.escape(printed)):
         adopted(text)

@@ -19,17 +19,17 @@ from agent.core.spec.spec_file import DaemonSpec, FleetSpec, Resources
 
 @dataclass
 class Agent:
-    """`told`: what it was last told of each other node; None: that it is dead."""
+    """`reported`: what it was last told of each other node; None: that it is dead."""
 
     me: Candidate
     spec: FleetSpec
-    told: dict[int, Candidate | None] = field(default_factory=dict)
+    reported: dict[int, Candidate | None] = field(default_factory=dict)
     planner: Planner = field(default_factory=Planner)
     settling: Settling = field(default_factory=Settling)
     runs: dict[str, DaemonSpec] = field(default_factory=dict)
 
     def look(self, now_ms: int) -> Plan:
-        view = [self.me, *(other for other in self.told.values() if other is not None)]
+        view = [self.me, *(other for other in self.reported.values() if other is not None)]
         if self.me.by_rank:  # 0.2.0 takes all nodes for nodes of its own version
             view = [replace(each, by_rank=True) for each in view]
         plan = self.planner.plan(self.spec, self.me.id, view)
@@ -47,7 +47,7 @@ class Mesh:
 
     def tell(self, of: int, to: int) -> None:
         if to in self.agents and of != to:
-            self.agents[to].told[of] = self.agents[of].me if of in self.agents else None
+            self.agents[to].reported[of] = self.agents[of].me if of in self.agents else None
 
     def settle(self, spec: FleetSpec, rounds: int = 5) -> list[Plan]:
         """Everybody hears of everything and acts on it, a few times over."""
@@ -56,7 +56,7 @@ class Mesh:
             self.now_ms += PLACEMENT_SETTLE_MS
             for to, agent in self.agents.items():
                 agent.spec = spec
-                for of in agent.told.keys() | self.agents.keys():
+                for of in agent.reported.keys() | self.agents.keys():
                     self.tell(of, to)
             plans = [agent.look(self.now_ms) for agent in self.agents.values()]
         return plans

@@ -133,13 +133,13 @@ def test_plan_is_the_same_however_many_reservations_are_published(
 ) -> None:
     wanted = spec(*listed)
     found = plan(wanted, 1, view)
-    told = [
+    reported = [
         replace(
             c, keeps=frozenset(data.draw(st.sets(st.sampled_from(sorted(c.keeps))))) if c.keeps else c.keeps
         )
         for c in running(view, found, wanted)
     ]
-    assert plan(wanted, 1, told).placed == found.placed
+    assert plan(wanted, 1, reported).placed == found.placed
 
 
 @given(daemons, views, daemons, views, st.data())
@@ -187,9 +187,9 @@ def test_ranks_are_not_computed_once_a_daemon_is_reserved_on_all_its_nodes(
     wanted = spec(*(daemon(f"d{n}", 0.5, count=2) for n in range(10)))
     found = planner.plan(wanted, 1, view)
     assert len(asked) == 10 * 40
-    told = running(view, found, wanted)
-    planner.plan(wanted, 1, [*told[:20], *view[20:]])
-    planner.plan(wanted, 1, told[1:])
+    reported = running(view, found, wanted)
+    planner.plan(wanted, 1, [*reported[:20], *view[20:]])
+    planner.plan(wanted, 1, reported[1:])
     short = sum(0 in ids for ids in found.placed.values())
     assert len(asked) == 10 * 40 + short * 39
 

@@ -9,7 +9,7 @@ from agent.core.spec.spec_file import DaemonSpec, FleetSpec
 from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
 
 
-def told(spec: DaemonSpec, *known: KnownNode) -> list[tuple[int, int, str]]:
+def reported(spec: DaemonSpec, *known: KnownNode) -> list[tuple[int, int, str]]:
     fleet = FleetSpec(daemon=[spec])
     able = [
         Candidate(
@@ -30,7 +30,7 @@ DEAD, LEFT = "is dead", "has left"
 
 
 @pytest.mark.parametrize(
-    ("on", "count", "known", "said"),
+    ("on", "count", "known", "printed"),
     [
         ("node=web1", 1, [node(1), node(2)], []),
         ("node=web1", 1, [node(1, DEAD), node(2)], [(0, 1, "no node can run it: web1 is dead")]),
@@ -44,10 +44,10 @@ DEAD, LEFT = "is dead", "has left"
     ],
 )  # fmt: skip
 def test_daemon_without_enough_nodes_names_the_missing_one(
-    on: str, count: int | None, known: list[KnownNode], said: list[tuple[int, int, str]]
+    on: str, count: int | None, known: list[KnownNode], printed: list[tuple[int, int, str]]
 ) -> None:
     spec = DaemonSpec(name="redis", command=["redis"], on=on, count=count, all=count is None)
-    assert told(spec, *known) == said
+    assert reported(spec, *known) == printed
 
 
 def test_nodes_that_a_reason_names_are_known_by_id() -> None:
@@ -84,6 +84,6 @@ def test_daemon_belongs_on_a_missing_node_unless_another_took_it_over(
 @pytest.mark.parametrize(("on", "hint"), [("kind=gateway", True), ("", True), ("kind=gpu", False)])
 def test_workstation_that_only_its_name_selects_is_named(on: str, hint: bool) -> None:
     mine = KnownNode(1, "mine", "gateway", workstation=True)
-    [(_, _, reason)] = told(DaemonSpec(name="redis", command=["redis"], on=on), mine)
+    [(_, _, reason)] = reported(DaemonSpec(name="redis", command=["redis"], on=on), mine)
     assert reason.startswith("no node can run it: none matches")
     assert reason.endswith("to use mine, write node=mine") is hint

@@ -11,7 +11,7 @@ def event(kind: str, at_s: float, node: str = "web", **more: Any) -> dict[str, A
     return {"kind": kind, "at_ms": 1_000_000 + round(at_s * 1000), "node": node, "id": node, **more}
 
 
-def told(log: RecentEvents) -> list[tuple[str, float]]:
+def reported(log: RecentEvents) -> list[tuple[str, float]]:
     return [(item.kind, ((item.at_ms or 0) - 1_000_000) / 1000) for item in log.items]
 
 
@@ -27,7 +27,7 @@ def test_events_of_another_agent_are_added_once_in_order() -> None:
             event("node.changed", 20.1, to="alive"),
         ]
     )
-    assert told(log) == [
+    assert reported(log) == [
         ("node.changed", 1),
         ("daemon.crashed", 2),
         ("daemon.crashed", 5),

@@ -17,7 +17,7 @@ from agent.core.views.safe_text import clean
 NODE = "alpha.broker.1"
 
 
-def said(kind: str, **fields: object) -> str:
+def printed(kind: str, **fields: object) -> str:
     given_ = {key.rstrip("_"): value for key, value in fields.items()}
     return EventRow({"kind": kind, "node": NODE, "mesh": "alpha", **given_}, 0).sentence
 
@@ -56,7 +56,7 @@ def said(kind: str, **fields: object) -> str:
     ],
 )  # fmt: skip
 def test_event_has_a_sentence(kind: str, fields: dict[str, object], words: str) -> None:
-    assert said(kind, **fields) == words
+    assert printed(kind, **fields) == words
 
 
 @settings(deadline=None)
@@ -79,8 +79,8 @@ def test_event_has_a_sentence(kind: str, fields: dict[str, object], words: str) 
     ),
 )
 def test_invalid_event_is_shown_as_plain_text(kind: str, fields: dict[str, str | None]) -> None:
-    told = EventRow({"kind": kind, **fields}, 0).sentence
-    assert told == clean(told)  # which keeps what is no control character, a no-break space too
+    reported = EventRow({"kind": kind, **fields}, 0).sentence
+    assert reported == clean(reported)  # which keeps what is no control character, a no-break space too
 
 
 def test_every_kind_of_event_has_a_text_of_its_own() -> None:

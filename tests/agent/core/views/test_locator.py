@@ -68,7 +68,7 @@ def test_valid_line_gives_a_locator(line: str, locator: Locator) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "pos", "said"),
+    ("line", "pos", "printed"),
     [
         ("fleet /x", 6, "not closed"),
         ("a //", 2, "nothing between"),
@@ -94,10 +94,10 @@ def test_valid_line_gives_a_locator(line: str, locator: Locator) -> None:
         ("tag.zone>3", 8, "= only"),
     ],
 )
-def test_invalid_locator_gives_the_error_position(line: str, pos: int, said: str) -> None:
+def test_invalid_locator_gives_the_error_position(line: str, pos: int, printed: str) -> None:
     with pytest.raises(LocatorError) as why:
         parse_locator(line)
-    assert said in why.value.text
+    assert printed in why.value.text
     assert why.value.pos == pos
 
 
@@ -187,8 +187,10 @@ def test_filter_selects_exactly_these(line: str, count: int) -> None:
 def test_every_column_sorts_and_unknown_comes_last(column: str, sign: str) -> None:
     rows = [*fleet(), dict.fromkeys(row("x.y.z")) | {"id": "ffff", "name": "zz"}]
     found = VIEWS["fleet"].select_rows(rows, parse_locator(f"sort:{sign}{column}"))
-    told = next(c for c in FLEET if c.key == column)
-    known = [told.value(item, 0.0) if told.weight is None else told.weight(item) for item in found]
+    reported = next(c for c in FLEET if c.key == column)
+    known = [
+        reported.value(item, 0.0) if reported.weight is None else reported.weight(item) for item in found
+    ]
     cut = next((at for at, v in enumerate(known) if v is None or v == ""), len(known))
     assert all(v is None or v == "" for v in known[cut:])
     assert known[:cut] == sorted(known[:cut], reverse=sign == "-")
@@ -211,8 +213,8 @@ def test_headless_table_is_the_view_without_a_screen() -> None:
     assert len(rows) == 2
     assert rows[1][0] == "alpha.broker.77b1e9"
     assert "98%" in rows[1]
-    told = VIEWS["events"].text_table(events(), parse_locator("events dead"))
-    assert len(told) == 2 and "dead" in " ".join(told[1])
+    reported = VIEWS["events"].text_table(events(), parse_locator("events dead"))
+    assert len(reported) == 2 and "dead" in " ".join(reported[1])
 
 
 @pytest.mark.parametrize("view", sorted(VIEWS))

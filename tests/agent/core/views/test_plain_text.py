@@ -15,7 +15,7 @@ def test_row_sentence_names_figures_and_omits_unknown_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen", "said"),
+    ("seen", "printed"),
     [
         ("● alive 2d", "alive 2d"),
         ("━━━╸── 41%", "41%"),
@@ -24,8 +24,8 @@ def test_row_sentence_names_figures_and_omits_unknown_ones() -> None:
         ("café 東京 x_y", "café 東京 x_y"),
     ],
 )
-def test_signs_are_left_out_and_words_of_any_language_stay(seen: str, said: str) -> None:
-    assert without_signs(seen) == said
+def test_signs_are_left_out_and_words_of_any_language_stay(seen: str, printed: str) -> None:
+    assert without_signs(seen) == printed
 
 
 def test_each_mesh_is_counted_by_state() -> None:

@@ -100,8 +100,8 @@ def test_rows_to_leave_out_are_marked_only_one_by_one() -> None:
 @given(st.integers(10, 400))
 def test_layout_never_exceeds_the_screen_and_keeps_name_and_state(cells: int) -> None:
     items = node_rows(fleet())
-    scene = CellContext(facts=frozenset({"meshes", "daemons", "failures", "notes", "maintenance"}))
-    placed = layout(FLEET, cells, scene, items)
+    scenario = CellContext(facts=frozenset({"meshes", "daemons", "failures", "notes", "maintenance"}))
+    placed = layout(FLEET, cells, scenario, items)
     assert all(a.x + a.width <= b.x for a, b in itertools.pairwise(placed))
     if placed:
         assert placed[-1].x + placed[-1].width <= cells
@@ -109,15 +109,15 @@ def test_layout_never_exceeds_the_screen_and_keeps_name_and_state(cells: int) ->
         assert {"name", "state"} <= {place.column.key for place in placed}
     for place in placed:
         for item in items:
-            assert line_width(place.column.cell(item, scene, place.width)) <= max(place.width, 4), (
+            assert line_width(place.column.cell(item, scenario, place.width)) <= max(place.width, 4), (
                 place.column.key
             )
 
 
 def test_columns_without_room_are_dropped_by_priority() -> None:
     items = node_rows(fleet())
-    scene = CellContext(facts=frozenset({"notes"}))
-    at = {cells: {p.column.key for p in layout(FLEET, cells, scene, items)} for cells in range(30, 220)}
+    scenario = CellContext(facts=frozenset({"notes"}))
+    at = {cells: {p.column.key for p in layout(FLEET, cells, scenario, items)} for cells in range(30, 220)}
     assert {"cpu", "age", "notes", "mem"} <= at[80]
     assert {"build", "disk", "kind", "addr"} <= at[200]
 
@@ -348,7 +348,7 @@ def test_evidence_of_a_death_reads_as_what_is_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("targets", "verb", "said", "danger", "needs_count"),
+    ("targets", "verb", "printed", "danger", "needs_count"),
     [
         (["alpha.broker.11c3a0"], "kill", [], False, False),
         (["alpha.gateway.4f1a77"], "kill", ["the last gateway of alpha"], True, True),
@@ -367,13 +367,13 @@ def test_evidence_of_a_death_reads_as_what_is_known() -> None:
     ],
 )
 def test_forecast_warns_of_losses(
-    targets: list[str], verb: str, said: list[str], danger: bool, needs_count: bool
+    targets: list[str], verb: str, printed: list[str], danger: bool, needs_count: bool
 ) -> None:
     ids = [r["id"] for r in fleet() if r["name"] in targets]
-    told = forecast(fleet(), ids, verb, attached=f"{0x31AA90:016x}")
-    assert len(told.warnings) == len(said), told.warnings
-    assert all(part in warning for part, warning in zip(said, told.warnings, strict=True))
-    assert (told.danger, told.must_type_count) == (danger, needs_count)
+    reported = forecast(fleet(), ids, verb, attached=f"{0x31AA90:016x}")
+    assert len(reported.warnings) == len(printed), reported.warnings
+    assert all(part in warning for part, warning in zip(printed, reported.warnings, strict=True))
+    assert (reported.danger, reported.must_type_count) == (danger, needs_count)
 
 
 @pytest.mark.parametrize(
@@ -400,8 +400,8 @@ def test_forecast_is_as_old_as_its_oldest_row_and_unknown_without_an_age() -> No
 
 
 def test_forecast_of_a_target_outside_the_view_says_that_nothing_is_known() -> None:
-    told = forecast(fleet(), ["00000000000000ff"], "kill")
-    assert told.count == 1 and "not in this view" in told.lines[0][1]
+    reported = forecast(fleet(), ["00000000000000ff"], "kill")
+    assert reported.count == 1 and "not in this view" in reported.lines[0][1]
 
 
 # -- ops
@@ -414,13 +414,13 @@ def test_unexpected_op_result_is_unknown() -> None:
 
 
 def test_tray_keeps_failed_ops_until_seen() -> None:
-    book = SentOps([OpEntry("kill", "X", "1", "n", 0.0), OpEntry("kill", "X", "2", "m", 0.0)])
-    book.entries[0].finish({"result": "done"}, 1.0)
-    book.entries[1].finish({"result": "refused", "reason": "no"}, 1.0)
-    assert len(book.tray_entries(2.0)) == 2
-    assert [e.target for e in book.tray_entries(100.0)] == ["2"]
-    book.mark_seen()
-    assert book.tray_entries(100.0) == []
+    holder = SentOps([OpEntry("kill", "X", "1", "n", 0.0), OpEntry("kill", "X", "2", "m", 0.0)])
+    holder.entries[0].finish({"result": "done"}, 1.0)
+    holder.entries[1].finish({"result": "refused", "reason": "no"}, 1.0)
+    assert len(holder.tray_entries(2.0)) == 2
+    assert [e.target for e in holder.tray_entries(100.0)] == ["2"]
+    holder.mark_seen()
+    assert holder.tray_entries(100.0) == []
 
 
 @pytest.mark.parametrize(
@@ -441,39 +441,39 @@ def test_failed_op_leaves_the_tray_once_what_it_was_for_is_so(
 ) -> None:
     model = Fleet()
     model.fold({"full": True, "rows": [row("a.b.c", 7, **later)]}, 0.0)
-    book = SentOps([OpEntry(verb, "x", f"{7:016x}", name, 0.0)])
-    book.entries[0].finish({"result": "refused", "reason": "no"}, 1.0)
-    book.settle(model, 2.0, 2000.0)
-    assert len(book.tray_entries(2.0)) == 1, "it is shown for a while in any case"
-    book.settle(model, 100.0, 100_000.0)
-    assert len(book.tray_entries(100.0)) == stays
+    holder = SentOps([OpEntry(verb, "x", f"{7:016x}", name, 0.0)])
+    holder.entries[0].finish({"result": "refused", "reason": "no"}, 1.0)
+    holder.settle(model, 2.0, 2000.0)
+    assert len(holder.tray_entries(2.0)) == 1, "it is shown for a while in any case"
+    holder.settle(model, 100.0, 100_000.0)
+    assert len(holder.tray_entries(100.0)) == stays
 
 
 def test_failed_apply_leaves_the_tray_once_it_was_done_here_or_elsewhere() -> None:
     def refused() -> SentOps:
-        book = SentOps([OpEntry("apply", "E", "1", "mesh alpha", 0.0)])
-        book.entries[0].finish({"result": "refused", "reason": "superseded"}, 1.0)
-        return book
+        holder = SentOps([OpEntry("apply", "E", "1", "mesh alpha", 0.0)])
+        holder.entries[0].finish({"result": "refused", "reason": "superseded"}, 1.0)
+        return holder
 
-    model, book = Fleet(), refused()
-    book.entries.append(OpEntry("apply", "E", "2", "mesh alpha", 3.0))
-    book.entries[1].finish({"result": "done"}, 4.0)
-    book.settle(model, 5.0, 5000.0)
-    assert [entry.result for entry in book.tray_entries(5.0)] == ["done"]
+    model, holder = Fleet(), refused()
+    holder.entries.append(OpEntry("apply", "E", "2", "mesh alpha", 3.0))
+    holder.entries[1].finish({"result": "done"}, 4.0)
+    holder.settle(model, 5.0, 5000.0)
+    assert [entry.result for entry in holder.tray_entries(5.0)] == ["done"]
 
     for at_ms, left in ((500, 1), (60_000, 0)):  # the one that was there before, and a newer one
-        book = refused()
+        holder = refused()
         applied = {"kind": "spec.applied", "mesh": "alpha", "node": "a", "at_ms": at_ms}
         model.fold({"full": True, "rows": [], "events": [applied]}, 0.0)
-        book.settle(model, 100.0, 100_000.0)
-        assert len(book.tray_entries(100.0)) == left
+        holder.settle(model, 100.0, 100_000.0)
+        assert len(holder.tray_entries(100.0)) == left
 
 
 def test_tray_with_many_ops_counts_them_and_lists_failures_first() -> None:
-    book = SentOps([OpEntry("kill", "X", str(at), f"alpha.broker.{at}", 0.0) for at in range(9)])
-    book.entries[7].finish({"result": "refused", "reason": "role"}, 0.1)
-    book.entries[3].finish({"result": "done", "took_ms": 7}, 0.1)
-    lines = [line_text(line) for line in book.tray_lines(1.0, 80, 4)]
+    holder = SentOps([OpEntry("kill", "X", str(at), f"alpha.broker.{at}", 0.0) for at in range(9)])
+    holder.entries[7].finish({"result": "refused", "reason": "role"}, 0.1)
+    holder.entries[3].finish({"result": "done", "took_ms": 7}, 0.1)
+    lines = [line_text(line) for line in holder.tray_lines(1.0, 80, 4)]
     assert "2 of 9 finished: 1 done, 1 refused" in lines[0]
     assert any("refused: role" in line for line in lines[1:])
     assert len(lines) <= 4
@@ -509,7 +509,7 @@ def test_keys_lead_from_card_to_card_and_stop_at_the_ends() -> None:
 
 
 def test_busy_node_stands_below_one_with_worse_trouble_and_above_the_well() -> None:
-    told = [
+    reported = [
         ("a", "alive", ""),
         ("busy", "degraded", "cpu over 95 % for 15 s, loop late by 500 ms or more for 15 s"),
         ("looping", "degraded", "cpu over 95 % for 15 s, daemon web crash-looping"),
@@ -517,7 +517,9 @@ def test_busy_node_stands_below_one_with_worse_trouble_and_above_the_well() -> N
         ("drained", "draining", "drain"),
         ("x", "dead", ""),
     ]
-    rows = node_rows(row(name, at, state=state, reason=why) for at, (name, state, why) in enumerate(told, 1))
+    rows = node_rows(
+        row(name, at, state=state, reason=why) for at, (name, state, why) in enumerate(reported, 1)
+    )
     order = [item.name for item in sorted(rows, key=node_key)]
     assert order == ["x", "full", "looping", "busy", "drained", "a"]
 
@@ -531,19 +533,19 @@ def test_trouble_key_puts_unknown_states_first() -> None:
 def test_notices_are_gravest_first_and_forget_old_news() -> None:
     view = Fleet()
     view.fold(first_frame(), 0.0)
-    told = event("wire.incompatible", "x.y.z", 0, addr="10.0.0.9:1", theirs=2, ours=1)
-    view.fold(delta(events=[told]), 0.0)
-    at = told["at_ms"]
+    reported = event("wire.incompatible", "x.y.z", 0, addr="10.0.0.9:1", theirs=2, ours=1)
+    view.fold(delta(events=[reported]), 0.0)
+    at = reported["at_ms"]
     assert "incompatible node 10.0.0.9:1" in notices(view, at)[0]
     assert all("incompatible" not in line for line in notices(view, at + 3_600_000))
-    assert [said.split()[0] for said in notices(view, at)[-2:]] == ["9", "3"]
+    assert [printed.split()[0] for printed in notices(view, at)[-2:]] == ["9", "3"]
 
 
 def test_disk_that_fills_up_has_its_figure_in_a_narrow_terminal() -> None:
     def titles(disk: float) -> list[str]:
         rows = node_rows([row("alpha.broker.1", 1, disk=disk), row("alpha.broker.2", 2, disk=0.2)])
-        scene = CellContext(facts=fleet_facts(rows) | {"daemons", "failures", "notes", "meshes"})
-        return [placed.column.title for placed in layout(FLEET, 76, scene, rows)]
+        scenario = CellContext(facts=fleet_facts(rows) | {"daemons", "failures", "notes", "meshes"})
+        return [placed.column.title for placed in layout(FLEET, 76, scenario, rows)]
 
     assert "DISK" not in titles(0.5) and "DISK" in titles(0.97)
 
@@ -555,14 +557,17 @@ def test_page_tells_what_the_node_did_and_why() -> None:
     view = Fleet()
     view.fold(first_frame([row("alpha.broker.1", 1)]), 0.0)
     lines = node_page(next(iter(view.rows.values())), {"did": [deed]}, 0.0, "", view, 0.0, 100)
-    told = "\n".join(line_text(line) for line in lines)
+    reported = "\n".join(line_text(line) for line in lines)
     assert (
-        "what it did" in told and "placement.moved" in told and "orders" in told and "it scores 0.31" in told
+        "what it did" in reported
+        and "placement.moved" in reported
+        and "orders" in reported
+        and "it scores 0.31" in reported
     )
 
 
 @pytest.mark.parametrize(
-    ("told", "word"),
+    ("reported", "word"),
     [
         ({"reason": "drain: 1 daemon running (web)", "deadline_ms": 9000}, "draining"),
         ({"reason": "drained"}, "drained"),
@@ -571,8 +576,10 @@ def test_page_tells_what_the_node_did_and_why() -> None:
         ({"reason": "drain failed: left", "maintenance": "drain_failed"}, "draining"),
     ],
 )
-def test_node_that_is_empty_by_now_is_drained_and_no_longer_draining(told: dict[str, Any], word: str) -> None:
-    data = row("a.b.c", 7, state="draining", **told)
+def test_node_that_is_empty_by_now_is_drained_and_no_longer_draining(
+    reported: dict[str, Any], word: str
+) -> None:
+    data = row("a.b.c", 7, state="draining", **reported)
     assert NodeRow(data, 0.0).word == word
     table = nodes_table([data])
     assert f"▽ {word}" in table and table.count("maintenance") <= 1

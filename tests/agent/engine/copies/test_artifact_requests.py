@@ -83,9 +83,9 @@ async def put(link: Link, params: Any) -> list[Any]:
 
 
 async def refusal(work: Any) -> str:
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         await work
-    return told.value.code
+    return reported.value.code
 
 
 def test_put_file_is_stored_by_first_node_then_by_replica_count(tmp_path: Path) -> None:
@@ -412,6 +412,6 @@ def test_malformed_put_is_not_built(changes: dict[str, Any]) -> None:
     ],
 )
 def test_other_op_as_put_is_refused_with_code(message: bytes, code: str) -> None:
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         decode_put(message)
-    assert told.value.code == code
+    assert reported.value.code == code

@@ -94,19 +94,19 @@ def test_interrupted_blob_resumes_from_next_source(tmp_path: Path) -> None:
 
 def test_bad_chunk_is_reported_to_sender_and_fetched_from_other_holder(tmp_path: Path) -> None:
     bad, good = FakeSource("bad", spoil=flip(1)), FakeSource("good")
-    told: list[tuple[str, int]] = []
-    on_bad = lambda source, chunk: told.append((source, chunk))  # noqa: E731
+    reported: list[tuple[str, int]] = []
+    on_bad = lambda source, chunk: reported.append((source, chunk))  # noqa: E731
     assert asyncio.run(fetch_into(tmp_path, bad, good, on_bad=on_bad)) == DATA
-    assert told == [("bad", 1)] and bad.suspected == [1]
+    assert reported == [("bad", 1)] and bad.suspected == [1]
     assert good.asked == [(CHUNK_BYTES, len(DATA) - CHUNK_BYTES)]
 
 
 def test_chunk_damaged_at_all_sources_is_refused_and_good_chunks_are_kept(tmp_path: Path) -> None:
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         asyncio.run(fetch_into(tmp_path, FakeSource("a", spoil=flip(2)), FakeSource("b", spoil=flip(2))))
     assert (
-        told.value.code == "corrupt"
-        and "chunk 2 is damaged on all nodes that have it (a, b)" in told.value.sentence
+        reported.value.code == "corrupt"
+        and "chunk 2 is damaged on all nodes that have it (a, b)" in reported.value.sentence
     )
     giver = FakeSource("c")
     assert asyncio.run(fetch_into(tmp_path, giver)) == DATA
@@ -126,9 +126,9 @@ def test_wrong_chunk_list_without_signed_digest_is_detected_by_blob_hash(tmp_pat
     liar = FakeSource("liar", forged)
     want = WantedBlob(WANT.hash, WANT.size, None)
     assert asyncio.run(fetch_into(tmp_path, liar, FakeSource("honest"), want=want)) == DATA
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         asyncio.run(fetch_into(tmp_path / "other", liar, want=want))
-    assert told.value.code == "corrupt"
+    assert reported.value.code == "corrupt"
 
 
 def test_stalled_source_is_skipped(tmp_path: Path) -> None:
@@ -168,9 +168,9 @@ def test_busy_source_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert asyncio.run(fetch_into(tmp_path, Busy())) == DATA
     hopeless = Busy()
     hopeless.left = 10**6
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         asyncio.run(fetch_into(tmp_path / "other", hopeless))
-    assert told.value.code == "busy"
+    assert reported.value.code == "busy"
 
 
 def test_cancelled_fetch_keeps_and_closes_partial_file(tmp_path: Path) -> None:
@@ -209,9 +209,9 @@ def source(link: Link) -> LinkSource:
 
 
 async def refusal(work: Any) -> str:
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         await work
-    return told.value.code
+    return reported.value.code
 
 
 def test_blob_of_32_mib_is_fetched_with_constant_memory(tmp_path: Path) -> None:

@@ -143,9 +143,9 @@ def test_chunk_with_wrong_hash_is_reported_and_not_written(tmp_path: Path) -> No
     part.add_chunk(DATA[:CHUNK_BYTES])
     bad = bytearray(DATA[CHUNK_BYTES : 2 * CHUNK_BYTES])
     bad[-1] ^= 1
-    with pytest.raises(BadChunk) as told:
+    with pytest.raises(BadChunk) as reported:
         part.add_chunk(bad)
-    assert told.value.index == 1 and part.verified == CHUNK_BYTES
+    assert reported.value.index == 1 and part.verified == CHUNK_BYTES
     with pytest.raises(BadChunk):
         part.add_chunk(DATA[CHUNK_BYTES:])
     part.add_chunk(DATA[CHUNK_BYTES : 2 * CHUNK_BYTES])
@@ -192,9 +192,9 @@ def test_damaged_list_is_rebuilt_from_intact_blob_and_damaged_blob_is_refused(tm
     assert store.chunk_list(entry.hash) == LIST
     (tmp_path / "lists" / entry.hash).unlink()
     store.blob_file(entry.hash).write_bytes(b"y" * len(DATA))
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         store.verified_list(entry)
-    assert told.value.code == "corrupt"
+    assert reported.value.code == "corrupt"
 
 
 def test_truncated_blob_is_quarantined_at_start(tmp_path: Path) -> None:
@@ -217,11 +217,11 @@ def test_reserve_stays_free_and_received_chunks_are_kept(
     free = {"bytes": 10 * CHUNK_BYTES}
     monkeypatch.setattr(blobs.disk_errors, "free_bytes", lambda place: free["bytes"])
     store = BlobStore(tmp_path, reserve_bytes=8 * CHUNK_BYTES).load()
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         part_of(store)
     assert (
-        told.value.code == "disk_full"
-        and "2 MiB more are needed and 8 MiB stay in reserve" in told.value.sentence
+        reported.value.code == "disk_full"
+        and "2 MiB more are needed and 8 MiB stay in reserve" in reported.value.sentence
     )
     free["bytes"] = 11 * CHUNK_BYTES
     part = part_of(store)
@@ -243,9 +243,9 @@ def test_full_disk_refuses_chunk_and_download_resumes_with_free_space(tmp_path: 
     try:
         resource.setrlimit(resource.RLIMIT_FSIZE, (CHUNK_BYTES + 100, hard))
         part.add_chunk(DATA[:CHUNK_BYTES])
-        with pytest.raises(Refused) as told:
+        with pytest.raises(Refused) as reported:
             part.add_chunk(DATA[CHUNK_BYTES : 2 * CHUNK_BYTES])
-        assert told.value.code == "disk_full" and part.verified == CHUNK_BYTES
+        assert reported.value.code == "disk_full" and part.verified == CHUNK_BYTES
         assert part.path.stat().st_size == CHUNK_BYTES
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
@@ -264,9 +264,9 @@ def test_full_file_system_refuses_chunk_and_download_resumes_with_free_space(tmp
         store.check_space = lambda more: None  # type: ignore[method-assign]
         part = part_of(store)
         part.add_chunk(DATA[:CHUNK_BYTES])
-        with pytest.raises(Refused) as told:
+        with pytest.raises(Refused) as reported:
             part.add_chunk(DATA[CHUNK_BYTES : 2 * CHUNK_BYTES])
-        assert told.value.code == "disk_full"
+        assert reported.value.code == "disk_full"
         part.close()
         (place / "hog").unlink()
         filled(store)
@@ -308,10 +308,10 @@ def test_killed_writer_leaves_partial_file_that_resumes(tmp_path: Path) -> None:
     assert writer.stdout is not None and writer.stdin is not None
     try:
         deadline = time.monotonic() + 20
-        said = ""
-        while said != str(5 * CHUNK_BYTES):
-            said = writer.stdout.readline().strip()
-            assert said and time.monotonic() < deadline
+        printed = ""
+        while printed != str(5 * CHUNK_BYTES):
+            printed = writer.stdout.readline().strip()
+            assert printed and time.monotonic() < deadline
     finally:
         writer.kill()
         writer.wait()

@@ -50,13 +50,13 @@ class Mesh:
         own = self.owns.setdefault(node, OwnHoldings(1))
         for one in items:
             own.add(one)
-        return self.told(node)
+        return self.reported(node)
 
     def drops(self, node: int, name: str = "model", kind: Any = "artifact") -> Mesh:
         self.owns[node].remove(kind, name)
-        return self.told(node)
+        return self.reported(node)
 
-    def told(self, node: int) -> Mesh:
+    def reported(self, node: int) -> Mesh:
         self.live.add(node)
         self.fold.update_liveness(self.live, (), 0)
         if node == ME:
@@ -191,9 +191,9 @@ def test_announcement_is_delta_or_full_list_for_node_too_far_behind() -> None:
         own.add(item(f"a{at}"))
     assert fold_.apply_announcement(7, own.announcement())
     own.remove("artifact", "a3")
-    told = own.announcement(fold_.version(7))
-    assert told.since == 10 and len(told.changes) == 1
-    assert fold_.apply_announcement(7, told) and len(fold_.items_of(7)) == 9
+    reported = own.announcement(fold_.version(7))
+    assert reported.since == 10 and len(reported.changes) == 1
+    assert fold_.apply_announcement(7, reported) and len(fold_.items_of(7)) == 9
     for at in range(CHANGES_KEPT + 1):
         own.add(item(f"b{at}"))
     assert own.announcement(fold_.version(7)).since is None
@@ -348,15 +348,15 @@ def test_deltas_in_any_order_lead_to_same_holdings_as_full_list(
     moves: list[tuple[bool, str]], rnd: random.Random
 ) -> None:
     own, fold_ = OwnHoldings(1), Holdings(ME)
-    said: list[HoldingsAnnouncement] = [own.announcement()]
+    printed: list[HoldingsAnnouncement] = [own.announcement()]
     for add, name in moves:
         changed = own.add(item(name)) if add else own.remove("artifact", name)
         if changed:
-            said.append(own.announcement((1, rnd.randrange(own.number))))
-    rnd.shuffle(said)
-    for told in said:
-        fold_.apply_announcement(7, told)
+            printed.append(own.announcement((1, rnd.randrange(own.number))))
+    rnd.shuffle(printed)
+    for reported in printed:
+        fold_.apply_announcement(7, reported)
     if not fold_.is_current(7, own.summary()):
         assert fold_.apply_announcement(7, own.announcement())
     assert {held.key for held in fold_.items_of(7)} == set(own.held.items)
-    assert isinstance(said[0].changes, list) and all(isinstance(c, Change) for c in said[0].changes)
+    assert isinstance(printed[0].changes, list) and all(isinstance(c, Change) for c in printed[0].changes)

@@ -112,17 +112,17 @@ def test_holdings_are_exchanged_only_with_members(tmp_path: Path) -> None:
                 link.call("place", {"kind": "artifact", "name": "x", "version": [1, 1]}),
                 link.call("migrate", {"kind": "artifact", "name": "x", "version": [1, 1]}),
             ):
-                with pytest.raises(Refused) as told:
+                with pytest.raises(Refused) as reported:
                     await work
-                assert told.value.code == "login"
+                assert reported.value.code == "login"
 
     asyncio.run(run())
 
 
 @pytest.mark.parametrize(
-    "told", [5, [], [[1, 1], "a", None, [["x"]]], [[1, 1], "0" * 32, None, [[["chain", 5]]]]]
+    "reported", [5, [], [[1, 1], "a", None, [["x"]]], [[1, 1], "0" * 32, None, [[["chain", 5]]]]]
 )
-def test_invalid_announcement_is_refused_counted_and_not_applied(tmp_path: Path, told: Any) -> None:
+def test_invalid_announcement_is_refused_counted_and_not_applied(tmp_path: Path, reported: Any) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 2) as (one, two):
             one.data.add_holding(chain())
@@ -134,9 +134,9 @@ def test_invalid_announcement_is_refused_counted_and_not_applied(tmp_path: Path,
                 [[1, 1], "a", None, [["x"]]],
                 [[1, 1], "0" * 32, None, [[["chain", 5]]]],
             ]
-            for told in nonsense:
+            for reported in nonsense:
                 with pytest.raises(RemoteError):
-                    await link.call("holdings_changed", {"version": [1, 1], "told": told})
+                    await link.call("holdings_changed", {"version": [1, 1], "told": reported})
             assert two.data.holdings_sync.counters["bad_told"] == len(nonsense) and knows(two, one)
 
     asyncio.run(run())

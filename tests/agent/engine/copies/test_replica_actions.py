@@ -219,9 +219,9 @@ def test_request_of_node_that_is_not_leader_is_refused(tmp_path: Path, method: s
         async with running_nodes(tmp_path, 3) as stations:
             await stations[2].take("model", DATA)
             await wait_for_holders(stations, "model", 1)
-            with pytest.raises(Refused) as told:
+            with pytest.raises(Refused) as reported:
                 await replica_request(stations[1], stations[0], method)
-            assert told.value.code == "not_leader"
+            assert reported.value.code == "not_leader"
             assert not stations[0].holds("model")
 
     asyncio.run(run())
@@ -243,10 +243,10 @@ def test_node_without_disk_space_is_skipped(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 3) as (low, middle, high):
             middle.data.store.reserve_bytes = 2**60
-            with pytest.raises(Refused) as told:
+            with pytest.raises(Refused) as reported:
                 await high.take("model", DATA, replicas=1)
                 await replica_request(high, middle, "place")
-            assert told.value.code == "disk_full"
+            assert reported.value.code == "disk_full"
             for station in (low, middle, high):
                 station.data.set_replica_counts({KEY: 2})
             assert await wait_for_holders([low, middle, high], "model", 2) == [low, high]
@@ -271,9 +271,9 @@ def test_pull_that_fills_disk_is_postponed_and_resumes(
             store.check_space = no_more  # type: ignore[method-assign]
             entry = await high.take("model", DATA, replicas=1)
             await wait_for_holders([low, high], "model", 1)
-            with pytest.raises(DispatchError, match="no room") as told:
+            with pytest.raises(DispatchError, match="no room") as reported:
                 await low.data.dispatch(PullReplica("model", high.id))
-            assert told.value.retry_after_ms == 10_000
+            assert reported.value.retry_after_ms == 10_000
             part = tmp_path / low.name / "parts" / f"{entry.hash}.part"
             assert part.stat().st_size == 2**20, "what was got is kept"
             full, before = False, high.data.blob_server.counters["blob_bytes"]
@@ -334,9 +334,9 @@ def test_cordoned_node_refuses_placement(tmp_path: Path) -> None:
         async with running_nodes(tmp_path, 2) as (low, high):
             low.cordoned = True
             await high.take("model", DATA, replicas=2)
-            with pytest.raises(Refused) as told:
+            with pytest.raises(Refused) as reported:
                 await replica_request(high, low, "place")
-            assert told.value.code == "not_eligible"
+            assert reported.value.code == "not_eligible"
             await until(lambda: high.failed)
             await high.data.dispatch(RequestPlacement("model", (high.id,)))
             assert high.failed == ["request_placement: model: no node can take a copy"], "told once"
@@ -396,9 +396,9 @@ def test_simultaneous_drops_of_two_holders_never_both_succeed(tmp_path: Path) ->
 def test_migration_is_refused_if_sender_is_no_known_holder(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 2) as (low, high):
-            with pytest.raises(Refused) as told:
+            with pytest.raises(Refused) as reported:
                 await replica_request(high, low, "migrate")
-            assert told.value.code == "not_a_holder"
+            assert reported.value.code == "not_a_holder"
             await high.data.dispatch(MigrateBlob("model", low.id))
             assert not low.holds("model")
 

@@ -199,8 +199,10 @@ def test_chain_begun_in_both_partitions_is_merged(tmp_path: Path) -> None:
             one.world.changed()
             await wait_for_holders([one, two], 2)
             await until(lambda: one.users.head("log") == two.users.head("log"))
-            told = await one.tail("log")
-            assert [row["text"] for row in told] == ["here", "there"] and told == await two.tail("log")
+            reported = await one.tail("log")
+            assert [row["text"] for row in reported] == ["here", "there"] and reported == await two.tail(
+                "log"
+            )
             assert (await one.append("log", b"after")).recorded == "replicated"
 
     run(go)
@@ -352,12 +354,16 @@ def test_record_is_verified_only_with_authorized_signature_of_its_content(tmp_pa
             ]
             await node.store.append_all("log", [Draft("append", one, at_ms=2**50) for one in drafts])
             await node.store.append("log", "append", {**body, "hlc": ["x"]}, at_ms=2**50)
-            told = await node.tail("log")
-            assert [row["verified"] for row in told].count(True) == 1
-            good = next(row for row in told if row["verified"])
+            reported = await node.tail("log")
+            assert [row["verified"] for row in reported].count(True) == 1
+            good = next(row for row in reported if row["verified"])
             assert base64.b64decode(good["base64"]) == b"\xff\x00" and good["by"] == "ops1"
-            assert {"at_ms", "node", "op_id", "by", "verified"} <= set.intersection(*map(set, told))
-            assert len(told) == 8 and await node.tail("log", 2) == told[-2:] and not await node.tail("log", 0)
+            assert {"at_ms", "node", "op_id", "by", "verified"} <= set.intersection(*map(set, reported))
+            assert (
+                len(reported) == 8
+                and await node.tail("log", 2) == reported[-2:]
+                and not await node.tail("log", 0)
+            )
 
     run(go)
 

@@ -72,7 +72,7 @@ def test_op_answers_with_the_new_state_of_the_daemon(verb: str, events: Any, ans
 
 
 @pytest.mark.parametrize(
-    ("name", "code", "said"),
+    ("name", "code", "printed"),
     [
         ("unit:nginx.service", "unsupported", "can only do this with daemons"),
         ("nosuch", "unknown", "not found"),
@@ -80,7 +80,7 @@ def test_op_answers_with_the_new_state_of_the_daemon(verb: str, events: Any, ans
         ("nowhere", "elsewhere", "no node can run it"),
     ],
 )
-def test_op_on_a_missing_daemon_is_refused_with_its_nodes(name: str, code: str, said: str) -> None:
-    with pytest.raises(Refused, match=said) as refused:
+def test_op_on_a_missing_daemon_is_refused_with_its_nodes(name: str, code: str, printed: str) -> None:
+    with pytest.raises(Refused, match=printed) as refused:
         played(*RUNS, verb="stop", name=name)
     assert refused.value.code == code

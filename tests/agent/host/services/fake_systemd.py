@@ -98,10 +98,10 @@ class FakeSystemd:
         body = list(call.body)
         if call.interface == MANAGER and body and isinstance(body[0], str):
             body[0] = next((name for name, unit in self.units.items() if body[0] in unit["Names"]), body[0])
-        said = self._answer(call.member or "", call.path or "", body)
-        if said is None:
+        printed = self._answer(call.member or "", call.path or "", body)
+        if printed is None:
             return Message.new_error(call, f"{NAME}.NoSuchUnit", "Unit not loaded.")
-        return Message.new_method_return(call, *said)
+        return Message.new_method_return(call, *printed)
 
     def _answer(self, member: str, path: str, body: list[Any]) -> tuple[str, list[Any]] | None:
         verbs = {"StartUnit": "start", "StopUnit": "stop", "RestartUnit": "restart"}

@@ -29,15 +29,15 @@ pytestmark = needs("dbus-daemon")
 NGINX = "nginx.service"
 
 
-def run_scene(
-    place: Path, monkeypatch: pytest.MonkeyPatch, scene: Callable[[FakeSystemd], Awaitable[None]]
+def run_scenario(
+    place: Path, monkeypatch: pytest.MonkeyPatch, scenario: Callable[[FakeSystemd], Awaitable[None]]
 ) -> None:
     async def inside() -> None:
         async with systemd(place) as (stand_in, address):
             monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             monkeypatch.setattr("os.geteuid", lambda: 0)
             async with asyncio.timeout(60):
-                await scene(stand_in)
+                await scenario(stand_in)
             watching = asyncio.all_tasks() - {asyncio.current_task()}
             for task in watching:
                 task.cancel()  # before the bus goes
@@ -49,7 +49,7 @@ def run_scene(
 def test_short_list_shows_failed_units_and_full_list_shows_all(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         there.add("pg.service", "failed", Result="exit-code", ExecMainStatus=2, ExecMainCode=1)
         there.add("off.service", "inactive", UnitFileState="disabled")
@@ -65,13 +65,13 @@ def test_short_list_shows_failed_units_and_full_list_shows_all(
         assert found[NGINX].wanted_as == "web" and found[NGINX].pid == 4242 and found[NGINX].enabled
         assert found["off.service"].state == "stopped" and found["off.service"].enabled is False
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_stops_and_starts_and_failed_start_is_refused_with_reason(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         units = SystemdServices(dict)
         assert (await units.control("start", NGINX, None, "n1"))[:2] == ("done", "running")
@@ -85,7 +85,7 @@ def test_unit_stops_and_starts_and_failed_start_is_refused_with_reason(
         with pytest.raises(Refused, match="systemctl unmask"):
             await units.control("start", NGINX, None, "n1")
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_that_was_killed_long_after_its_stop_is_no_failure(
@@ -94,7 +94,7 @@ def test_unit_that_was_killed_long_after_its_stop_is_no_failure(
     monkeypatch.setattr(systemd_services, "JOB_TIMEOUT_S", 0.05)
     monkeypatch.setattr(systemd_services, "STOP_CHECK_S", 0.01)
 
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         there.hang.add(NGINX)
         units = SystemdServices(dict)
@@ -102,13 +102,13 @@ def test_unit_that_was_killed_long_after_its_stop_is_no_failure(
         there.becomes(NGINX, "failed", "failed", Result="timeout")
         await until(lambda: there.units[NGINX]["ActiveState"] == "inactive")
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_alias_of_shell_unit_and_own_unit_are_refused(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add("innocent.service", Names=["innocent.service", "debug-shell.service"])
         there.add("mine.service", Names=["mine.service", "other.service"])
         units = SystemdServices(dict)
@@ -118,14 +118,14 @@ def test_alias_of_shell_unit_and_own_unit_are_refused(
             assert why.value.code == "off_limits"
         assert there.asked == []
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 class EngineEvents:
     """Collects the events that adoption sends to the engine."""
 
     def __init__(self, place: Path) -> None:
-        self.told: list[tuple[str, str]] = []
+        self.reported: list[tuple[str, str]] = []
         self.running_ms = -1
         """Time for which the last service that started had run."""
         self.problems: list[str] | None = None
@@ -146,7 +146,7 @@ class EngineEvents:
 
     def _tell(self, event: DaemonLifecycle) -> None:
         if event.signal not in ("health", "saturation"):
-            self.told.append((event.signal, event.reason))
+            self.reported.append((event.signal, event.reason))
             self.running_ms = event.running_ms
 
     def _trouble(self, daemon: str, reason: str) -> None:
@@ -156,9 +156,9 @@ class EngineEvents:
 
     async def hears(self, signal: str) -> str:
         """Waits for such a signal and returns its reason."""
-        while not self.told or self.told[-1][0] != signal:  # noqa: ASYNC110
+        while not self.reported or self.reported[-1][0] != signal:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        return self.told.pop()[1]
+        return self.reported.pop()[1]
 
 
 SPEC = DaemonSpec(name="web", unit=NGINX, all=True)
@@ -172,7 +172,7 @@ async def until(holds: Callable[[], Any]) -> None:
 def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         for end in (engine.adopting.release, lambda: engine.adopting.set_specs({})):
@@ -183,13 +183,13 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
             assert "left as it is" in await engine.hears("released")
         assert there.asked == [] and there.units[NGINX]["ActiveState"] == "active"
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_adopted_unit_survives_drain_of_leaving_host_and_is_watched_again_if_host_stays(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path / "daemons")
         engine.adopting.set_specs({"web": SPEC})
@@ -208,13 +208,13 @@ def test_adopted_unit_survives_drain_of_leaving_host_and_is_watched_again_if_hos
         adopted.stop(5.0)
         await until(lambda: there.asked and there.asked[-1] == ("stop", NGINX))
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_adopted_unit_that_is_killed_after_stop_on_host_stays_stopped(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC})
@@ -229,13 +229,13 @@ def test_adopted_unit_that_is_killed_after_stop_on_host_stays_stopped(
         await until(lambda: engine.adopting.all()[0].observed)
         assert engine.adopting.hold_reasons
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_systemd(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC})
@@ -257,13 +257,13 @@ def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_
         await engine.hears("started")
         assert there.asked == [("start", NGINX)]
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         mariadb = "mariadb.service"
         there.add(mariadb, Names=[mariadb, "mysql.service"])
         engine = EngineEvents(tmp_path)
@@ -291,13 +291,13 @@ def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
         )
         assert await engine.hears("crashed") == "killed by SIGKILL"
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_stopped_on_its_host_stays_stopped_after_agent_restart_until_operator_starts_it(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC})
@@ -319,13 +319,13 @@ def test_unit_stopped_on_its_host_stays_stopped_after_agent_restart_until_operat
         await until(lambda: engine.adopting.hold_reasons)
         assert there.asked == []
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_that_ran_before_the_agent_has_its_true_age(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         began_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000 - 78_000_000
         there.add(NGINX, StateChangeTimestampMonotonic=began_us)
         engine = EngineEvents(tmp_path)
@@ -333,13 +333,13 @@ def test_unit_that_ran_before_the_agent_has_its_true_age(
         assert (await engine.hears("started")).startswith("taken over, it had run for 1m")
         assert 78_000 <= engine.running_ms < 120_000
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_start_right_after_agent_start_finds_the_unit_running(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC})
@@ -348,13 +348,13 @@ def test_start_right_after_agent_start_finds_the_unit_running(
         await adopted.start()  # before there is a connection to systemd
         assert adopted.up and there.asked == []
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unit_stopped_by_node_is_not_held_back_and_missing_unit_is_not_present(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC, "db": DaemonSpec(name="db", unit="pg.service", all=True)})
@@ -370,13 +370,13 @@ def test_unit_stopped_by_node_is_not_held_back_and_missing_unit_is_not_present(
         )
         await until(lambda: engine.adopting.present == {"web", "db"})
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_masked_unit_is_held_back_with_reason_and_not_counted(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         for name in (NGINX, "pg.service"):
             there.add(name, "inactive", LoadState="masked")
         engine = EngineEvents(tmp_path)
@@ -394,13 +394,13 @@ def test_masked_unit_is_held_back_with_reason_and_not_counted(
         )
         await until(lambda: not engine.adopting.hold_reasons)
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         due_us = (wall_ms() + 7_250_000) * 1000
         there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
         there.add(
@@ -431,13 +431,13 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
             ("start", "backup.timer"),
         ]
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_run_that_was_missed_while_the_host_was_off_is_trouble(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         hour_us = 3_600_000_000
         now_us = wall_ms() * 1000
         there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
@@ -459,13 +459,13 @@ def test_run_that_was_missed_while_the_host_was_off_is_trouble(
         there.becomes("backup.service", "inactive", "dead", ExecMainStartTimestamp=now_us)
         await until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY)
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_socket_is_stopped_with_its_adopted_unit_and_started_again_also_by_the_next_agent(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX, TriggeredBy=["nginx.socket", "nginx.path"])
         there.add("nginx.socket")
         there.add("nginx.path", "inactive")
@@ -492,13 +492,13 @@ def test_socket_is_stopped_with_its_adopted_unit_and_started_again_also_by_the_n
         )
         assert there.asked == (stopped + started) * 2
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unmet_condition_holds_the_unit_back_by_its_name(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         unmet = ["ConditionPathExists", False, False, "/etc/web.conf", -1]
         there.add(NGINX, "inactive", ConditionTimestampMonotonic=0)
         engine = EngineEvents(tmp_path)
@@ -524,4 +524,4 @@ def test_unmet_condition_holds_the_unit_back_by_its_name(
         await until(lambda: engine.adopting.hold_reasons)
         assert "/etc/web.conf does not hold" in engine.adopting.hold_reasons["web"]
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)

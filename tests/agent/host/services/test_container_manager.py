@@ -68,17 +68,17 @@ async def until(holds: Callable[[], Any]) -> None:
         await asyncio.sleep(0.01)
 
 
-def run_scene(
+def run_scenario(
     place: Path,
     socket_folder: Path,
     monkeypatch: pytest.MonkeyPatch,
-    scene: Callable[[FakeEngine, Node], Awaitable[None]],
+    scenario: Callable[[FakeEngine, Node], Awaitable[None]],
 ) -> None:
     async def main() -> None:
         async with container_engine(socket_folder, monkeypatch) as there:
             node = Node(place)
             await node.until("started")
-            await scene(there, node)
+            await scenario(there, node)
             node.adoption.release()
 
     asyncio.run(main())
@@ -89,7 +89,7 @@ def test_stop_that_outlasts_every_answer_is_still_ours(
 ) -> None:
     monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
 
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         there.may_stop.clear()
         node.db.stop(60.0)
         await until(lambda: there.asked == ["stop"])
@@ -100,14 +100,14 @@ def test_stop_that_outlasts_every_answer_is_still_ours(
         await node.db.start()
         await node.until("started")
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize("ends_first", [False, True])
 def test_stop_of_previous_agent_process_is_not_taken_for_one_on_the_host(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch, ends_first: bool
 ) -> None:
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         there.may_stop.clear()
         there.stop_code = 0
         node.db.stop(60.0)
@@ -126,14 +126,14 @@ def test_stop_of_previous_agent_process_is_not_taken_for_one_on_the_host(
             await node.until("exited_cleanly")
         assert node.adoption.hold_reasons == {}
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize(("signal", "code", "held"), [("1", 1, False), ("15", 1, True), ("9", 137, True)])
 def test_only_signals_that_end_a_container_hold_it_back(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch, signal: str, code: int, held: bool
 ) -> None:
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         there.tell("kill", signal=signal)
         there.ends(code)
         await node.until("released" if held else "crashed")
@@ -142,13 +142,13 @@ def test_only_signals_that_end_a_container_hold_it_back(
         await until(lambda: node.db.observed)
         assert bool(node.adoption.hold_reasons) is held
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 def test_slow_start_is_no_end(tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(adopted_service, "START_WAIT_S", 0.05)
 
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         there.ends(0)
         await node.until("released")
         there.may_start.clear()
@@ -159,13 +159,13 @@ def test_slow_start_is_no_end(tmp_path: Path, socket_folder: Path, monkeypatch: 
         there.may_start.set()
         await node.until("started")
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 def test_health_of_container_counts_unless_spec_has_its_own_check(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         assert not node.db.health_known
         there.state["Health"] = {"Status": "unhealthy", "Log": [{"Output": "no answer"}]}
         there.tell("health_status: unhealthy")
@@ -175,13 +175,13 @@ def test_health_of_container_counts_unless_spec_has_its_own_check(
         node.adoption.set_specs({"db": own})
         await until(lambda: node.health == (DaemonHealth.HEALTHY, ""))
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 def test_paused_container_is_degraded_and_goes_on_when_it_is_started(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         there.state["Status"] = "paused"
         there.tell("pause")
         await until(lambda: node.health == (DaemonHealth.DEGRADED, "paused on its host"))
@@ -189,7 +189,7 @@ def test_paused_container_is_degraded_and_goes_on_when_it_is_started(
         await until(lambda: node.health[0] is DaemonHealth.HEALTHY)
         assert there.asked == ["unpause"] and node.signals == []
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize("seen", [False, True])
@@ -198,7 +198,7 @@ def test_end_during_silence_of_the_engine_is_seen_by_the_process_or_afterwards(
 ) -> None:
     monkeypatch.setattr(adopted_service, "RECHECK_S", 0.05)
 
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         process = await asyncio.create_subprocess_exec("sleep", "100")
         there.state["Pid"] = process.pid if seen else 0
         there.tell("rename")
@@ -213,7 +213,7 @@ def test_end_during_silence_of_the_engine_is_seen_by_the_process_or_afterwards(
             there.is_silent = False
         await node.until("crashed")
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)
 
 
 def test_container_that_ended_with_its_engine_is_started_again(
@@ -227,7 +227,7 @@ def test_container_that_ended_with_its_engine_is_started_again(
     monkeypatch.setattr(container_manager, "is_engine_stopping", is_engine_stopping)
     monkeypatch.setattr(container_manager, "ended_with_engine", is_engine_stopping)
 
-    async def scene(there: FakeEngine, node: Node) -> None:
+    async def scenario(there: FakeEngine, node: Node) -> None:
         nonlocal stopping
         there.tell("kill", signal="15")
         there.ends(0)
@@ -239,4 +239,4 @@ def test_container_that_ended_with_its_engine_is_started_again(
         await node.db.start()
         await node.until("started")
 
-    run_scene(tmp_path, socket_folder, monkeypatch, scene)
+    run_scenario(tmp_path, socket_folder, monkeypatch, scenario)

@@ -19,7 +19,7 @@ from agent.host.services.container_state import (
 
 
 @pytest.mark.parametrize(
-    ("told", "state", "reason", "bad"),
+    ("reported", "state", "reason", "bad"),
     [
         ({"Status": "running"}, "running", None, False),
         ({"Status": "paused", "Running": True}, "running", "paused on its host", False),
@@ -45,9 +45,9 @@ from agent.host.services.container_state import (
     ],
 )
 def test_container_state_follows_from_its_inspection(
-    told: dict[str, Any], state: str, reason: str | None, bad: bool
+    reported: dict[str, Any], state: str, reason: str | None, bad: bool
 ) -> None:
-    assert container_state({"FinishedAt": "2026-01-01T00:00:00Z", **told}) == (state, reason, bad)
+    assert container_state({"FinishedAt": "2026-01-01T00:00:00Z", **reported}) == (state, reason, bad)
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_restart_policy_counts_after_boot_if_unit_of_engine_is_enabled(
     command: list[str],
     policies: set[str],
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with systemd(socket_folder) as (there, address), asyncio.timeout(60):
             monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -51,7 +51,7 @@ def test_restart_policy_counts_after_boot_if_unit_of_engine_is_enabled(
             rules = await read_boot_rules(DockerApi(Path(f"/run/{engine}.sock")), ["box.service", unit])
             assert rules == (policies, {unit} if state == "enabled" else set())
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 def test_policy_of_podman_is_unknown_without_systemd(
@@ -68,14 +68,14 @@ def test_policy_of_podman_is_unknown_without_systemd(
 def test_unit_that_runs_a_container_starts_it_again(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch, active: str, restart: str, again: bool
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with systemd(socket_folder) as (there, address), asyncio.timeout(60):
             monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             monkeypatch.setattr("os.geteuid", lambda: 0)
             there.add("box.service", active, Restart=restart)
             assert await starts_again(DockerApi(Path("/run/podman/podman.sock")), "box.service") is again
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_container_ended_with_docker_if_that_was_off_at_the_time(
     entered_s: int,
     with_engine: bool,
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with systemd(socket_folder) as (there, address), asyncio.timeout(60):
             monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -107,4 +107,4 @@ def test_container_ended_with_docker_if_that_was_off_at_the_time(
             assert await ended_with_engine(docker, 100_000) is with_engine
             assert await is_engine_stopping(docker) is (engine == "docker")
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

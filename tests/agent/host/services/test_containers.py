@@ -17,15 +17,15 @@ from discovery.errors import Refused
 from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
 
 
-def run_scene(
+def run_scenario(
     place: Path,
     monkeypatch: pytest.MonkeyPatch,
-    scene: Callable[[FakeEngine, Containers], Awaitable[None]],
+    scenario: Callable[[FakeEngine, Containers], Awaitable[None]],
     stopped_by: Callable[[str], str | None] = lambda name: None,
 ) -> None:
     async def main() -> None:
         async with container_engine(place, monkeypatch) as there:
-            await scene(there, Containers(dict, stopped_by))
+            await scenario(there, Containers(dict, stopped_by))
 
     asyncio.run(main())
 
@@ -35,7 +35,7 @@ def test_container_is_listed_stopped_started_and_log_is_read(
 ) -> None:
     stopped: dict[str, str] = {}
 
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         rows, ids, notes, _ = await containers.rows()
         assert [(r.name, r.state, r.pid, r.enabled) for r in rows] == [("box", "running", 77, False)]
         assert ids == {ID: "box"} and notes == []
@@ -65,17 +65,17 @@ def test_container_is_listed_stopped_started_and_log_is_read(
         with pytest.raises(Refused, match="no such container"):
             await containers.control("stop", "nosuch", "n1")
 
-    run_scene(socket_folder, monkeypatch, scene, stopped.get)
+    run_scenario(socket_folder, monkeypatch, scenario, stopped.get)
 
 
 def test_requests_name_the_version_of_the_engine(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         await containers.rows()
         assert there.targets == ["/_ping", "/v1.41/containers/json?all=1", f"/v1.41/containers/{ID}/json"]
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize(("verb", "state"), [("stop", "stopping"), ("restart", "restarting")])
@@ -85,7 +85,7 @@ def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
     monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
     monkeypatch.setattr(containers_module, "COMMAND_TIMEOUT_S", 1.2)
 
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         there.may_stop.clear()
         result, shown, reason = await containers.control(verb, "box", "n1")
         assert (result, shown, reason) == ("accepted", state, "box: podman is still working on it")
@@ -96,7 +96,7 @@ def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
             await asyncio.sleep(0.01)
         assert there.state["Status"] == ("exited" if verb == "stop" else "running")
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_log_of_quiet_container_is_followed_without_time_limit(
@@ -104,14 +104,14 @@ def test_log_of_quiet_container_is_followed_without_time_limit(
 ) -> None:
     monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
 
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         line, there.log = there.log[0], []
         following = asyncio.ensure_future(anext(containers.read_log("box", 0, True)))
         assert not (await asyncio.wait({following}, timeout=1.5))[0]
         there.log = [line]
         assert (await following)["line"] == "ready"
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_log_of_quiet_container_is_followed_without_time_limit(
 def test_paused_container_runs_and_can_be_started_and_stopped(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch, verb: str, asked: list[str]
 ) -> None:
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         there.state["Status"] = "paused"
         row = (await containers.rows())[0][0]
         assert (row.state, row.reason, row.health) == ("running", "paused on its host", "degraded")
@@ -129,17 +129,17 @@ def test_paused_container_runs_and_can_be_started_and_stopped(
         assert (result, state) == ("done", "stopped" if verb == "stop" else "running")
         assert there.asked == asked
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_unhealthy_container_counts_as_trouble(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         there.state["Health"] = {"Status": "unhealthy", "Log": [{"Output": "no answer\n"}]}
         row = (await containers.rows())[0][0]
         assert (row.state, row.health, row.bad) == ("running", "unhealthy", True)
         assert row.reason == "its health check fails: no answer"
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 OTHER = "cd" * 32
@@ -167,12 +167,12 @@ def test_own_container_is_found_with_both_versions_of_cgroups(cgroup: str, mount
 def test_own_container_is_not_stopped(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(containers_module, "own_containers", lambda: frozenset({ID}))
 
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         with pytest.raises(Refused, match="box is the container in which the agent itself runs"):
             await containers.control("stop", "box", "n1")
         assert there.asked == []
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 def test_log_line_without_time_is_returned_unchanged() -> None:
@@ -184,7 +184,7 @@ def test_log_line_without_time_is_returned_unchanged() -> None:
 def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crashed(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch, code: int, reason: str | None
 ) -> None:
-    async def scene(there: FakeEngine, containers: Containers) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
         there.ends(code)
         there.starts()
         there.restarts = 1
@@ -193,4 +193,4 @@ def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crash
         there.state["StartedAt"] = "2026-01-02T03:04:05Z"
         assert await containers.failed() == []
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)

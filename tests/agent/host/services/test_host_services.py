@@ -15,7 +15,7 @@ from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.service import Service as ServiceRow
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scene
+from tests.agent.host.services.test_adoption import run_scenario
 from tests.needs import needs
 
 
@@ -36,7 +36,7 @@ def test_unknown_name_is_refused_with_the_engine_that_can_not_be_read(
 def test_adopted_unit_that_does_not_run_has_the_reason_of_its_daemon(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add("nginx.service", "inactive")
         daemon = {"name": "web", "state": "stopped", "held_back": "stopped by ops1"}
         adopted = {("unit", "nginx.service"): "web"}
@@ -47,14 +47,14 @@ def test_adopted_unit_that_does_not_run_has_the_reason_of_its_daemon(
         assert rows == {"daemon": "stopped by ops1", "unit": "stopped by ops1"}
 
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @needs("dbus-daemon")
 def test_failed_mount_is_listed_and_found_but_not_restarted(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add("data.mount", "failed", Result="timeout")
         there.add("home.mount")
         services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
@@ -67,14 +67,14 @@ def test_failed_mount_is_listed_and_found_but_not_restarted(
 
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @needs("dbus-daemon")
 def test_log_of_a_service_that_writes_to_a_file_says_so(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add("web.service", "inactive", StandardOutput="append")
         services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
         found = await services.find(Service("web"))
@@ -83,7 +83,7 @@ def test_log_of_a_service_that_writes_to_a_file_says_so(
         await lines.aclose()
 
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @pytest.mark.parametrize(("uid", "own"), [(0, 1), (1000, 2)])

@@ -96,7 +96,7 @@ def test_unit_state_follows_from_active_and_sub_state(active: str, sub: str, sta
 
 
 @pytest.mark.parametrize(
-    ("result", "status", "code", "said"),
+    ("result", "status", "code", "printed"),
     [
         ("success", 0, 1, None),
         ("exit-code", 3, 1, "exit status 3"),
@@ -107,9 +107,9 @@ def test_unit_state_follows_from_active_and_sub_state(active: str, sub: str, sta
     ],
 )
 def test_unit_reason_follows_from_result_and_exit_status(
-    result: str, status: int, code: int, said: str | None
+    result: str, status: int, code: int, printed: str | None
 ) -> None:
-    assert unit_reason(result, status, code) == said
+    assert unit_reason(result, status, code) == printed
 
 
 def test_short_list_shows_daemons_failures_and_adopted_services_worst_first() -> None:

@@ -10,7 +10,7 @@ from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scene
+from tests.agent.host.services.test_adoption import run_scenario
 from tests.needs import needs
 
 HOUR_MS = 3_600_000
@@ -57,7 +57,7 @@ def test_run_that_did_not_begin_is_noticed(job: TimerJob, due_ms: int, missed: b
 def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         enabled = {
             "enabled": True, "enabled-runtime": False, "disabled": False, "linked": False, "masked": False,
             "indirect": False, "generated": False, "static": None, "alias": None, "bad": None,
@@ -94,4 +94,4 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
         assert found["enabled"].aliases == ("mysql.service",)
         assert found["masked"].reason == "masked: it can't be started"
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)

@@ -15,7 +15,7 @@ from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_crashes import crash_reason
 from agent.process.event_log import wall_ms
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scene
+from tests.agent.host.services.test_adoption import run_scenario
 from tests.needs import needs
 
 
@@ -64,7 +64,7 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
             if query.text in line.line:
                 yield line
 
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         for name, restarts in (("web.service", 2), ("worker.service", 2), ("started-by-hand.service", 0)):
             there.add(name, NRestarts=restarts)
             (links / f"invocation:{name}").symlink_to("id")
@@ -82,16 +82,16 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
     links.mkdir(parents=True)
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
     monkeypatch.setattr(unit_crashes, "read_journal", read_journal)
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @needs("dbus-daemon")
 def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         there.add("worker.service", "activating", SubState="auto-restart")
         there.add("web.service", "activating", SubState="auto-restart", Result="exit-code", ExecMainStatus=3)
         assert [row.name for row in await SystemdServices(dict).failed()] == ["web.service"]
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)

@@ -12,7 +12,7 @@ from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_details import condition_text
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scene
+from tests.agent.host.services.test_adoption import run_scenario
 from tests.needs import needs
 
 PATH = ["ConditionPathExists", False, False, "/etc/web.conf", -1]
@@ -39,7 +39,7 @@ def test_unmet_conditions_are_named_as_in_the_unit_file(conditions: list[Any], t
 def test_start_names_the_condition_and_stop_names_what_starts_it_again(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(there: FakeSystemd) -> None:
+    async def scenario(there: FakeSystemd) -> None:
         units = SystemdServices(dict)
         there.add("web.service", "inactive", ConditionResult=False, Conditions=[PATH])
         with pytest.raises(Refused, match=r"web.service did not start: .*=/etc/web.conf does not hold on n1"):
@@ -64,7 +64,7 @@ def test_start_names_the_condition_and_stop_names_what_starts_it_again(
             "`qd run n1 -- systemctl stop echo.socket echo.service` stops both"
         )
 
-    run_scene(socket_folder, monkeypatch, scene)
+    run_scenario(socket_folder, monkeypatch, scenario)
 
 
 @needs("dbus-daemon")
@@ -94,7 +94,7 @@ def test_unit_without_install_section_starts_with_the_host_only_if_what_wants_it
             f"{name}.service": starts for name, (_, _, starts) in units.items()
         }
 
-    run_scene(socket_folder, monkeypatch, check)
+    run_scenario(socket_folder, monkeypatch, check)
 
 
 def test_missing_bus_of_a_user_is_noted_with_its_package(

@@ -154,7 +154,7 @@ def test_second_kill_of_a_leaving_node_is_done_without_another_act(desk: Desk) -
 
 
 @pytest.mark.parametrize(
-    ("raised", "code", "said"),
+    ("raised", "code", "printed"),
     [
         (Refused("unsupported", "cordon is not in this build"), "unsupported", "cordon is not in this build"),
         (LocalError("no such thing"), "failed", "no such thing"),
@@ -163,7 +163,7 @@ def test_second_kill_of_a_leaving_node_is_done_without_another_act(desk: Desk) -
     ],
 )
 def test_op_whose_act_raises_is_refused_and_the_answer_is_kept(
-    desk: Desk, raised: Exception, code: str, said: str
+    desk: Desk, raised: Exception, code: str, printed: str
 ) -> None:
     async def act(op: Op) -> ApplyResult:
         raise raised
@@ -171,7 +171,7 @@ def test_op_whose_act_raises_is_refused_and_the_answer_is_kept(
     desk.node.act = act
     message = desk.op("cordon")
     answer = asyncio.run(desk.submit(message))
-    assert (answer["result"], answer["code"], answer["reason"]) == ("refused", code, said)
+    assert (answer["result"], answer["code"], answer["reason"]) == ("refused", code, printed)
     assert asyncio.run(desk.submit(message)) == answer
     assert len(desk.node.applied) == 1
 

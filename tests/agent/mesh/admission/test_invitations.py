@@ -168,7 +168,7 @@ class Desk:
         return caught.value.code
 
     @property
-    def told(self) -> Counter[str]:
+    def reported(self) -> Counter[str]:
         return Counter(kind for kind, _ in self.events)
 
 
@@ -185,7 +185,7 @@ def test_invitation_is_good_once(desk: Desk) -> None:
     assert desk.desk.admits_key(pub, FROM), "it may still come in, to be told"
     assert desk.desk.preview(pub).state == "used"
     assert desk.refused(pub) == "invitation_used"
-    assert desk.told == {"admission.invited": 1, "admission.joined": 1, "admission.refused": 1}
+    assert desk.reported == {"admission.invited": 1, "admission.joined": 1, "admission.refused": 1}
     assert desk.desk.counters == {"invitation_used": 1}
 
 
@@ -219,7 +219,7 @@ def test_unknown_invitation_does_not_come_in_and_is_counted(desk: Desk) -> None:
     for n in range(50):
         assert not desk.desk.admits_key(bytes([n]) * 32, FROM)
     assert desk.desk.counters == {"invitation_unknown": 50}
-    assert desk.told["admission.refused"] == 10, "told at most ten times a minute"
+    assert desk.reported["admission.refused"] == 10, "told at most ten times a minute"
     assert desk.refused(bytes(32)) == "invitation_unknown"
 
 

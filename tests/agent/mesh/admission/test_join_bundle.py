@@ -21,14 +21,14 @@ def member(number: int, *addrs: Addr, state: State = State.ALIVE) -> Member:
 
 
 @pytest.mark.parametrize(
-    ("mine", "told"),
+    ("mine", "reported"),
     [
         ([OUTSIDE, HERE], [OUTSIDE, ("10.0.0.2", 7420)]),
         ([HERE], [HERE, ("127.0.0.1", 7422), ("127.0.0.1", 7423)]),
     ],
     ids=["on a network", "on its own host alone"],
 )
-def test_newcomer_is_told_one_address_of_each_present_member(mine: list[Addr], told: list[Addr]) -> None:
+def test_newcomer_is_told_one_address_of_each_present_member(mine: list[Addr], reported: list[Addr]) -> None:
     members = [
         member(2, ("127.0.0.1", 7422), ("10.0.0.2", 7420), ("10.0.0.22", 7420)),
         member(3, ("127.0.0.1", 7423)),
@@ -36,4 +36,4 @@ def test_newcomer_is_told_one_address_of_each_present_member(mine: list[Addr], t
     ]
     swim: Any = SimpleNamespace(members={one.id: one for one in members})
     nothing: Any = None
-    assert JoinBundles(nothing, swim, nothing, lambda: mine).seeds() == told
+    assert JoinBundles(nothing, swim, nothing, lambda: mine).seeds() == reported

@@ -251,7 +251,7 @@ class Mesh:
         self.members: dict[int, Any] = {}
         self.nodes: dict[int, KeyRotation] = {}
         self.files: dict[int, KeyFile] = {}
-        self.told: dict[int, list[tuple[str, int]]] = {}
+        self.reported: dict[int, list[tuple[str, int]]] = {}
         self.tasks: list[asyncio.Task[None]] = []
         for node in range(1, count + 1):
             record = SimpleNamespace(name=f"n{node}")
@@ -262,7 +262,7 @@ class Mesh:
             path.touch(0o600)
             path.write_text(format_key_file(SETTLED))
             self.files[node] = KeyFile(path, "alpha")
-            self.told[node] = []
+            self.reported[node] = []
             self.nodes[node] = self.make(node)
 
     def make(self, node: int, identity: Identity = MESH) -> KeyRotation:
@@ -275,7 +275,7 @@ class Mesh:
 
         def emit(kind: str, **fields: Any) -> None:
             if kind == "keys.rotated":
-                self.told[node].append((fields["stage"], fields["generation"]))
+                self.reported[node].append((fields["stage"], fields["generation"]))
 
         return KeyRotation(
             self.files[node],
@@ -295,7 +295,7 @@ class Mesh:
             if condition():
                 return
             await asyncio.sleep(0.005)
-        raise AssertionError(f"waited in vain: {what}; {self.told}")
+        raise AssertionError(f"waited in vain: {what}; {self.reported}")
 
     def generations(self) -> list[int]:
         return [node.ring.generation for node in self.nodes.values()]
@@ -325,7 +325,7 @@ def test_rotation_reaches_everybody_and_then_switches(tmp_path: Path) -> None:
         mesh.nodes[1].rotate(60_000)
         await mesh.until(lambda: mesh.settled(2), "all have switched")
         await mesh.until(lambda: not mesh.nodes[1].status()["waiting_for"], "the driver knows")
-        assert all(told == [("spreading", 1), ("switched", 2)] for told in mesh.told.values())
+        assert all(reported == [("spreading", 1), ("switched", 2)] for reported in mesh.reported.values())
         assert {f.path.read_text().splitlines()[0] for f in mesh.files.values()} == {
             mesh.files[1].path.read_text().splitlines()[0]
         }
@@ -445,7 +445,7 @@ def test_old_key_retires_from_ring_and_file(tmp_path: Path) -> None:
         await mesh.until(lambda: mesh.settled(2), "all have switched")
         assert all(node.ring.old for node in mesh.nodes.values())
         await mesh.until(lambda: not any(n.ring.old for n in mesh.nodes.values()), "it retired")
-        assert all(told[-1] == ("retired", 2) for told in mesh.told.values())
+        assert all(reported[-1] == ("retired", 2) for reported in mesh.reported.values())
         assert all(len(f.path.read_text().splitlines()) == 2 for f in mesh.files.values())
         assert mesh.nodes[1].status()["stage"] == "settled"
 

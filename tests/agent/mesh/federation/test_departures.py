@@ -18,16 +18,18 @@ def row(name: str, state: State) -> Any:
 
 
 def test_changed_rows_are_events_and_departed_nodes_are_remembered() -> None:
-    told: list[tuple[str, str, str]] = []
+    reported: list[tuple[str, str, str]] = []
     members = {1: row("new", ALIVE), 2: row("busy", UPDATING), 3: row("same", ALIVE)}
     listing = SimpleNamespace(members=members)
     directory: Any = SimpleNamespace(
         meshes={"beta": listing}, find=lambda node: None, mesh_of=lambda node: None
     )
-    departed = Departures(directory, lambda kind, **fields: told.append((kind, fields["node"], fields["id"])))
+    departed = Departures(
+        directory, lambda kind, **fields: reported.append((kind, fields["node"], fields["id"]))
+    )
     before = {2: ("busy", ALIVE), 3: ("same", ALIVE), 4: ("left", ALIVE), 5: ("lost", ALIVE)}
     departed.update("beta", before, {4: Evidence.LEFT.value, 5: "a word of a later build"})
-    assert sorted(told) == [
+    assert sorted(reported) == [
         ("node.changed", "busy", id_text(2)),
         ("node.evicted", "left", id_text(4)),
         ("node.evicted", "lost", id_text(5)),

@@ -60,10 +60,10 @@ class Mesh:
         self.server.schedule_update()
 
 
-async def follow(mesh: Mesh, told: dict[str, NodeEntry]) -> None:
+async def follow(mesh: Mesh, reported: dict[str, NodeEntry]) -> None:
     async for frame in mesh.server._own_frames():
         for entry in decode_entries(frame.get("entries", b"\x90")):
-            told[next(n for n in ("me", "b") if member(n).record.pub in entry.record.blob)] = entry
+            reported[next(n for n in ("me", "b") if member(n).record.pub in entry.record.blob)] = entry
 
 
 def test_change_before_second_follower_reaches_both() -> None:

@@ -30,7 +30,7 @@ class Site:
         self.addr: Addr = udp.getsockname()
         self.port = UdpMux(udp, on_incompatible=lambda *_: None)
         self.greeted: list[Addr] = []
-        self.told: Counter[str] = Counter()
+        self.reported: Counter[str] = Counter()
         key = read_secret(self.home.mesh_key_file(mesh), "key")
         me: Any = SimpleNamespace(
             name="web1",
@@ -39,7 +39,7 @@ class Site:
             mesh=mesh,
             mesh_identity=lambda: read_identity(self.home.mesh_identity_file(mesh), "key"),
             home=self.home,
-            events=SimpleNamespace(emit=lambda kind, addr, reason: self.told.update([kind])),
+            events=SimpleNamespace(emit=lambda kind, addr, reason: self.reported.update([kind])),
         )
         ring: Any = SimpleNamespace(ring=SimpleNamespace(primary=key), secrets=lambda: [key])
         seeds: Any = SimpleNamespace(unanswered_addrs=lambda: self.greeted)
@@ -62,10 +62,10 @@ def test_meshes_of_same_name_are_reported_once(tmp_path: Path) -> None:
     async def run() -> None:
         one, two = Site(tmp_path / "one", "lab"), Site(tmp_path / "two", "lab")
         two.greeted.append(one.addr)
-        await until(lambda: bool(one.told and two.told))
+        await until(lambda: bool(one.reported and two.reported))
         await asyncio.sleep(0.05)
         for site in (one, two):
-            assert site.told == {"mesh.namesake": 1}
+            assert site.reported == {"mesh.namesake": 1}
             (check,) = site.namesakes.checks()
             text = check["text"]
             assert "another mesh that is also called lab" in text and str(site.home.mesh_dir("lab")) in text
@@ -80,7 +80,7 @@ def test_host_without_new_key_is_advised_to_join_again(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         two.namesakes._mesh_pub = one.namesakes._mesh_pub
         two.greeted.append(one.addr)
-        await until(lambda: bool(one.told and two.told))
+        await until(lambda: bool(one.reported and two.reported))
         assert all("has another mesh key" in site.namesakes.checks()[0]["text"] for site in (one, two))
         one.close()
         two.close()

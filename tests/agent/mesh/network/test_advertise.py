@@ -26,7 +26,7 @@ class Host:
         self, monkeypatch: pytest.MonkeyPatch, bind: str = "::", advertise: tuple[str, ...] = ()
     ) -> None:
         self.has: list[Addr] = OLD
-        self.told: list[list[Addr]] = []
+        self.reported: list[list[Addr]] = []
         self.moved: list[list[Addr]] = []
         self.events: list[str] = []
         monkeypatch.setattr(module, "advertised_addresses", lambda *_: list(self.has))
@@ -41,7 +41,7 @@ class Host:
         pool: Any = SimpleNamespace(
             swim=SimpleNamespace(
                 local=SimpleNamespace(record=SimpleNamespace(addrs=OLD)),
-                update_self=lambda now, addrs: self.told.append(addrs),
+                update_self=lambda now, addrs: self.reported.append(addrs),
             ),
             flush=lambda: None,
         )
@@ -53,7 +53,7 @@ def test_new_address_is_announced_once(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch)
     host.has = NEW
     assert host.where.external_addrs() == host.where.refresh() == NEW
-    assert host.told == host.moved == [NEW]
+    assert host.reported == host.moved == [NEW]
     assert host.events == ["now reached at 10.0.0.111:7420, no longer at 10.0.0.1:7420"]
     assert host.where.changed.is_set()
 
@@ -66,7 +66,7 @@ def test_host_without_network_refuses_invitation_and_keeps_addresses(
     with pytest.raises(Refused, match="web1 has only a loopback address") as caught:
         host.where.external_addrs()
     assert caught.value.code == "no_address"
-    assert host.told == [], "there is nobody to tell, and the old one may come back"
+    assert host.reported == [], "there is nobody to tell, and the old one may come back"
 
 
 @pytest.mark.parametrize(
@@ -94,11 +94,11 @@ def test_advertised_name_with_new_address_is_announced(
         following = asyncio.create_task(host.where.watch())
         host.has = [("home.example", 7420)]
         await asyncio.sleep(0.02)
-        assert host.told == []
+        assert host.reported == []
         host.has = NEW
         async with asyncio.timeout(60):
             await host.where.changed.wait()
-        assert host.told == [NEW]
+        assert host.reported == [NEW]
         following.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await following

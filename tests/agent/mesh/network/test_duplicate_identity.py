@@ -12,16 +12,16 @@ from tests.fleet.harness import Fleet
 
 
 def test_old_process_reporting_after_new_one_is_duplicate() -> None:
-    told: list[str] = []
+    reported: list[str] = []
     clock = [0.0]
-    twins = DuplicateIdentity(told.append, lambda: clock[0])
+    twins = DuplicateIdentity(reported.append, lambda: clock[0])
     for at_s, start, addr in ((0, 5, "a:1"), (10, 6, "a:1"), (20, 6, "a:1"), (30, 7, "b:1")):
         clock[0] = at_s
         twins.observe(9, encode_process("web1", addr, start))
-    assert twins.problems() == told == []  # it was restarted, and has moved
+    assert twins.problems() == reported == []  # it was restarted, and has moved
     twins.observe(9, encode_process("web2", "c:1", 6))
     twins.observe(9, encode_process("web1", "b:1", 7))
-    assert len(told) == 1 and told[0].startswith("web1 at b:1 and web2 at c:1 have the same key")
+    assert len(reported) == 1 and reported[0].startswith("web1 at b:1 and web2 at c:1 have the same key")
     assert len(twins.problems()) == 1
     for nonsense in (b"", b"web1", msgspec.msgpack.encode(["web1", "a:1", "now"])):
         twins.observe(9, nonsense)

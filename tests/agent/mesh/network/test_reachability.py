@@ -17,7 +17,7 @@ def member(number: int) -> Member:
 
 
 @pytest.mark.parametrize(
-    ("open_", "lost", "ok", "said"),
+    ("open_", "lost", "ok", "printed"),
     [
         ([1, 2, 3], [], True, "3 reached by UDP and TCP"),
         ([1, 2], [], None, "TCP can't reach web3"),
@@ -27,7 +27,7 @@ def member(number: int) -> Member:
     ],
 )
 def test_check_with_blocked_protocol_names_it(
-    open_: list[int], lost: list[int], ok: bool | None, said: str
+    open_: list[int], lost: list[int], ok: bool | None, printed: str
 ) -> None:
     async def scenario() -> dict[str, Any]:
         with socket.socket() as taken, socket.socket() as closed:
@@ -40,7 +40,7 @@ def test_check_with_blocked_protocol_names_it(
             return await check_members(others, lost_, lambda other: accepts_tcp([addrs[other.id]]))
 
     check = asyncio.run(scenario())
-    assert check["ok"] is ok and said in check["text"]
+    assert check["ok"] is ok and printed in check["text"]
 
 
 def test_check_without_members_passes() -> None:

@@ -175,8 +175,8 @@ def test_emptied_config_fails_the_check(tmp_path: Path) -> None:
     home = Home.open(tmp_path)
     create_mesh(home, "lab")
     file = home.config / "config.toml"
-    told = {}
+    reported = {}
     for text in ("", 'mesh = "lab"\n'):
         file.write_text(text)
-        told[text] = next(check for check in local_checks(home, []) if check["what"] == "config")["ok"]
-    assert list(told.values()) == [None, True]
+        reported[text] = next(check for check in local_checks(home, []) if check["what"] == "config")["ok"]
+    assert list(reported.values()) == [None, True]

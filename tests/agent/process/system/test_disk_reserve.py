@@ -42,9 +42,10 @@ def test_doctor_names_the_full_disk_and_the_space_left(disk: Path) -> None:
     assert disk_check(node) == {"what": "disk", "ok": True, "text": f"{node}: 12M left on {disk}"}
     node.mkdir()
     filler = fill(disk)
-    told = disk_check(node)
+    reported = disk_check(node)
     assert (
-        told["ok"] is False and f"{node}: the disk is full, 0 left on {disk}; free some space" in told["text"]
+        reported["ok"] is False
+        and f"{node}: the disk is full, 0 left on {disk}; free some space" in reported["text"]
     )
     filler.unlink()
     assert disk_check(node)["ok"]

@@ -38,7 +38,7 @@ def test_legacy_code_page_is_refused_with_its_line_unless_it_may_be_replaced() -
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "printed"),
     [
         ("```toml", "delete that line"),
         ("a = “x”", 'a typographic quote (“); write " in its place'),
@@ -49,10 +49,10 @@ def test_legacy_code_page_is_refused_with_its_line_unless_it_may_be_replaced() -
         ("a = 1,", "correct that line"),
     ],
 )
-def test_line_that_looks_right_is_reported_with_its_cause(line: str, said: str) -> None:
+def test_line_that_looks_right_is_reported_with_its_cause(line: str, printed: str) -> None:
     with pytest.raises(LocalError) as why:
         parse_toml(f"b = 1\n{line}\nc = 3\n")
-    assert str(why.value).startswith("line 2: ") and said in str(why.value)
+    assert str(why.value).startswith("line 2: ") and printed in str(why.value)
 
 
 def test_operator_is_added_to_a_file_saved_by_windows(tmp_path: Path) -> None:
