@@ -24,6 +24,7 @@ from agent.core.chain.hlc import Position, parse_stamp
 from agent.core.chain.replication.feed_server import ALERTS, Peer
 from agent.core.node_context import NodeContext
 from agent.core.reconciler.inputs import LocalFailure
+from agent.core.rights import ADMIN
 from agent.core.spec.alert_rules import with_job_alert
 from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.engine.engine import Engine
@@ -80,7 +81,9 @@ class AlertManager:
         self._make_evaluator = make_evaluator
         self._daemons_by_spec = daemons_by_spec
         self.known_alerts = KnownAlerts()
-        self.contacts = Receivers(context.home.config)
+        max_role = context.settings.max_role
+        ban = "" if max_role == ADMIN else f'max_role = "{max_role}" allows no alerts to be sent'
+        self.contacts = Receivers(context.home.config, ban)
         self.spec: dict[str, AlertSpec] = {}
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""

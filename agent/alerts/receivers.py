@@ -62,9 +62,11 @@ async def _program_problem(program: str) -> str:
 
 
 class Receivers:
-    """Reads the contacts of one home whenever they are needed, so that a correction counts at once."""
+    """Reads the contacts of one home whenever they are needed, so that a correction counts at once. `ban`: the reason
+    why this host notifies nobody, if it doesn't."""
 
-    def __init__(self, config: Path) -> None:
+    def __init__(self, config: Path, ban: str = "") -> None:
+        self._ban = ban
         self.folder = config / FOLDER
         self.slots = asyncio.Semaphore(CONCURRENT_MAX)
         """Limits the notifications that are sent at once."""
@@ -102,6 +104,8 @@ class Receivers:
         return self._missing(needs, await _program_problem(needs.program) if needs.program else "")
 
     def _missing(self, needs: ReceiverNeeds, program_problem: str) -> str:
+        if self._ban:
+            return self._ban
         try:
             urls = [url for name in needs.contacts for url in self.urls(name)]
         except ReceiverProblem as why:
@@ -114,6 +118,10 @@ class Receivers:
 
     def receivers_for(self, alert: AlertSpec) -> Iterator[Receiver]:
         """Yields each receiver of an alert."""
+        for receiver in self._listed(alert):
+            yield Receiver(receiver.name, problem=self._ban) if self._ban else receiver
+
+    def _listed(self, alert: AlertSpec) -> Iterator[Receiver]:
         for to in alert.to:
             if is_url(to):
                 yield Receiver(to, to)

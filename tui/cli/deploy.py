@@ -43,6 +43,12 @@ KIND = "compute"
     "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
 )
 @click.option(
+    "--max-role",
+    metavar="ROLE",
+    help="The most that anybody may do to these hosts through the mesh: observe, operate or admin. Default: what a host "
+    "has; admin for a new one.",
+)
+@click.option(
     "--python",
     envvar="QD_DEPLOY_PYTHON",
     metavar="bundled|system|PATH",
@@ -62,6 +68,7 @@ def deploy(
     name: str | None,
     tags: tuple[str, ...],
     untag: tuple[str, ...],
+    max_role: str | None,
     python: str | None,
 ) -> int:
     """Add HOSTs to a mesh over your own ssh, or upgrade them to the version that is installed here.
@@ -76,7 +83,11 @@ def deploy(
     Example:
       qd deploy root@web-1 root@db-1 --mesh lab
     """
-    given = {**_typed_options(kind=kind, name=name), "tag": typed_tags(tags, untag), "untag": untag}
+    given = {
+        **_typed_options(kind=kind, name=name, max_role=max_role),
+        "tag": typed_tags(tags, untag),
+        "untag": untag,
+    }
     return run(_deploy(scope, hosts, given, python))
 
 
@@ -231,7 +242,8 @@ async def _choose_settings(
             tags = record.get("tags") or {}
             if _is_new(work):
                 tags = work.tags(tags)  # of a running node they change without a restart, by `_change_tags`
-            work.settings = Settings(membership.mesh, name, given["kind"] or record.get("kind") or KIND, tags)
+            kind = given["kind"] or record.get("kind") or KIND
+            work.settings = Settings(membership.mesh, name, kind, tags, given["max_role"])
             work.row["node"] = name
 
 
@@ -357,6 +369,8 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
     work.step = "meet"
     addr = await _remember(work, membership, row)
     daemons = int(((before or {}).get("daemons") or {}).get("running") or 0)
+    if row.get("max_role") not in (None, "admin"):
+        daemons = 0
     if not await membership.sees(str(row["id"]), daemons):
         port = addr[1] if addr else str(row["addr"]).rpartition(":")[2]
         work.fail(
@@ -367,7 +381,8 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
         work.step = "self-test"
         await host.self_test()
     work.end("done")
-    work.tell(f"alive in {membership.mesh} as {work.settings.name}, {new.version}")
+    limit = "" if row.get("max_role") in (None, "admin") else f", with max_role {row['max_role']}"
+    work.tell(f"alive in {membership.mesh} as {work.settings.name}, {new.version}{limit}")
 
 
 async def _change_tags(scope: Scope, work: HostTask, membership: MeshMembership) -> None:

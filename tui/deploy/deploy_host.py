@@ -34,6 +34,8 @@ class Settings:
     name: str
     kind: str
     tags: Mapping[str, str] = field(default_factory=dict)
+    max_role: str | None = None
+    """None keeps what the host has. It goes into the host's config.toml, where the host's own admin would look for it."""
 
     def arguments(self) -> list[str]:
         tags = [word for key, value in self.tags.items() for word in ("--tag", f"{key}={value}")]
@@ -192,6 +194,7 @@ class DeployHost:
             and row is not None
             and row["state"] in ("alive", "degraded", "draining")
             and self.stand["configured"]
+            and settings.max_role in (None, row.get("max_role") or "admin")
             and (self.record or {}).get("unit") == self._unit(settings)
         )
 
@@ -238,6 +241,7 @@ class DeployHost:
             name=settings.name,
             kind=settings.kind,
             tags=dict(settings.tags),
+            max_role=settings.max_role,
         )
         return row
 

@@ -38,6 +38,7 @@ SHEBANG_MAX = 120
 """Characters of a path that every kernel takes in the first line of a program."""
 OWN_PORT_LINE = re.compile(r"^ssh_port = (\d+)  # from qd deploy\n", re.MULTILINE)
 PORT_SET = re.compile(r"^\s*[\"']?ssh_port\b", re.MULTILINE)
+MAX_ROLE_LINE = re.compile(r"^[ \t]*[\"']?max_role[\"']?[ \t]*=.*\n?", re.MULTILINE)
 TRIAL_S = 30.0
 """Time for a new version to come alive."""
 FIRST_S = 60.0
@@ -177,8 +178,9 @@ class Here:
             try:
                 with Alone(self, mend=True):
                     try:
+                        config = self.config()
                         self.configure()
-                        answer = {"done": self.tried() if self.has_run() else self.begun()}
+                        answer = {"done": self.tried(config) if self.has_run() else self.begun()}
                     finally:
                         self.make_room()
             except Trouble as why:
@@ -305,17 +307,20 @@ class Here:
         self.forget_pythons()
         return row
 
-    def tried(self) -> Order:
+    def tried(self, config: str) -> Order:
         """Tries another version or other settings. Replaces the running process in place where possible, so that its
-        daemons go on."""
+        daemons go on. `config`: the config.toml to go back to."""
         before, was = self.version(), read(self.record_file) or {}
         record = self.wanted()
         row, pid = self.row(was), self.entry().get("pid", 0)
-        write(self.trial_file, {"version": before, "record": was})
+        write(self.trial_file, {"version": before, "record": was, "config": config})
         self.keeper.guard(before, self.current)
         say(step="starting the new version")
         self.point(record["version"])
         why, in_place = "", row is not None and was["unit"] == record["unit"] and pid > 0
+        max_role = (row or {}).get("max_role") or "admin"
+        if max_role == "observe" or self.order.get("max_role") not in (None, max_role):
+            in_place = False  # such an agent refuses `qd update`
         if in_place:
             asked = self.qd(str(before), "update", was["name"], "--yes", "--timeout", "25s")
             if asked.returncode:
@@ -398,6 +403,8 @@ class Here:
         if trial is None:
             return
         record = trial["record"]
+        if trial.get("config") not in (None, self.config()):
+            put(self.config_file, trial["config"])  # the version before may not know a new setting
         self.point(trial["version"])
         self.keeper.install(record["unit"])
         row = self.row(record)
@@ -457,8 +464,8 @@ class Here:
 
     def wanted_config(self) -> str:
         """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is
-        open: sshd may have several."""
-        config = self.config()
+        open: sshd may have several. It also has the ordered `max_role`."""
+        config = with_max_role(self.config(), self.order.get("max_role"))
         before = OWN_PORT_LINE.search(config)
         if before and is_open(int(before[1])):
             return config
@@ -498,7 +505,7 @@ class Here:
         except (ValueError, StopIteration, TypeError, KeyError):
             return None
         others = sum(other["id"] != row["id"] and other["state"] in UP for other in rows)
-        summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags")}
+        summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags", "max_role")}
         return {**summary, "others": others, "pub": self.entry().get("pub")}
 
     def qd(self, version: str, *words: str, **how: Any) -> Any:
@@ -565,6 +572,14 @@ def with_ssh_port(config: str, port: int | None) -> str:
     if port is None or PORT_SET.search(rest):
         return config if port is None else rest
     return rest if port == SSH_PORT else f"ssh_port = {port}  # from qd deploy\n{rest}"
+
+
+def with_max_role(config: str, max_role: str | None) -> str:
+    """Returns the text of a config.toml with this `max_role`. None changes nothing."""
+    if max_role is None:
+        return config
+    line = f'max_role = "{max_role}"\n'
+    return MAX_ROLE_LINE.sub(line, config) if MAX_ROLE_LINE.search(config) else line + config
 
 
 # --- files and commands

@@ -62,12 +62,52 @@ class Progress(msgspec.Struct):
         return {host for host, step in self.steps.items() if not step.ended and host not in self.failed}
 
 
+class _Report(NamedTuple):
+    position: Position
+    step: HostStep
+
+
+class _Reports(msgspec.Struct):
+    """The records about one host in one job that decide its progress, in whichever order they are read."""
+
+    last: _Report | None = None
+    """The host's newest step."""
+    end: _Report | None = None
+    """The step with which the host itself has ended."""
+    missed: _Report | None = None
+    """The first report of another node that the host didn't begin or didn't come back."""
+
+    def add_own(self, report: _Report) -> None:
+        if self.last is None or report.position > self.last.position:
+            self.last = report
+        if report.step.ended and (self.end is None or report.position < self.end.position):
+            self.end = report
+
+    def add_missed(self, report: _Report) -> None:
+        if self.missed is None or report.position < self.missed.position:
+            result: Literal["refused", "unreachable"] = (
+                "refused" if report.step.result == "refused" else "unreachable"
+            )
+            self.missed = _Report(
+                report.position, msgspec.structs.replace(report.step, result=result, status=None)
+            )
+
+    def failure(self) -> _Report | None:
+        """Returns the report with which the job stopped at this host, if it did."""
+        if self.missed is not None and (self.end is None or self.missed.position < self.end.position):
+            return self.missed
+        return self.end if self.end is not None and self.end.step.stage == "failed" else None
+
+    def last_step(self) -> HostStep:
+        return max(filter(None, (self.last, self.failure())), key=lambda report: report.position).step
+
+
 class KnownJobs:
     """Progress of all jobs, by id."""
 
     def __init__(self) -> None:
         self.jobs: dict[str, Progress] = {}
-        self._positions: dict[tuple[str, str], Position] = {}
+        self._reports: dict[tuple[str, str], _Reports] = {}
         self._kept: frozenset[str] = frozenset()
         self._newest_dropped = ""
 
@@ -75,33 +115,31 @@ class KnownJobs:
         return self.jobs.get(job) or Progress()
 
     def apply(self, position: Position, body: Mapping[str, Any]) -> bool:
-        """Applies a record. Returns False for one that doesn't count: only a host itself reports its steps, but any
-        member may report that it failed."""
+        """Applies a record. Returns False for one that doesn't count. Only a host itself reports its steps and its result.
+        Another member may only report that the host didn't begin or didn't come back, and only before the host has ended."""
         try:
             step = msgspec.convert({key: body[key] for key in body if key != "hlc"}, HostStep)
         except msgspec.ValidationError:
             return False
-        progress = self.jobs.setdefault(step.job, Progress())
-        if step.stage == "failed":
-            progress.failed.setdefault(step.host, step.reason or "")
         by_host = id_text(position.node) == step.host
-        key = step.job, step.host
-        if not by_host and (
-            step.stage != "failed" or (key in self._positions and progress.steps[step.host].ended)
-        ):
+        if not by_host and step.stage != "failed":
             return False
-        if key in self._positions and position <= self._positions[key]:
-            return False
-        self._positions[key] = position
-        progress.steps[step.host] = step
-        return True
+        reports = self._reports.setdefault((step.job, step.host), _Reports())
+        (reports.add_own if by_host else reports.add_missed)(_Report(position, step))
+        progress = self.jobs.setdefault(step.job, Progress())
+        progress.steps[step.host] = reports.last_step()
+        if (failure := reports.failure()) is not None:
+            progress.failed[step.host] = failure.step.reason or ""
+        else:
+            progress.failed.pop(step.host, None)
+        return by_host or failure is not None
 
     def forget(self, known: Collection[str]) -> None:
         """Drops all jobs but the known ones."""
         self._kept = frozenset(job for job in known if not self.may_lack([job]))
         self._newest_dropped = max(self._newest_dropped, *(self.jobs.keys() - set(known)), "")
         self.jobs = {job: progress for job, progress in self.jobs.items() if job in known}
-        self._positions = {key: at for key, at in self._positions.items() if key[0] in known}
+        self._reports = {key: each for key, each in self._reports.items() if key[0] in known}
 
     def may_lack(self, jobs: Iterable[str]) -> bool:
         """Returns True if steps of one of these jobs may have been dropped: they came before the job itself, or the job

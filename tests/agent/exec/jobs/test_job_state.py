@@ -113,6 +113,24 @@ def test_only_a_failure_may_be_reported_by_another_node() -> None:
     assert lost.has_ended(A) and lost.failed == {A: "not back"}
 
 
+@pytest.mark.parametrize("order", [1, -1], ids=["in order", "the other node's record is read first"])
+def test_another_node_cannot_fail_a_host_that_is_done(order: int) -> None:
+    done = Position(1, 0, int(A, 16), 1), step(A, "done", result="done", status=0)
+    claim = Position(2, 0, int(B, 16), 1), step(A, "failed", result="unreachable")
+    found = KnownJobs()
+    for position, body in [done, claim][::order]:
+        found.apply(position, body)
+    assert found.progress(ID).steps[A].status == 0
+    assert next_hosts(job([A], [B]), found.progress(ID), 5) == [B]
+
+
+def test_another_node_cannot_give_a_host_an_exit_status() -> None:
+    found = KnownJobs()
+    found.apply(Position(1, 0, int(B, 16), 1), step(A, "failed", result="done", status=3))
+    claimed = found.progress(ID).steps[A]
+    assert (claimed.result, claimed.status) == ("unreachable", None)
+
+
 def test_host_that_comes_back_late_does_not_start_a_failed_job_again() -> None:
     found = book(step(A, "reboot"))
     found.apply(Position(5, 0, int(B, 16), 1), step(A, "failed", result="unreachable"))

@@ -1,0 +1,96 @@
+"""The table of rights: the role that a login has on a host, and that the manual says what the table does."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.core.ops.message import VERBS, role_suffices
+from agent.core.rights import MAX_ROLES, MEMBER, OBSERVE, OP, RIGHTS, role_here
+
+DOCS = Path(__file__).parents[3] / "docs"
+METHODS = {
+    **{
+        name: (name,)
+        for name in ("nodes", "node", "services", "events", "failures", "alerts", "changes", "history")
+    },
+    **{
+        name: (name,)
+        for name in ("jobs", "orders", "specs", "operators", "audit", "search", "chains", "tail")
+    },
+    "doctor": ("doctor",),
+    "get": ("artifact", "fetch"),
+    "logs": ("daemon_log", "service_log", "service_named"),
+    "logs NODE/run:ID": ("job_output",),
+    "top": ("processes", "own_processes"),
+    "ssh": ("connect", "sshd"),
+    "reach": ("reach", "own_reach"),
+    "alerts --test": ("test_alert",),
+}
+"""The methods behind each command that signs nothing."""
+OPS = {
+    "reboot": "job",
+    "rotate-key": "rotate_key",
+    "operators grant": "grant_operator",
+    "operators revoke": "revoke_operator",
+}
+"""Commands whose op has another name."""
+
+
+def table_in(page: str, head: str) -> list[list[list[str]]]:
+    """Returns the words in backticks of each cell of a table."""
+    text = (DOCS / page).read_text(encoding="utf-8")
+    lines = text[text.index(f"| {head} |") :].split("\n\n")[0].splitlines()[2:]
+    return [[re.findall(r"`([^`]+)`", cell) for cell in line.strip("|").split("|")] for line in lines]
+
+
+def test_access_page_gives_each_command_the_role_that_it_needs() -> None:
+    documented = {
+        command: role for (role,), _, commands in table_in("access.md", "role") for command in commands
+    }
+    for command, role in documented.items():
+        needed = {RIGHTS[name].role for name in METHODS.get(command, ()) if OP in RIGHTS[name].logins}
+        assert (needed or {VERBS[OPS.get(command, command)].role}) == {role}, command
+    above_observe = {
+        name for name, right in RIGHTS.items() if OP in right.logins and right.role not in (None, OBSERVE)
+    }
+    assert above_observe <= {name for command in documented for name in METHODS.get(command, ())}
+
+
+def test_security_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
+    documented = {
+        name: set(ceilings)
+        for _, commands, ceilings in table_in("security.md", "on another host")
+        for command in commands
+        for name in METHODS[command]
+        if MEMBER in RIGHTS[name].logins
+    }
+    assert documented == {
+        name: {ceiling for ceiling in MAX_ROLES if not role_suffices(ceiling, right.max_role)}
+        for name, right in RIGHTS.items()
+        if MEMBER in right.logins and right.max_role != OBSERVE
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "role", "max_role", "here"),
+    [
+        ("op", "admin", "admin", "admin"),
+        ("op", "admin", "operate", "operate"),
+        ("op", "observe", "operate", "observe"),
+        ("op", "append", "observe", "append"),
+        ("mesh", "operate", "observe", "observe"),
+        ("home", None, "operate", "operate"),
+        ("member", None, "observe", "observe"),
+        ("join", None, "admin", None),
+    ],
+)
+def test_role_on_a_host_is_the_lower_of_the_logins_and_the_hosts(
+    kind: str, role: str | None, max_role: str, here: str | None
+) -> None:
+    login: Any = SimpleNamespace(kind=kind, role=role)
+    assert role_here(login, max_role) == here
