@@ -1,0 +1,145 @@
+"""Roles and a host's `max_role`, with real agents and commands."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests import needs
+from tests.fleet.harness import Fleet, wait_for
+from tests.fleet.test_upgrade import released_agent
+from tests.stored.releases import code_of
+
+pytestmark = pytest.mark.fleet
+
+SPEC = """
+[[daemon]]
+name = "everywhere"
+command = ["sh", "-c", "echo MARK$(echo LOG); exec sleep 1000"]
+all = true
+
+[[daemon]]
+name = "three"
+command = ["sleep", "1000"]
+count = 3
+
+[[alert]]
+name = "host down"
+when = "fleet state:dead"
+run = ["true"]
+"""
+
+
+@pytest.fixture(scope="module")
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    """Three nodes with the spec above, each named after its `max_role`. The tests of this file follow each other."""
+    with Fleet(tmp_path_factory.mktemp("home")) as fleet:
+        fleet.init()
+        agents = [fleet.agent(role, "--max-role", role).start() for role in ("observe", "operate", "admin")]
+        fleet.converged(agents)
+        (fleet.home / "spec.toml").write_text(SPEC)
+        done = fleet.qd("apply", str(fleet.home / "spec.toml"), "--yes", "--via", "observe")
+        assert done.returncode == 0, done.stderr
+        for daemon in ("everywhere", "three"):
+            fleet.agents["admin"].wait("daemon.started", daemon=daemon)
+        yield fleet
+
+
+def qd(fleet: Fleet, line: str, *more: str, home: Path | None = None) -> subprocess.CompletedProcess[str]:
+    command, *words = line.split()
+    return fleet.qd(command, *more, *words, home=home)
+
+
+@pytest.mark.parametrize(
+    ("line", "via"),
+    [
+        ("run operate -- true", "admin"),
+        ("run --rolling operate -- true", "admin"),
+        ("reboot observe", "observe"),
+        ("logs operate/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),
+        ("cordon observe", "observe"),
+        ("logs observe/everywhere", "admin"),
+        ("top observe", "admin"),
+        ("top observe", "observe"),
+        ("reach ADDR observe", "admin"),
+        ("reach ADDR observe", "observe"),
+    ],
+)
+def test_host_refuses_what_is_above_its_max_role(mesh: Fleet, line: str, via: str) -> None:
+    done = qd(mesh, line.replace("ADDR", mesh.addr(mesh.agents["admin"])), "--via", via)
+    assert done.returncode == 4 and "max_role" in done.stdout + done.stderr, done.stderr
+    assert "operators grant" not in done.stderr
+
+
+def test_spec_leaves_limited_hosts_out_and_misses_nothing_there(mesh: Fleet) -> None:
+    rows = mesh.ask(mesh.agents["operate"], lambda client: client.nodes())
+    assert {row["name"]: (row["max_role"], row["cordoned"]) for row in rows} == {
+        name: (name, False) for name in mesh.agents
+    }
+    daemons = mesh.qd_json("daemons", "--via", "admin")
+    assert {(row["name"], row["node"]) for row in daemons} == {("everywhere", "admin"), ("three", "admin"), ("three", None)}
+    assert 'observe has max_role = "observe"' in next(row["reason"] for row in daemons if row["node"] is None)
+
+
+def test_limited_host_still_does_what_it_allows_and_passes_calls_on(mesh: Fleet) -> None:
+    assert qd(mesh, "cordon operate").returncode == 0
+    assert mesh.rows("operate")["operate"]["cordoned"] is True
+    assert "MARKLOG" in qd(mesh, "logs admin/everywhere --via observe").stdout
+    qd(mesh, f"reach {mesh.addr(mesh.agents['admin'])} operate")
+    audit = [(row["op"], row["target"], row["result"]) for row in mesh.qd_json("audit", "--via", "admin")]
+    assert {("reach", "operate", "done"), ("cordon", "observe", "refused")} <= set(audit)
+
+
+def test_filter_of_a_job_leaves_limited_hosts_out_and_names_them(mesh: Fleet) -> None:
+    done = qd(mesh, "run --rolling --json kind:compute -- true MARKJOB")
+    assert done.returncode == 0 and [row["node"] for row in json.loads(done.stdout)] == ["admin"], done.stderr
+    assert "observe, operate" in done.stderr and "max_role" in done.stderr
+
+
+def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(mesh: Fleet, tmp_path: Path) -> None:
+    needs.need("ssh-keygen")
+    key = tmp_path / "key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "eye", "-f", key], check=True)
+    assert mesh.qd("operators", "grant", f"{key}.pub", "--role", "observe", "--via", "admin").returncode == 0
+    waiting = mesh.qd("run", "--json", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKRUN")
+    assert mesh.qd("confirm", json.loads(waiting.stdout)[0]["confirm_id"], "--yes").returncode == 0
+    mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKWAITING")
+    login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
+    for line in ("audit", "events", "node admin", "changes", "jobs", "search MARK", "confirm --dry-run"):
+        assert "MARK" in qd(mesh, line, "--json", "--via", "admin").stdout, line
+        done = qd(mesh, line, "--json", *login, home=tmp_path / "home")
+        shown = done.stdout.replace("MARK$(echo LOG)", "")  # the spec
+        assert done.returncode == 0 and "MARK" not in shown, (line, shown, done.stderr)
+    for line, role in (
+        ("logs admin/everywhere", "operate"),
+        ("logs admin/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),
+        (f"audit --export {tmp_path / 'export'}", "operate"),
+        ("reboot admin", "admin"),
+    ):
+        done = qd(mesh, line, *login, home=tmp_path / "home")
+        assert done.returncode == 4 and f"needs role {role}" in done.stderr, done.stderr
+        assert role == "operate" or "operate" not in done.stderr
+
+
+def test_node_of_0_3_0_takes_the_daemons_that_limited_hosts_leave_and_passes_refusals_on(mesh: Fleet, tmp_path: Path) -> None:
+    old = released_agent(mesh, "old", code_of("0.3.0", tmp_path / "code"), join=mesh.agents["admin"]).start()
+    old.wait("daemon.started", daemon="three")
+    for line in ("run operate -- true", "logs observe/everywhere", "run --rolling operate -- true"):
+        done = qd(mesh, line, "--via", "old")
+        assert done.returncode == 4 and "max_role" in done.stdout + done.stderr, done.stderr
+
+
+def test_dead_host_at_observe_has_left_no_processes_and_takes_no_order(mesh: Fleet) -> None:
+    mesh.agents["observe"].signal(signal.SIGKILL)
+    mesh.agents["admin"].wait("alert.told", subject="observe")
+    seen = wait_for(lambda: mesh.qd_json("node", "observe", "--via", "admin").get("last_seen"), "its last report")
+    assert not seen["processes"] and not seen["lines"]
+    for line in ("logs observe/everywhere", "cordon observe --when-back"):
+        done = qd(mesh, line, "--via", "admin")
+        assert done.returncode == 4 and "max_role" in done.stderr, done.stderr
+    assert not mesh.agents["operate"].of("alert.told") and not mesh.agents["operate"].of("daemon.started")
