@@ -197,6 +197,17 @@ def test_ssh_key_with_a_role_opens_the_console_on_a_host(user: User) -> None:
         console.shows(*HOSTS)
 
 
+def test_host_is_limited_until_a_deploy_lifts_that(user: User, operator: Operator) -> None:
+    user.types("qd deploy root@db-1 --max-role observe")
+    operator.output("qd deploy root@db-1")
+    assert "max_role observe" in user.types("qd nodes")
+    for words in (("run", "db-1", "--", "true"), ("logs", "db-1/ssh"), ("top", "db-1")):
+        refused = operator.qd(*words)
+        assert refused.returncode == 4 and "max_role" in refused.stdout + refused.stderr, refused
+    user.types("qd deploy HOST --max-role admin", HOST="root@db-1")
+    assert operator.qd("run", "db-1", "--", "true").returncode == 0
+
+
 def test_doctor_shows_passed_self_tests_and_no_failed_service(user: User) -> None:
     findings = user.types("qd doctor").splitlines()
     passed = [line for line in findings if "self-test: started a program" in line]

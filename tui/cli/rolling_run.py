@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from agent.core.rights import ADMIN, require_max_role
 from discovery.wording import counted
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.send_op import send_op
-from tui.cli.targets import ask_confirmation, near_targets, select_targets
+from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.ops.op_result import exit_status
 
@@ -87,6 +88,7 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         targets = await near_targets(resolver, selection)
         if selection.missed:
             raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
+        targets = await _without_limited(verb, targets, words)
         client = targets[0].client
         if len({target.mesh for target in targets}) > 1 or targets[0].mesh != client.mesh:
             raise Fail(
@@ -126,6 +128,27 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         except asyncio.CancelledError:
             say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` ends it")
             raise
+
+
+async def _without_limited(verb: str, targets: Sequence[Target], words: Sequence[str]) -> list[Target]:
+    """Returns the hosts whose `max_role` allows a job, and names the others. Raises Refused `max_role` for one that was
+    selected by its name, and if none is left."""
+    max_roles = await asyncio.gather(*map(_max_role, targets))
+    limited = {target.name: role for target, role in zip(targets, max_roles, strict=True) if role != ADMIN}
+    if not all(map(is_term, words)) or len(limited) == len(targets):
+        for name, max_role in limited.items():
+            require_max_role(name, max_role, ADMIN, f"{verb}: a job")
+    if limited:
+        say(f"left out, because their max_role allows no jobs: {', '.join(limited)}")
+    return [target for target in targets if target.name not in limited]
+
+
+async def _max_role(target: Target) -> str:
+    """Returns the `max_role` of a host. An agent of 0.3.0 only shows a limited host as cordoned, so that host is asked."""
+    row = target.row or {}
+    if row.get("max_role") is None and row.get("cordoned") and target.state not in ("dead", "leaving"):
+        return (await target.client.challenge(target.id)).get("max_role", ADMIN)
+    return str(row.get("max_role") or ADMIN)
 
 
 def _counts(row: Mapping[str, Any]) -> bool:

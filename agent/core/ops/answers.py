@@ -12,6 +12,7 @@ class Challenge(TypedDict):
     name: NotRequired[str]
     route: NotRequired[str]
     level: NotRequired[int]
+    max_role: NotRequired[str]
     features: NotRequired[list[str]]
     """Tells 0.3.0, which knows no levels, that the target isn't older than itself."""
 
