@@ -25,6 +25,8 @@ MAX_TAGS = 16
 MAX_KEEPS_BYTES = 132
 MAX_TELLS_BYTES = 48
 MAX_MAINTENANCE = 24
+MAX_ROLES = ("observe", "operate", "admin")
+"""Values of the setting `max_role`."""
 LONGEST_INT = 2**62
 MOST_VERSIONS = 2**32 - 1
 """Highest record version; no node reaches it between two starts."""
@@ -63,7 +65,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Longest time for Updating or Draining, counted from the arrival of this record at a viewer."""
     maintenance: Annotated[str, Meta(max_length=MAX_MAINTENANCE)] = "active"
     cordoned: bool = False
-    """True also for a workstation, so that 0.2.0, which doesn't know `workstation`, expects no daemon there."""
+    """True also for a workstation and for a limited node, so that versions which don't know these expect no daemon there."""
     tags: Annotated[dict[Short, Short], Meta(max_length=MAX_TAGS)] = {}
     reason: Annotated[str, Meta(max_length=96)] = ""
     """Reason for the node's state, in a few words for people (`cpu over 95 % for 15 s`)."""
@@ -90,15 +92,29 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Level of the node's version; 0 up to 0.3.0. Read it through `discovery.levels`."""
     causes: list[Cause] | None = None
     """Causes of which `reason` speaks. None up to 0.3.0, and if the record has no room for them."""
+    limit: Annotated[int, Meta(ge=0, le=127)] = 0
+    """Number of roles that the node's `max_role` is below admin."""
+    limited_and_cordoned: bool = False
+    """True if an operator has cordoned a limited node, whose `cordoned` is always True."""
 
     @property
     def id(self) -> int:
         return node_id(self.pub)
 
     @property
+    def max_role(self) -> str:
+        """The highest role that anybody has on the node."""
+        return MAX_ROLES[max(0, len(MAX_ROLES) - 1 - self.limit)]
+
+    @property
+    def has_cordon(self) -> bool:
+        """True if an operator has cordoned the node."""
+        return self.limited_and_cordoned if self.limit else self.takes_no_work
+
+    @property
     def takes_no_work(self) -> bool:
-        """True if an operator has cordoned the node. A workstation takes the daemons that name it."""
-        return self.cordoned and not self.workstation
+        """True if the node is cordoned or limited. A workstation takes the daemons that name it."""
+        return self.limit > 0 or (self.cordoned and not self.workstation)
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -141,6 +157,7 @@ FIXED = frozenset(
         "memory_mib",
         "workstation",
         "level",
+        "limit",
     ]
 )
 """Fields of a record that keep their length while the node runs."""
@@ -153,6 +170,7 @@ LONGEST: dict[str, object] = {
     "keeps": bytes(MAX_KEEPS_BYTES),
     "fresh": True,
     "holds": True,
+    "limited_and_cordoned": True,
     "back_within_s": 2**31,
 }
 """Fields that change, with their longest values. The tags of a node have to leave room for these."""
@@ -180,9 +198,8 @@ def tags_excess(record: Record) -> int:
     """Returns by how many bytes the record's tags are too long; 0 or less if they fit. This assumes the longest values
     that the other fields can get during the node's life."""
     longest = msgspec.structs.replace(record, reason="", causes=None, **LONGEST)
-    latest_bytes = (
-        2  # `level` and no `causes` fit into the room of `maintenance`, whose longest word has 20 letters
-    )
+    # The fields of 0.4.0 fit into the room of `maintenance`, whose longest word has 20 letters.
+    latest_bytes = 4
     return len(_encode.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
 
 

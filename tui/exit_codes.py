@@ -29,8 +29,8 @@ CURES = {
     FAILED: "see `qd doctor`",
     USAGE: "see `qd --help`",
     UNREACHABLE: "see `qd nodes` and `qd doctor`",
-    NOT_AUTHORISED: "ask an admin of the mesh to give your key the role that this needs, with `qd operators grant`, "
-    "or name another key with --operator-key",
+    NOT_AUTHORISED: "ask an admin of the mesh to give your key the role that this needs "
+    "(`qd operators grant KEY.pub --role ROLE`), or name another key with --operator-key",
     TIMED_OUT: "check with `qd nodes`, or allow more time with --timeout",
     STALE: "`qd update` restarts the agent with the installed version",
 }

@@ -6,18 +6,18 @@ stands in its `Verb`. Pure.
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Callable, Mapping, Set
 from typing import Protocol
 
 import msgspec
 
 from agent.core import redaction
-from agent.core.ops.message import ROLES, role_suffices
+from agent.core.ops.message import ROLES, VERBS, role_suffices
 from discovery.errors import Refused
 
 OBSERVE, OPERATE, ADMIN = "observe", "operate", "admin"
-MAX_ROLES = (OBSERVE, OPERATE, ADMIN)
-"""Values of the setting `max_role`."""
+COMMAND_LOG_PREFIX = "run:"
+"""Begin of the name under which the output of a failed command is read as a log."""
 
 MEMBER, HOME, OP, JOIN, MESH, KNOCK, BACKBONE = "member", "home", "op", "join", "mesh", "knock", "backbone"
 MEMBERS = frozenset({MEMBER})
@@ -52,10 +52,16 @@ class Right(msgspec.Struct, frozen=True):
     """Name under which the audit lists a refusal."""
     redact: redaction.Redact | None = None
     """Takes out of each answer what needs the role `operate`, for logins below it."""
+    needs_admin: Callable[[Mapping[str, object]], bool] | None = None
+    """Returns True for the parameters with which the method needs `admin`, as role and as `max_role`."""
 
 
 def _each(right: Right, *methods: str) -> dict[str, Right]:
     return dict.fromkeys(methods, right)
+
+
+def _is_command_output(params: Mapping[str, object]) -> bool:
+    return str(params.get("name")).startswith(COMMAND_LOG_PREFIX)
 
 
 RIGHTS: dict[str, Right] = {
@@ -90,7 +96,8 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(OWN_MESH), "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
     **_each(Right(READERS), "fetch", "fetch_list", "fetch_suspect"),
     # Logs, output and shells of one host.
-    **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_log", "service_named"),
+    **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_named"),
+    "service_log": Right(ANYBODY, OPERATE, OPERATE, "node", needs_admin=_is_command_output),
     **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
     "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
     "test_alert": Right(OWN_MESH, OPERATE),
@@ -135,4 +142,17 @@ def require_role(caller: Caller, needed: str, what: str = "this") -> None:
 def require_max_role(host: str, max_role: str, needed: str, what: str = "this") -> None:
     """Raises Refused `max_role` unless the host of that name allows what needs the role `needed`."""
     if not role_suffices(max_role, needed):
-        raise Refused("max_role", f'{what} needs role {needed}, and {host} has max_role = "{max_role}"')
+        why = f'{what} needs role {needed}, and {host} has max_role = "{max_role}"'
+        raise Refused(
+            "max_role", f"{why}; that can only be changed on the host, or with `qd deploy --max-role`"
+        )
+
+
+def max_role_for(verb: str) -> str:
+    """Returns the lowest `max_role` with which a host takes an op. An op for the whole mesh does nothing to the host that
+    commits it, and an invitation only concerns keys."""
+    return (
+        OBSERVE
+        if VERBS[verb].mesh_wide or verb == "invite"
+        else max(VERBS[verb].role, OPERATE, key=ROLES.index)
+    )

@@ -11,11 +11,12 @@ from pathlib import Path
 import msgspec
 
 from agent.core.ops.message import is_op_id
+from agent.core.rights import COMMAND_LOG_PREFIX
 from agent.daemons.daemon_log import escaped
 from agent.process.host_text import host_text
 from agent.process.system.small_files import write_file
 
-LOG_PREFIX = "run:"
+LOG_PREFIX = COMMAND_LOG_PREFIX
 """Stands before the id of a command where the name of a log is expected."""
 FOLDER = "failed_commands"
 KEPT_S = 24 * 3600

@@ -96,14 +96,24 @@ class Assignments:
         """The spec in force on this node; empty before the first one."""
         return self._chains.spec
 
+    @property
+    def _is_limited(self) -> bool:
+        """True if this host's `max_role` lets nothing of the spec act here."""
+        return self._swim.local.record.limit > 0
+
+    def _allowed(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
+        """Returns the daemons that this host may run or adopt: all of them, or none."""
+        return {} if self._is_limited else specs
+
     async def begin(self) -> None:
         """Adopts the daemons that an earlier process left running."""
         journal, specs = self._context.journal, {daemon.name: daemon for daemon in self.spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
+        specs = self._allowed(specs)
         adopted = await self._engine.begin_daemons(specs)
         self._adopted = True
         for name in adopted:
-            if name not in specs and not self._chains.spec_missing:
+            if name not in specs and (self._is_limited or not self._chains.spec_missing):
                 self._publish_intent(DaemonIntent(name, "stop"))
         noted = self._engine.adopting.noted(specs)
         self._publish_services(frozenset(name for name in noted if specs[name].count is not None))
@@ -132,7 +142,7 @@ class Assignments:
         self._required_resources = {
             name: needs for name, needs in self._required_resources.items() if name in specs
         }
-        self._engine.daemons.set_specs(specs)
+        self._engine.daemons.set_specs(self._allowed(specs))
         self._publish_counts()
         self.evaluate()
         self._engine.update_record()
@@ -203,6 +213,8 @@ class Assignments:
             return "its node is in maintenance" if state.maintenance.draining else "its node is drained"
         if spec is None:
             return "the spec no longer has it"
+        if self._is_limited:
+            return f'this host has max_role = "{self._context.settings.max_role}"'
         if (by := self.stopped_by(name)) is not None:
             return f"stopped by {by}"
         if self.plan is None or name in self.plan.here:
@@ -286,7 +298,7 @@ class Assignments:
         now_ms = round(began * 1000)
         me, specs = self._context.id, {daemon.name: daemon for daemon in self.spec.daemon}
         adopting = engine.adopting
-        adopting.set_specs(self._adoptable(specs))
+        adopting.set_specs(self._adoptable(self._allowed(specs)))
         self._publish_services(frozenset(name for name in adopting.present if specs[name].count is not None))
         self._stopped = self.stopped_daemons()
         plan = self._planner.plan(self.spec, me, self._candidates(), self._stopped)
@@ -412,7 +424,7 @@ class Assignments:
 def _placement_facts(member: Member) -> tuple[object, ...]:
     """Returns the facts of a member that matter for placement."""
     r = member.record
-    able = member.present and may_run(member.state.word, r.maintenance)
+    able = member.present and may_run(member.state.word, r.maintenance) and not r.limit
     return r.name, r.kind, r.tags, able, r.takes_no_work, r.workstation, r.keeps, r.millicores, r.memory_mib
 
 
@@ -428,7 +440,7 @@ def _candidate_of(
         name=record.name,
         kind=record.kind,
         tags=dict(record.tags),
-        eligible=eligible,
+        eligible=eligible and not record.limit,
         cordoned=record.takes_no_work,
         workstation=record.workstation,
         keeps=keeps.get(record.id, frozenset()),

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from agent.core.rights import require_max_role
 from agent.core.spec import compat
 from agent.core.spec.parser import read_spec
 from agent.mesh.inventory.inventory import Inventory
@@ -115,6 +116,13 @@ class BuildSupport:
                 f"{entry.record.name} ran an older version when it was last seen, which can't do this; try again when it "
                 "is back",
             )
+
+    def refuse_limited(self, node: int, needed: str, what: str) -> None:
+        """Raises Refused `max_role` for a host that doesn't allow the role `needed`, by its last record."""
+        swim = self._swim
+        known = swim.local if node == swim.local.id else swim.members.get(node) or self._inventory.entry(node)
+        if known is not None:
+            require_max_role(known.record.name, known.record.max_role, needed, what)
 
     def refuse_role_append(self, *, instead: bool) -> None:
         """Raises Refused `old_build` with the names of nodes that don't know the role `append`. They ignore such a grant. If

@@ -6,8 +6,10 @@ import contextlib
 
 from agent.core.chain.admin.admin_chain import AdminChain
 from agent.core.chain.admin.admin_state import Spec, parse_grant
+from agent.core.ops.job_args import JobArgs
 from agent.core.ops.message import ApplySpec, Forget, Grant, Op
 from agent.core.ops.order_args import OrderArgs
+from agent.core.rights import max_role_for
 from agent.core.spec.alert_rules import check_mesh
 from agent.core.spec.parser import read_spec
 from agent.engine.build_support import BuildSupport
@@ -38,6 +40,9 @@ class CommitChecks:
             self._check_grant(op.args)
         if isinstance(op.args, OrderArgs):
             self._build_support.refuse_old_host(int(op.args.node, 16))
+            self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
+        for host in op.args.hosts if isinstance(op.args, JobArgs) else ():
+            self._build_support.refuse_limited(int(host, 16), op.role, "a job")
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
         if op.mesh_wide:

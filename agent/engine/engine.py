@@ -453,7 +453,8 @@ class Engine:
                 reason, causes = "drained", [Cause(CauseCode.DRAINED)]
         wanted: dict[str, Any] = {
             "state": life.state,
-            "cordoned": life.cordoned or record.workstation,
+            "cordoned": life.cordoned or record.workstation or record.limit > 0,
+            "limited_and_cordoned": life.cordoned and record.limit > 0,
             "reason": _truncate(reason),
             "causes": causes,
             "maintenance": maintenance.state.value,

@@ -81,7 +81,8 @@ def may_have_grown(now: Vitals, before: Vitals) -> bool:
 
 
 class HostReporter:
-    """Sends the reports of one host through `put(part, data)`, as long as `has_neighbours()`."""
+    """Sends the reports of one host through `put(part, data)`, as long as `has_neighbours()`. With `figures_only` they have
+    no processes and no lines."""
 
     def __init__(
         self,
@@ -89,7 +90,9 @@ class HostReporter:
         put: Callable[[str, bytes], Awaitable[None]],
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
+        figures_only: bool = False,
     ) -> None:
+        self._figures_only = figures_only
         self._host_services = host_services
         self._put = put
         self._has_neighbours = has_neighbours
@@ -136,7 +139,7 @@ class HostReporter:
         return frozenset(found)
 
     async def _send(self, vitals: Vitals) -> None:
-        if self._lines_of != self._failed:
+        if self._lines_of != self._failed and not self._figures_only:
             self._lines_of, self._service_lines = self._failed, await self._read_services(self._failed)
         shares = {key: getattr(vitals, key) for key in ("cpu", "mem", "disk")}
         kernel: list[ReportedLine] = [
@@ -146,8 +149,10 @@ class HostReporter:
             at_ms=wall_ms(),
             load=round(os.getloadavg()[0], 2),
             disks=await fullest_disks(),
-            processes=await self._largest_processes(vitals),
-            lines=sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
+            processes=[] if self._figures_only else await self._largest_processes(vitals),
+            lines=[]
+            if self._figures_only
+            else sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
             **{key: None if value is None else value / 1000 for key, value in shares.items()},
         )
         await self._put(PART, msgspec.json.encode(report))

@@ -110,6 +110,7 @@ class NodePutPolicy:
             take_nonce=processor.spend_nonce,
             wall_ms=wall_ms,
             state=lambda: engine.loop.life.state,
+            max_role=context.settings.max_role,
         )
 
     def judge(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:

@@ -22,7 +22,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import verify
 from discovery.levels import LEVEL
 from discovery.lifecycle import State
-from discovery.member import Record
+from discovery.member import MAX_ROLES, Record
 from discovery.seal import Opener, Sealer
 from discovery.shared_key import SharedKeys
 from discovery.swim import Swim, SwimConfig
@@ -82,6 +82,8 @@ def _first_record(context: NodeContext) -> Record:
     settings, journal = context.settings, context.journal
     before = read_operator_state(journal)
     millicores, memory_mib = capacity()
+    cordoned = before.cordoned or journal.get(OVERRIDE) is not None
+    limit = MAX_ROLES[::-1].index(settings.max_role)
     return Record(
         pub=context.identity.pub,
         mesh=context.mesh,
@@ -94,11 +96,13 @@ def _first_record(context: NodeContext) -> Record:
         build=context.build,
         host=addresses.host_fingerprint(),
         maintenance=before.maintenance.value,
-        cordoned=before.cordoned or settings.workstation or journal.get(OVERRIDE) is not None,
+        cordoned=cordoned or settings.workstation or limit > 0,
         tags=settings.tag,
         millicores=millicores,
         memory_mib=memory_mib,
         back_within_s=allowed_absence_s(settings),
         workstation=settings.workstation,
         level=LEVEL,
+        limit=limit,
+        limited_and_cordoned=cordoned and limit > 0,
     )

@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from agent.core.rights import OBSERVE
 from agent.engine.assignments import Assignments
 from agent.engine.build_support import BuildSupport
 from agent.engine.copies.data_service import DataService
@@ -76,18 +77,20 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     assignments = Assignments(context, swim, life, engine, chains, restore)
     host_services = make_host_services(context, engine, assignments, name_of)
     last_copies = LastCopies(context.place.path / "last_copies", context.id, swim, router)
-    log_copies = LogCopies(last_copies, engine.daemons.copied_log)
+    gives_logs = context.settings.max_role != OBSERVE
+    log_copies = LogCopies(last_copies, engine.daemons.copied_log if gives_logs else lambda program: None)
     stack.add(log_copies)
 
     def report_kernel_error(text: str) -> None:
         if _reports_host(swim, context.settings.kind):
-            context.events.emit("host.problem", source="kernel", reason=text)
+            context.events.emit("host.problem", source="kernel", reason=text if gives_logs else None)
 
     host_reporter = HostReporter(
         host_services,
         last_copies.put,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
+        figures_only=not gives_logs,
     )
     stack.add(host_reporter)
 
@@ -111,7 +114,13 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     jobs = JobManager(context, swim, router, engine, chains, host_services)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
-    ops = OpProcessor(context, chains.authority, OpHandlers(life, engine, handlers), chains)
+    ops = OpProcessor(
+        context,
+        chains.authority,
+        OpHandlers(life, engine, handlers),
+        chains,
+        max_role=context.settings.max_role,
+    )
 
     def record_vitals(vitals: Vitals) -> None:
         swim.set_vitals(engine.with_counts(vitals), time.monotonic())

@@ -99,7 +99,7 @@ class MemberRows(msgspec.Struct):
             "wire": record.wire,
             "maintenance": record.maintenance,
             "maintenance_until_ms": deadline_ms if record.maintenance == "entering_maintenance" else None,
-            "cordoned": record.cordoned and not workstation,
+            "cordoned": record.has_cordon,
             "planned": planned,
             "orders": [order for order in self.orders.get(record.id, ()) if order["until_ms"] > wall_ms()],
             "overdue": planned is not None and (planned["ends_in_ms"] or 1) <= 0,
@@ -120,6 +120,7 @@ class MemberRows(msgspec.Struct):
             "capacity": _capacity(record),
             "workstation": workstation if supports(record, WORKSTATIONS) else None,
             "level": level_of(record),
+            "max_role": record.max_role,
             "udp": None if mine or gone else member.id not in self.lost,
             "incompatible": member.id in self.incompatible,
             "expired": False,
@@ -246,6 +247,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "away": False,
         "workstation": None,
         "level": None,
+        "max_role": None,
         "causes": [],
     }
 

@@ -145,8 +145,9 @@ def _known_node(record: Record, obstacle: str, *, gone: bool, absent: bool) -> K
         record.name,
         record.kind,
         dict(record.tags),
-        obstacle,
+        f'has max_role = "{record.max_role}"' if record.limit else obstacle,
         workstation=record.workstation,
+        limited=record.limit > 0,
         gone=gone,
         absent=absent,
     )

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.core.node_context import NodeContext
+from agent.core.rights import OBSERVE
 from agent.core.self_test_result import last_self_test
 from agent.engine.copies.last_copies import LastCopies
 from agent.engine.copies.member_fitness import is_draining
@@ -175,6 +176,8 @@ class NodePages:
         page["why"] = sorted([*transitions, *seen], key=lambda event: event["at_ms"])[-EVENTS_MAX:]
         page["last_vitals"] = post_mortem["vitals"]
         page["last_seen"] = await last_seen(self._last_copies, member.id, node_fields, post_mortem)
+        if member.record.max_role == OBSERVE:  # its last report may be older than the setting
+            page["last_seen"] |= {"processes": None, "lines": None}
         page["answered_by"] = page["told_by"] = source
         page["age_ms"] = latest["age_ms"]
         return page

@@ -77,6 +77,7 @@ class OpMethods:
                 "mesh": me.mesh,
                 "name": me.name,
                 "route": "local",
+                "max_role": me.max_role,
                 "level": LEVEL,
                 "features": ["copy_keep", "confirm"],
             }

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from agent.core.node_context import NodeContext
-from agent.core.rights import CARRIERS
+from agent.core.rights import CARRIERS, OPERATE, require_max_role
 from agent.core.spec.unit_names import unit_name
 from agent.daemons.daemon_log import escaped
 from agent.daemons.former_daemons import DAEMON_NAME
@@ -90,6 +90,8 @@ class RemoteLogs:
                     raise
                 unreachable = why
         (program,) = name.values()
+        if (record := self._resolver.last_record(int(node, 16))) is not None:
+            require_max_role(record.name, record.max_role, OPERATE)  # copies may be older than the setting
         lines = await self._copied_lines(int(node, 16), program)
         if not lines:
             raise unreachable or self._no_copy(node, program)

@@ -176,6 +176,11 @@ class NodeResolver:
         ]
         return [(member_id, name) for _, member_id, name in sorted(own_nodes + remote_nodes)]
 
+    def last_record(self, node: int) -> Record | None:
+        """Returns the last known record of another node of this mesh, also of one that is gone."""
+        known = self._swim.members.get(node) or self._swim.tombstones.get(node) or self._inventory.entry(node)
+        return None if known is None else known.record
+
     def departure(self, member_id: int) -> Refused | None:
         """Returns a Refused that says how and when a node has gone, or None if that isn't known."""
         tombstone = self._swim.tombstones.get(member_id)

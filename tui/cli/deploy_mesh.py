@@ -181,6 +181,8 @@ class MeshMembership:
         if not able(await client.nodes(self.mesh), leaving):
             return ""
         result = await self._act(client, "drain", node, {"deadline_ms": deadline_ms})
+        if result["code"] == "max_role":
+            return ""  # such a host runs and stores nothing for the mesh
         if result["result"] not in ("done", "accepted"):
             return str(result["reason"] or result["result"])
         until = asyncio.get_running_loop().time() + deadline_ms / 1000

@@ -102,6 +102,7 @@ ANSWERS: dict[str, Answer] = {
             "away": "with `--all`: true if the node is away, until it is back or `qd forget` removes it",
             "workstation": "true for an operator's own machine, which filters leave out; null: an older version",
             "level": "what its version can do: 3 for 0.3.0, 4 for 0.4.0; null: the agent that answers doesn't know",
+            "max_role": "the highest role that anybody has there; null: the agent that answers doesn't know",
             "tags": "its labels, by name",
             "rtt_ms": "round-trip time from the answering node",
             "udp": "true if UDP works between these two",

@@ -124,6 +124,8 @@ def row_note(row: Row) -> str:
         notes.append(f"cordoned {_planned(row)}".rstrip())
     if row.get("workstation"):
         notes.append("workstation")
+    if row.get("max_role") not in (None, "admin"):
+        notes.append(f"max_role {clean(row['max_role'])}")
     notes += _maintenance_notes(row)
     if row.get("orders"):
         notes.append(_whole(row).orders_text)

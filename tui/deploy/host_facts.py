@@ -45,6 +45,7 @@ class NodeRow(TypedDict):
     build: str | None
     fresh: bool | None
     tags: dict[str, str]
+    max_role: str | None
     others: int
     pub: str | None
 

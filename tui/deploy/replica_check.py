@@ -20,6 +20,7 @@ def able(rows: Iterable[Row], leaving: Collection[str]) -> set[str]:
         and row["state"] in ("alive", "degraded")
         and row["kind"] != CONSOLE
         and not row["cordoned"]
+        and row.get("max_role") in (None, "admin")
         and row["maintenance"] == "active"
     }
 

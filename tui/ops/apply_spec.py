@@ -193,6 +193,7 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
     capacity = row.get("capacity") or {}
     cpu, memory = (capacity.get(key) for key in ("cpu", "memory"))
     eligible = may_run(str(row.get("state")), str(row.get("maintenance") or "active"))
+    eligible = eligible and row.get("max_role") in (None, "admin")
     return Candidate(
         id=number,
         name=str(row.get("name")),

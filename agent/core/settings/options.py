@@ -13,11 +13,11 @@ import msgspec
 
 from agent.core.quantities import YEAR_MS, duration_ms, duration_text
 from agent.core.reconciler.maintenance_state import MaintenanceState
-from agent.core.rights import ADMIN, MAX_ROLES
+from agent.core.rights import ADMIN
 from agent.core.settings import option_parsers as parse
 from discovery.identity import check_kind, check_mesh, check_node_name
 from discovery.lifecycle import State
-from discovery.member import MAX_ADDRS, MAX_TAGS
+from discovery.member import MAX_ADDRS, MAX_ROLES, MAX_TAGS
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 

@@ -29,6 +29,8 @@ class KnownNode(msgspec.Struct, frozen=True):
     gone: bool = False
     absent: bool = False
     workstation: bool = False
+    limited: bool = False
+    """True if its `max_role` lets nothing of the spec run there, so no daemon is missing because of it."""
 
 
 class Unschedulable(msgspec.Struct, frozen=True):
@@ -59,10 +61,10 @@ def unschedulable(spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> li
         placed = len(plan.placed.get(daemon.name, ()))
         wanted = wanted_count(daemon)
         if wanted is None:
-            wanted = max(1, sum(not node.gone for node in matching))
+            wanted = max(1, sum(not node.gone and not node.limited for node in matching))
         if placed < wanted:
             why = room.get(daemon.name) or _reason(daemon, matching) + _left_out(selector, matching, view)
-            absent = tuple(node.id for node in matching if node.absent)
+            absent = tuple(node.id for node in matching if node.absent and not node.limited)
             barred = tuple(node.id for node in _barred(matching))
             found.append(Unschedulable(daemon.name, wanted, placed, why, absent, barred))
     return found
@@ -73,7 +75,7 @@ def belonging_to(node: int, spec: FleetSpec, plan: Plan, known: Iterable[KnownNo
     those that have too few nodes without it. Daemons that other nodes have taken over are left out."""
     view = list(known)
     lost = next((each for each in view if each.id == node), None)
-    if lost is None:
+    if lost is None or lost.limited:
         return set()
     # whether it had the unit or container that a daemon adopts is not known here
     everywhere = {

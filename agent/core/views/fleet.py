@@ -349,6 +349,10 @@ def node_marks(
         found.append(("cordoned", "text", "takes no new work"))
     if row.flag("workstation"):
         found.append(("workstation", "text", "an operator's own machine: only its name selects it"))
+    if (max_role := row.text("max_role")) not in ("", "admin"):
+        found.append(
+            (f"max_role {max_role}", "text", "refuses what needs a higher role; the spec leaves it out")
+        )
     if holds:
         found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
     if me and row.id == me:

@@ -272,6 +272,12 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     hidden(
         "workstation", "flag", "whether it is an operator's own machine", lambda r, now: r.flag("workstation")
     ),
+    hidden(
+        "max_role",
+        "text",
+        "the highest role that anybody has there",
+        lambda r, now: r.text("max_role") or None,
+    ),
     hidden("os", "text", "the operating system of its host", lambda r, now: r.text("os") or None),
     hidden("uptime", "duration", "how long its host has been up", lambda r, now: r.figure("uptime_ms")),
     hidden("source", "word", "how the answering node knows it", lambda r, now: r.text("source") or None),

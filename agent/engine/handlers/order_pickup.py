@@ -16,6 +16,7 @@ from agent.core.chain.replication.feed_server import ADMIN
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.ops.order_op import op_of_order
+from agent.core.rights import max_role_for, require_max_role
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
@@ -128,7 +129,10 @@ class OrderPickup:
             after_answer()
 
     def _check_rights(self, order: Order) -> None:
-        """Refused unless the key that signed an order still has the role for it."""
+        """Refused unless the key that signed an order still has the role for it, and this host allows that role."""
+        require_max_role(
+            self._context.name, self._context.settings.max_role, max_role_for(order.args.op), order.args.op
+        )
         operator = self._chains.authority.judge_by_roster(order.signer, wall_ms())
         needed = VERBS[order.args.op].role
         if not role_suffices(operator.role, needed):

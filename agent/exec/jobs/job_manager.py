@@ -20,6 +20,7 @@ from agent.core.chain.hlc import Position, parse_stamp
 from agent.core.chain.replication.feed_server import JOBS
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
+from agent.core.rights import ADMIN, require_max_role
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.exec.jobs.job_state import (
@@ -112,7 +113,7 @@ class JobManager:
 
     def begin(self) -> None:
         """Continues the round that this host was in when its agent stopped."""
-        if self._round is None and self.folder.is_dir():
+        if self._round is None and self.folder.is_dir() and self._context.settings.max_role == ADMIN:
             from agent.exec.jobs.host_round import stored_rounds
 
             for state in stored_rounds(self.folder):
@@ -303,6 +304,7 @@ class JobManager:
         operator = self._chains.authority.judge_for_peer(job.signer, wall_ms())
         if not role_suffices(operator.role, "admin"):
             raise Refused("role", f"the job needs role admin, {operator.comment} has {operator.role}")
+        require_max_role(name, self._context.settings.max_role, ADMIN, "a job")
         if self._id not in next_hosts(job, progress, wall_ms()):
             raise Refused("too_early", f"it is not the turn of {name}")
         if self._round is not None and not self._round.ended:

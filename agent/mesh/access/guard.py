@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import wraps
 from typing import Any
 
+import msgspec
+
 from agent.core.redaction import Answer, Redact
 from agent.core.rights import (
     ADMIN,
@@ -61,7 +63,10 @@ class Guard:
 
     def _check(self, right: Right, link: Link, params: Any) -> None:
         login = link.login
-        named = params.get(right.node_key) if right.node_key and isinstance(params, dict) else None
+        given = params if isinstance(params, dict) else {}
+        named = given.get(right.node_key) if right.node_key else None
+        if right.needs_admin is not None and right.needs_admin(given):
+            right = msgspec.structs.replace(right, role=ADMIN, max_role=ADMIN)
         try:
             if login.kind not in right.logins:
                 raise Refused("login", f"a {login.kind} login may not call this")

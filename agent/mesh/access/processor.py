@@ -6,7 +6,7 @@ Each check relies on the ones before it (refusal codes in brackets):
  2. the key: known, in time, from an address it may come from [unknown_key, key_expired, from_address,
     certificate, principal], and for hardware keys touch and user check [not_touched, not_verified]
  3. only now the bytes are parsed [malformed, version, unknown_op, bad_state]
- 4. mesh and target [wrong_mesh, wrong_target], role [role]
+ 4. mesh and target [wrong_mesh, wrong_target], role [role, max_role]
  5. op id: the same content gets the recorded answer, other content [op_id_reused]
  6. times, by this node's clock [too_long_lived, not_yet, expired], nonce [unknown_nonce]
  7. the node's own state [in_update, leaving]
@@ -43,6 +43,7 @@ from agent.core.ops.message import (
     role_suffices,
 )
 from agent.core.ops.operators_file import Operator
+from agent.core.rights import ADMIN, max_role_for, require_max_role
 from agent.mesh.access.nonces import Nonces, RefusalLimit
 from agent.process.system.boottime import boottime_s
 from discovery.errors import QuarterdeckError, Refused, RemoteError
@@ -152,6 +153,7 @@ class AuthorizationContext(msgspec.Struct, frozen=True):
     recorded: Callable[[str], OpEntry | None]
     nonce_known: Callable[[str], bool]
     state: State
+    max_role: str = ADMIN
 
 
 def authorize(
@@ -169,6 +171,7 @@ def authorize(
     needed = VERBS[op.verb].role
     if not role_suffices(operator.role, needed):
         raise Refused("role", f"{op.verb} needs role {needed}, {operator.comment} has {operator.role}")
+    require_max_role("this host", context.max_role, max_role_for(op.verb), op.verb)
     content = hashlib.sha256(message).digest()
     recorded = context.recorded(op.op_id)
     if recorded is not None:
@@ -247,12 +250,14 @@ class OpProcessor:
         verify_signature: Callable[[bytes, str, str], Signer] = _verify_sshsig,
         wall_ms: Callable[[], int] = _wall_ms,
         monotonic: Callable[[], float] = boottime_s,
+        max_role: str = ADMIN,
     ) -> None:
         self.counters: Counter[str] = Counter()
         """Number of ops by result (`done`, …) and by refusal code (`refused.role`, …), and
         `refused.unrecorded`."""
         self._target = id_text(context.id)
         self._mesh = context.mesh
+        self._max_role = max_role
         self._journal = context.journal
         self._emit = context.events.emit
         self._authority = authority
@@ -343,7 +348,9 @@ class OpProcessor:
 
     def _judge(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
         state, known = self._applier.state, self._nonces.is_valid
-        context = AuthorizationContext(self._mesh, self._target, self._authority, self._find_op, known, state)
+        context = AuthorizationContext(
+            self._mesh, self._target, self._authority, self._find_op, known, state, self._max_role
+        )
         return authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
 
     def _check_signature(self, message: bytes, signature: str | bytes) -> Signer:

@@ -19,7 +19,9 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
     states = {"api": "stopped", "web": "stopped", "db": "running", "moved": "stopped"}
     held = Postmortem(daemons=[{"name": name, "state": state} for name, state in states.items()])
     replicas = SimpleNamespace(local_postmortem=lambda node: held, postmortem=postmortem)
-    context: Any = SimpleNamespace(start_ms=0, home=SimpleNamespace(config=tmp_path))
+    context: Any = SimpleNamespace(
+        start_ms=0, settings=SimpleNamespace(max_role="admin"), home=SimpleNamespace(config=tmp_path)
+    )
     pool: Any = SimpleNamespace(swim=None)
     chains: Any = SimpleNamespace(replicas=replicas)
     nothing: Any = None

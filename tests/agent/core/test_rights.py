@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from agent.core.ops.message import VERBS, role_suffices
-from agent.core.rights import MAX_ROLES, MEMBER, OBSERVE, OP, RIGHTS, role_here
+from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, role_here
+from discovery.member import MAX_ROLES
 
 DOCS = Path(__file__).parents[3] / "docs"
 METHODS = {
