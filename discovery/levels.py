@@ -16,6 +16,7 @@ LEVEL = 4
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2
 """A node of any kind may hold the lease of its mesh."""
+BOUND_CERTIFICATES = 2
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
 

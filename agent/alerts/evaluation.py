@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.alerts.alert_record import STATE_CHARS, Alert, AlertKey, KnownAlerts, Match
+from discovery.wording import span_text
 
 FIRING_MAX = 2_000
 """Number of alerts that can fire at once. Further matches wait."""
@@ -251,15 +252,3 @@ def _word(alert: Alert, rule: Rule, now: Now, acked: bool) -> str:
         return OVER
     due = rule.repeat_ms is not None and now.ms - alert.told_ms >= rule.repeat_ms
     return FIRING if due and not acked else ""
-
-
-def span_text(ms: int) -> str:
-    """Returns a duration for a sentence: `58 s`, `12 min`, `5 h`, `3 days`."""
-    for size, limit, unit in (
-        (1_000, 120_000, "s"),
-        (60_000, 7_200_000, "min"),
-        (3_600_000, 172_800_000, "h"),
-    ):
-        if ms < limit:
-            return f"{max(1, round(ms / size))} {unit}"
-    return f"{round(ms / 86_400_000)} days"

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, Match
 from agent.alerts.alert_silence import silenced_alert
-from agent.alerts.evaluation import Now, span_text
+from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.core.chain.admin.admin_state import Silence
 from agent.core.spec.spec_file import AlertSpec
@@ -28,6 +28,7 @@ from agent.core.views.meshes import MeshRow
 from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
+from discovery.wording import span_text
 
 STATE_COLUMNS = frozenset(
     {

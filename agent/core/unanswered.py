@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from discovery.errors import Refused
 from discovery.levels import too_old
+from discovery.wording import counted
 
 REASON_CHARS = 200
 
@@ -58,7 +59,7 @@ class Unanswered:
 
     def lines(self) -> list[str]:
         """Returns a line for people about each cause."""
-        count = f"{len(self.silent)} node{'s' * (len(self.silent) != 1)}"
+        count = counted(len(self.silent), "node")
         lines = [f"no answer from {count}: {', '.join(sorted(self.silent))}"] if self.silent else []
         by_cause: dict[str, list[str]] = {}
         for name, why in sorted(self.refused.items()):

@@ -46,14 +46,14 @@ class CommitChecks:
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
         if op.mesh_wide:
-            await self._build_support.refuse_bound(signer)
+            self._build_support.refuse_bound(signer)
 
     async def _check_trial(self, args: ApplySpec) -> None:
         """Refused `unconfirmed` while another spec waits to be confirmed. The same spec without a condition confirms it,
         if all hosts that have it answer."""
         spec, trial = self._trial.running, self._trial
         if args.confirm is not None:
-            await self._build_support.refuse_without_trial()
+            self._build_support.refuse_without_trial()
         if spec is None or spec.confirm is None:
             return
         if args.confirm is not None or (args.sha256, args.base) != (spec.sha256, spec.op_id):

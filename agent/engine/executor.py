@@ -20,6 +20,7 @@ from agent.core.reconciler.admit import Admission
 from agent.core.reconciler.inputs import ActionOutcome, Backpressure, Event, Id
 from agent.core.reconciler.outbox import Blocked, Dispatch, Dropped, Outbox
 from agent.core.reconciler.tuning import EngineConfig
+from agent.process.event_log import wall_ms
 
 CANCELLED_RETRY_MS = 1000
 """Delay before an action is sent again whose dispatch was cancelled from inside, by something that it waited for."""
@@ -36,9 +37,7 @@ OutcomeWriter = Callable[[Action, Disposition], None]
 """Stores how an action ended, in the action chain. May raise; that is counted."""
 
 
-def journal_outcomes(
-    journal: Any, wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
-) -> OutcomeWriter:
+def journal_outcomes(journal: Any, wall_ms: Callable[[], int] = wall_ms) -> OutcomeWriter:
     """Returns an `OutcomeWriter` that appends to a `Journal`: kind `action.KIND`, and the fields of the action as body."""
 
     def keep(action: Action, disposition: Disposition) -> None:

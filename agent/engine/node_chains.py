@@ -54,6 +54,7 @@ from discovery.identity import id_text
 from discovery.lifecycle import Evidence
 from discovery.member import addr_text
 from discovery.swim import Swim
+from discovery.wording import some_names
 
 COMMIT_WAIT_S = 1.5
 """Time that an op waits until a second node has it. Afterwards the op counts all the same, reported as stored on this
@@ -383,9 +384,7 @@ class NodeChains:
         """Returns damage and disagreements that were found, one line each."""
         found = [*self._damage(), *self.duplicates.problems()]
         if others := sorted(self._name_of(node) for node in self._other_genesis):
-            names = ", ".join(others[:MAX_NAMED]) + (
-                f" and {len(others) - MAX_NAMED} more" * (len(others) > MAX_NAMED)
-            )
+            names = some_names(others, MAX_NAMED)
             path = self._context.home.mesh_genesis_file(self._context.mesh)
             found.append(f"{names}: started with other operators than this node; compare {path} on both")
         return found

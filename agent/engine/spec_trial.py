@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ import msgspec
 
 from agent.core.chain.admin.admin_state import Spec
 from agent.core.chain.journal.journal import Journal
+from agent.process.event_log import wall_ms
 from agent.process.system.deadline import Clocks, Deadline
 from discovery.errors import Refused
 
@@ -93,7 +93,7 @@ class SpecTrial:
                 "what": f"spec {spec.op_id}",
                 "by": spec.by,
                 "fingerprint": spec.fingerprint,
-                "age_ms": max(0, time.time_ns() // 1_000_000 - spec.at_ms),
+                "age_ms": max(0, wall_ms() - spec.at_ms),
                 "left_ms": self.left_ms,
             }
         ]

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from agent.core.node_context import NodeContext
+from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.rights import MESH, OPERATE, require_role
 from agent.engine.copies.blob_fetch import LinkSource
@@ -43,8 +44,6 @@ START_TIMEOUT_S = 20.0
 PROGRESS_INTERVAL_S = 0.2
 UNCONFIRMED = "unconfirmed"
 """Folder with the changes that wait to be confirmed."""
-
-Item = dict[str, Any]
 
 
 class ExecRequest:
@@ -106,7 +105,7 @@ class ExecSessions:
             )
         return self._unconfirmed
 
-    def unconfirmed_rows(self) -> list[Item]:
+    def unconfirmed_rows(self) -> list[dict[str, Any]]:
         """Returns the changes of this host that wait to be confirmed, see `UnconfirmedChanges.rows`."""
         return [] if self._unconfirmed is None else self._unconfirmed.rows()
 
@@ -126,7 +125,7 @@ class ExecSessions:
             await self._unconfirmed.close()
         await self._commands.close()
 
-    async def run(self, link: Link, params: Any) -> AsyncIterator[Item]:
+    async def run(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true, "token"}`, then `{"out": bytes, "at"}`, `{"err": bytes,
         "at"}` and empty keepalives `{}`, and at the end `{"result": "done" | "timed_out" | "unreachable", "status",
         "took_ms"}`. Refused as any other operation.
@@ -165,7 +164,7 @@ class ExecSessions:
             self.changes.drop(request.op.op_id)
             raise
 
-    async def confirm(self, link: Link, params: Any) -> AsyncIterator[Item]:
+    async def confirm(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true}`, then `{"result": "done", "confirmed": [text]}`: what
         stays. Refused `unknown` or `too_late`."""
         target = await self._forwarder.resolve_target(link, text_of(params, "target"))
@@ -181,7 +180,7 @@ class ExecSessions:
             request.reason = ", ".join(confirmed)
             yield {"result": "done", "confirmed": confirmed}
 
-    async def resume(self, link: Link, params: Any) -> AsyncIterator[Item]:
+    async def resume(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "op_id", "token", "at"}` → the items of `run` that follow after the position `at`, for a client that
         lost its connection. Refused `no_command` if the command ended long ago."""
         target = await self._forwarder.resolve_target(link, text_of(params, "target"))
@@ -205,11 +204,12 @@ class ExecSessions:
         finally:
             self._commands.lose_reader(command, link)
 
-    async def _follow(self, command: RemoteCommand, position: int) -> AsyncGenerator[Item, None]:
+    async def _follow(self, command: RemoteCommand, position: int) -> AsyncGenerator[ExecItem, None]:
         """Yields output and result of a command."""
         async with contextlib.aclosing(command.output(position)) as output:
             async for piece in output:
-                yield {piece.kind: piece.data, "at": piece.position} if piece.kind else {}
+                item: ExecItem = {"out": piece.data} if piece.kind == "out" else {"err": piece.data}
+                yield item | {"at": piece.position} if piece.kind else {}
         yield await self._commands.result(command)
 
     @contextlib.contextmanager
@@ -222,7 +222,7 @@ class ExecSessions:
             if not self._target_links[link]:
                 del self._target_links[link]
 
-    async def copy(self, link: Link, params: Any) -> AsyncIterator[Item]:
+    async def copy(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true}`, then `{"done": bytes}` as they arrive, and at the
         end `{"result": "done", "took_ms", "path", "created", "open_to_all", "link_to",
         "link_kept"}`.
@@ -307,7 +307,7 @@ class ExecSessions:
 
     async def _forward(
         self, target: Member, method: str, params: Any, link: Link | None = None
-    ) -> AsyncIterator[Item]:
+    ) -> AsyncIterator[ExecItem]:
         """Forwards a request to another node and yields the answers.
 
         The target records its own refusals, except if its build is too old to know the method; then this node does.

@@ -30,6 +30,7 @@ from agent.daemons.exec_errors import resource_error, start_error
 from agent.daemons.launch import WITHHELD
 from agent.exec import command_monitor as monitor
 from agent.host.services.host_services import own_unit
+from agent.process.event_log import wall_ms
 from agent.process.run_program import Program
 from agent.process.system.path_calls import call_on_path, find_program
 from discovery.errors import Refused
@@ -180,7 +181,7 @@ class RemoteCommand:
             lives = self._monitor_pid() is not None  # first: a monitor writes the end before its own
             self.ending = self._read_ending()
             if self.ending is None and not lives:
-                self.ending = Ending(None, False, time.time_ns() // 1_000_000, _monitor_error(self.folder))
+                self.ending = Ending(None, False, wall_ms(), _monitor_error(self.folder))
             if self.ending is None:
                 await asyncio.sleep(pause_s)
                 pause_s = min(POLL_MAX_S, pause_s * 1.5)

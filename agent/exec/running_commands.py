@@ -12,16 +12,16 @@ import hmac
 import os
 import secrets
 import shutil
-import time
 from pathlib import Path
-from typing import Any
 
 from agent.core.node_context import NodeContext
+from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import RunArgs
 from agent.core.rights import CARRIERS
 from agent.daemons.failed_commands import BYTES_MAX, keep_lines
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
+from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks, contained
 from discovery.errors import Refused
@@ -48,7 +48,7 @@ class RunningCommands:
         self._spare_folder = spare_folder(context.id)
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
-        self._ends: dict[str, asyncio.Task[dict[str, Any]]] = {}
+        self._ends: dict[str, asyncio.Task[ExecItem]] = {}
         self._abandoned: set[str] = set()
         """Ids of commands that were ended because their client had gone."""
         self._unconfirmed: set[str] = set()
@@ -82,7 +82,7 @@ class RunningCommands:
             judged.operator.comment,
             judged.operator.fingerprint,
             secrets.token_hex(16),
-            time.time_ns() // 1_000_000,
+            wall_ms(),
         )
         limit_s = None if op.args.timeout_ms is None else op.args.timeout_ms / 1000
         folder = self._spare_folder if self._spare_folder and me.place.is_short_of_room() else self._folder
@@ -112,7 +112,7 @@ class RunningCommands:
             raise Refused("no_command", f"{self._context.name} has no such command any more")
         return command
 
-    async def result(self, command: RemoteCommand) -> dict[str, Any]:
+    async def result(self, command: RemoteCommand) -> ExecItem:
         """Returns the result for the client, once it is recorded."""
         return await asyncio.shield(self._ends[command.record.op_id])
 
@@ -140,7 +140,7 @@ class RunningCommands:
         self._ends[op_id] = self._tasks.spawn(self._record_end(command))
         self._tasks.spawn(self._delete_later(command))
 
-    async def _record_end(self, command: RemoteCommand) -> dict[str, Any]:
+    async def _record_end(self, command: RemoteCommand) -> ExecItem:
         ending, record = await command.wait(), command.record
         if ending.status != 0 or ending.timed_out:
             await asyncio.to_thread(keep_last_lines, self._context, command)
@@ -150,7 +150,7 @@ class RunningCommands:
             self._processor.finish_command(
                 record.op_id, result, reason, code, by=record.by, fingerprint=record.fingerprint
             )
-        answer = {"result": code if code == "timed_out" else "done", "status": ending.status}
+        answer: ExecItem = {"result": code if code == "timed_out" else "done", "status": ending.status}
         if result == "unknown":
             answer |= {"result": "unreachable", "code": code}
         if code is not None:

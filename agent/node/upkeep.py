@@ -15,6 +15,7 @@ from agent.node.retention import CLEAN_S, delete_expired
 from agent.process import heap
 from agent.process.shutdown import Shutdown
 from agent.process.ticker import tick
+from discovery.wording import counted
 
 GREET_ALONE_S = 0.5
 GREET_S = 30.0
@@ -84,7 +85,7 @@ def status_line(parts: Parts) -> str:
     state = parts.workload.engine.loop.life.state.word
     if (awaited := parts.network.advertised.awaited) is not None:
         return f"{context.name} of mesh {context.mesh}: waits for the address {awaited}"
-    return f"{context.name} of mesh {context.mesh}: {state}; sees {others} other{'s' * (others != 1)}"
+    return f"{context.name} of mesh {context.mesh}: {state}; sees {counted(others, 'other')}"
 
 
 def stop_at_end_of_stdin(life: Shutdown) -> None:

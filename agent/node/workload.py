@@ -38,6 +38,7 @@ from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.part_stack import PartStack
 from agent.process.tasks import contained
+from agent.rpc.fanout import Fanout
 from agent.rpc.service_methods import make_host_services
 from discovery.member import Vitals
 from discovery.swim import Swim
@@ -65,7 +66,8 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     context, life, swim, name_of = base.context, base.life, gossip.swim, gossip.names.name_of
     connections, router = network.connections, network.router
     engine = Engine(context, gossip.pool, life, connections, name_of)
-    build_support = BuildSupport(swim, router, network.federation.inventory)
+    fanout = Fanout(swim, network.federation, router)
+    build_support = BuildSupport(swim, fanout, network.federation.inventory)
     chains = NodeChains(context, swim, life, engine, connections, build_support, name_of)
     stack.add(chains)
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
@@ -111,7 +113,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
-    jobs = JobManager(context, swim, router, engine, chains, host_services)
+    jobs = JobManager(context, swim, router, fanout, engine, chains, host_services)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
     ops = OpProcessor(

@@ -127,7 +127,7 @@ class OpMethods:
         if result["result"] != "done":
             raise Refused(str(result["code"]), f"invite: {result['reason']} ({result['code']})")
         by = "this machine" if link.login.kind == HOME else link.login.fingerprint
-        return {**self._invitations.claim_token(result["op_id"], by), "op_id": result["op_id"]}
+        return {**self._invitations.claim_token(str(result["op_id"]), by), "op_id": result["op_id"]}
 
     async def op(self, link: Link, params: Any) -> Any:
         """Judges an op for this node, or forwards the signed bytes to the node that it is for."""
@@ -159,7 +159,7 @@ class OpMethods:
                     op_id, verb = peek_op(message)
                     self._record_sent(target, op_id, verb, "unknown", str(why), None)
                 raise
-            op_id, verb = result.get("op_id"), result.get("op")
+            op_id, verb = peek_op(message)
             self._record_sent(target, op_id, verb, result.get("result"), result.get("reason"), route)
         result["route"] = route if link.login.kind not in CARRIERS else result.get("route", "direct")
         result["took_ms"] = round((time.monotonic() - started) * 1000, 2)

@@ -19,6 +19,7 @@ from discovery.identity import id_text
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence
 from discovery.member import Member, Record
 from discovery.swim import Swim
+from discovery.wording import some_names
 
 if TYPE_CHECKING:
     from agent.mesh.federation.federation import Federation
@@ -200,8 +201,5 @@ class NodeResolver:
 
 
 def _ambiguous(text: str, names: list[str]) -> Refused:
-    several = sorted(set(names))
-    more = f" and {len(several) - NAMES_SHOWN} more" if len(several) > NAMES_SHOWN else ""
-    return Refused(
-        "ambiguous", f"{text}: matches {', '.join(several[:NAMES_SHOWN])}{more}; write more of the name"
-    )
+    several = some_names(sorted(set(names)), NAMES_SHOWN)
+    return Refused("ambiguous", f"{text}: matches {several}; write more of the name")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shlex
 import time
 from collections.abc import Mapping, Sequence
@@ -13,7 +12,7 @@ import click
 import msgspec
 
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
-from discovery.wording import some_names, span_text
+from discovery.wording import counted, some_names, span_text
 from tui.cli.common import STDIN, Scope, document, out, read_text, run, say, scoped
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
@@ -82,30 +81,16 @@ async def _invite(scope: Scope) -> None:
 async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]:
     """Returns an invitation from the agent that answers: its `token`, the addresses where it is valid, and for how
     long."""
-    asked = {"ttl_ms": ttl_ms, **await _signed_invite(scope, client, ttl_ms)}
+    from tui.keys.signers import choose_signer, sign_op
+
+    signer = await choose_signer(await scope.signer(), client, client.id, "invite")
+    op = await sign_op(client, signer, "invite", client.id, {"ttl_ms": ttl_ms})
+    asked = {
+        "ttl_ms": ttl_ms,
+        "message": op.message,
+        "signature": op.signature,
+    }  # 0.1.0 goes by the login alone
     return {**await client.ask("invite", asked), "node": client.name, "id": client.id}
-
-
-async def _signed_invite(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]:
-    """Sends the signed op to the agent that answers. An agent of 0.1.0 ignores the signature and goes by the login."""
-    from agent.core.ops.message import LIFETIME_MAX_MS, NAMESPACE, build_op, new_ulid
-    from tui.keys.signers import choose_signer, find_signer
-
-    signer = await find_signer(scope.home, scope.operator_key)
-    signer = await choose_signer(signer, client, client.id, "invite")
-    challenge = await client.challenge(client.id)
-    now_ms = int(challenge["wall_ms"])
-    message = build_op(
-        "invite",
-        mesh=client.mesh,
-        target=client.id,
-        op_id=new_ulid(now_ms, os.urandom(10)),
-        nonce=str(challenge["nonce"]),
-        now_ms=now_ms,
-        lifetime_ms=LIFETIME_MAX_MS,
-        fields={"ttl_ms": ttl_ms},
-    )
-    return {"message": message, "signature": await signer.sign(message, NAMESPACE)}
 
 
 def _of_mesh(client: Client, mesh: str | None, what: str) -> None:
@@ -463,7 +448,7 @@ def _tell_rotated(
         count = sum(row["state"] not in ("dead", "leaving") for row in keys["members"]) + 1
         out(
             f"mesh {mesh}: key rotated, generation {keys['generation']}; "
-            f"{count} node{'s' * (count != 1)} use{'s' * (count == 1)} it, "
+            f"{counted(count, 'node')} use{'s' * (count == 1)} it, "
             f"the old one still works for {span_text(retire_ms)}"
         )
     return OK

@@ -24,6 +24,7 @@ from tui.exit_codes import USAGE, Fail
 if TYPE_CHECKING:
     from agent.engine.copies.upload import UploadSource
     from tui.client.client import Client
+    from tui.ops.put_artifact import Stored
 
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 REPLICAS = 3
@@ -89,9 +90,8 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
             answer = await _send(scope, client, offer, name, replicas)
     finally:
         offer.close()
-    answer["took_ms"] = round((time.monotonic() - began) * 1000, 1)
     if scope.json:
-        document(answer)
+        document({**answer, "took_ms": round((time.monotonic() - began) * 1000, 1)})
     else:
         wanted = "no further copies" if not replicas else f"{replicas} copies wanted"
         out(
@@ -100,9 +100,7 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
         )
 
 
-async def _send(
-    scope: Scope, client: Client, offer: UploadSource, name: str, replicas: int
-) -> dict[str, Any]:
+async def _send(scope: Scope, client: Client, offer: UploadSource, name: str, replicas: int) -> Stored:
     """Signs the put for the node that answers, and serves the file to it."""
     from tui.keys.signers import choose_signer, find_signer
     from tui.ops.put_artifact import put_artifact

@@ -19,13 +19,15 @@ from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
-from tui.exit_codes import OK, UNREACHABLE, USAGE, Fail, error_line, refusal_status
+from tui.exit_codes import OK, USAGE, Fail, error_line
+from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
     from agent.core.ops.answers import Challenge
     from agent.engine.copies.upload import UploadSource
     from tui.keys.signers import Fields, Signer
     from tui.ops.condition import Condition
+    from tui.ops.exec_many import ExecResult
     from tui.ops.sender import Target
 
 AT_ONCE = 16
@@ -155,7 +157,7 @@ async def _copy(
     from agent.engine.copies.upload import UploadSource
 
     offers = [UploadSource(path) for path in files]
-    rows: list[dict[str, Any]] = []
+    rows: list[dict[str, object]] = []
     try:
         async with scope.resolver() as resolver:
             selection = await select_targets(resolver, "copy", words, scope.mesh)
@@ -182,7 +184,7 @@ async def _copy(
     say_unconfirmed(condition, any(row["result"] == "done" for row in copied))
     if selection.elsewhere:
         say(selection.elsewhere)
-    return max([_status(row) for row in copied] + [status for _, status, _ in missed], default=OK)
+    return max([exit_status(row) for row in copied] + [status for _, status, _ in missed], default=OK)
 
 
 async def _one_file(
@@ -191,7 +193,7 @@ async def _one_file(
     targets: Sequence[Target],
     signer: Signer,
     condition: Condition | None,
-) -> list[dict[str, Any]]:
+) -> list[dict[str, object]]:
     """Copies one file to all targets at the same time."""
     from tui.cli.artifacts import Progress
     from tui.ops.condition import with_condition
@@ -206,7 +208,7 @@ async def _one_file(
 
     turns = asyncio.Semaphore(BEGINNING)
 
-    async def one(at: int) -> dict[str, Any]:
+    async def one(at: int) -> ExecResult:
         sent: dict[str, object] = {}
 
         def fields(challenge: Challenge) -> Fields:
@@ -228,7 +230,7 @@ async def _one_file(
         if is_old and outcome["code"] == "no_directory" and not to.is_folder:
             sent["path"] = to.path
             outcome = await exec_on("copy", targets[at], signer, as_file, heard, turns)
-        return {"path": sent.get("path", to.path), "old_build": is_old and bool(sent)} | outcome
+        return {"path": str(sent.get("path", to.path)), "old_build": is_old and bool(sent), **outcome}
 
     try:
         ended = await exec_on_all(len(targets), one, AT_ONCE)
@@ -256,7 +258,7 @@ def _tell(rows: Sequence[Mapping[str, Any]]) -> None:
     for row in rows:
         if row["result"] != "done":
             code = f" ({row['code']})" if row["code"] else ""
-            say(error_line(f"copy {row['node']}: {row['reason']}{code}", _status(row), "copy"))
+            say(error_line(f"copy {row['node']}: {row['reason']}{code}", exit_status(row), "copy"))
 
 
 def warn(rows: Sequence[Mapping[str, Any]], to: Destination) -> None:
@@ -276,9 +278,3 @@ def warn(rows: Sequence[Mapping[str, Any]], to: Destination) -> None:
                 f"{file}: closed to others here, but all users can read the new file on {', '.join(names)}; "
                 "copy it again with --mode 600"
             )
-
-
-def _status(row: Mapping[str, Any]) -> int:
-    if row["result"] == "done":
-        return OK
-    return refusal_status(str(row["code"])) if row["result"] == "refused" else UNREACHABLE

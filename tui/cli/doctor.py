@@ -20,6 +20,7 @@ import msgspec
 from agent.process.home import Home, RunEntry, read_identity, read_secret
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
+from discovery.wording import counted
 from tui.cli.common import Scope, colours, document, out, run, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 
@@ -241,7 +242,7 @@ def _operators(home: Home) -> Check:
             False,
             f"{path}: empty, so no key may command the nodes of this machine; add a public key",
         )
-    return _check("operators", True, f"{count} key{'s' * (count != 1)} in {path}")
+    return _check("operators", True, f"{counted(count, 'key')} in {path}")
 
 
 def _config(home: Home) -> Check:

@@ -17,16 +17,17 @@ from tui.cli.rolling_run import Rolling, batch_options, run_rolling
 from tui.cli.send_op import Missed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import require_text
-from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail, refusal_status
+from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
+from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tui.ops.condition import Condition
-    from tui.ops.exec_many import OnItem
+    from tui.ops.exec_many import ExecResult, OnItem
     from tui.ops.sender import Target
 
-    RunOne = Callable[[Target, OnItem, asyncio.Semaphore], Awaitable[dict[str, Any]]]
+    RunOne = Callable[[Target, OnItem, asyncio.Semaphore], Awaitable[ExecResult]]
 
 AT_ONCE = 64
 WAIT_S = 600.0
@@ -157,7 +158,7 @@ def run_(
     if not command and not (rolling and reboot):
         raise Fail(USAGE, "run: no command given; write `qd run NODE -- CMD`")
     require_text(command, "`qd ssh NODE CMD` takes any bytes, or write a pattern: -- sh -c 'ls caf*'")
-    fields: dict[str, Any] = {"argv": command} | ({} if timeout is None else {"timeout_ms": timeout})
+    fields: dict[str, object] = {"argv": command, **({} if timeout is None else {"timeout_ms": timeout})}
     condition = _condition(confirm, undo)
     if rolling:
         if condition is not None:
@@ -181,7 +182,7 @@ def run_(
 async def _run(
     scope: Scope,
     words: Sequence[str],
-    fields: dict[str, Any],
+    fields: Mapping[str, Any],
     parallel: int,
     condition: Condition | None,
 ) -> int:
@@ -197,7 +198,7 @@ async def _run(
         signed = with_condition(fields, condition)
         say_unconfirmed(condition, True)
 
-        async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> dict[str, Any]:
+        async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> ExecResult:
             under_way.add(target.name)
             outcome = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
             under_way.remove(target.name)
@@ -225,13 +226,11 @@ async def _run(
     return max([_status(each) for each in ended] + [status for _, status, _ in missed], default=OK)
 
 
-async def _wait(
-    scope: Scope, wanted: str, targets: Sequence[Target], ended: Sequence[dict[str, Any]]
-) -> None:
+async def _wait(scope: Scope, wanted: str, targets: Sequence[Target], ended: Sequence[ExecResult]) -> None:
     """Waits for the nodes on which the command began, and stores the outcome as `wait` in each result."""
     from tui.ops.sender import wait_for
 
-    async def one(target: Target, outcome: dict[str, Any]) -> None:
+    async def one(target: Target, outcome: ExecResult) -> None:
         reached = await wait_for(scope.home, target, wanted, WAIT_S, scope.operator_key, restarted=True)
         outcome["wait"] = {"state": wanted, "reached": reached}
         text = f"{wanted} again" if reached else f"not {wanted} within {WAIT_S:g} s after a restart"
@@ -243,7 +242,7 @@ async def _wait(
     await asyncio.gather(*(one(target, outcome) for target, outcome in began))
 
 
-async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[dict[str, Any]]:
+async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[ExecResult]:
     """Runs the program and prints its output as it comes, then a summary."""
     from tui.model.output_mux import summary
     from tui.ops.exec_many import BEGINNING, exec_on_all
@@ -253,10 +252,10 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
 
     turns = asyncio.Semaphore(BEGINNING)
 
-    async def one(at: int) -> dict[str, Any]:
+    async def one(at: int) -> ExecResult:
         return await run_one(targets[at], lambda item: shown.hear(at, item), turns)
 
-    def end(at: int, outcome: dict[str, Any]) -> None:
+    def end(at: int, outcome: ExecResult) -> None:
         shown.ended(at, _outcome(outcome), outcome["result"] == "done" and outcome.get("status") == 0)
 
     writing = asyncio.create_task(shown.write())
@@ -273,7 +272,7 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
 
 async def _print_json(
     run_one: RunOne, targets: Sequence[Target], missed: Missed, parallel: int
-) -> list[dict[str, Any]]:
+) -> list[ExecResult]:
     """Runs the program and prints one JSON document at the end."""
     from tui.ops.exec_many import BEGINNING, exec_on_all
     from tui.ops.exec_output import CollectedOutput
@@ -282,7 +281,7 @@ async def _print_json(
 
     turns = asyncio.Semaphore(BEGINNING)
 
-    async def one(at: int) -> dict[str, Any]:
+    async def one(at: int) -> ExecResult:
         return await run_one(targets[at], lambda item: kept.hear(at, item), turns)
 
     ended = await exec_on_all(len(targets), one, parallel)
@@ -298,7 +297,7 @@ async def _print_json(
     return ended
 
 
-def _outcome(outcome: Mapping[str, Any]) -> str:
+def _outcome(outcome: ExecResult) -> str:
     """Describes how the program ended on one host."""
     if outcome["result"] == "done":
         return f"exit {outcome.get('status')}"
@@ -308,7 +307,7 @@ def _outcome(outcome: Mapping[str, Any]) -> str:
     return f"{outcome['result']}: {outcome['reason']}{code}"
 
 
-def _status(outcome: Mapping[str, Any]) -> int:
+def _status(outcome: ExecResult) -> int:
     """Returns the exit status for one host. A command that its host ended at a reboot has done what was waited for."""
     if "wait" in outcome and not outcome["wait"]["reached"]:
         return TIMED_OUT
@@ -318,4 +317,4 @@ def _status(outcome: Mapping[str, Any]) -> int:
         return OK if outcome.get("status") == 0 else FAILED
     if outcome["result"] == "timed_out":
         return TIMED_OUT
-    return refusal_status(str(outcome["code"])) if outcome["result"] == "refused" else UNREACHABLE
+    return exit_status(outcome)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from agent.alerts.alert_silence import alert_locator
 from agent.core.ops.message import VERBS
 from agent.core.views.alerts import AlertRow
+from discovery.wording import counted
 from tui.model.blast import Forecast
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ def ends_silences(verb: str, alerts: Sequence[AlertRow]) -> bool:
 def forecast_alerts(verb: str, alerts: Sequence[AlertRow], data_age_ms: float) -> Forecast:
     """Returns the forecast of the op for each alert."""
     count = len(alerts)
-    named = f"{count} alert{'s' * (count != 1)}"
+    named = counted(count, "alert")
     title, wider = VERBS[verb].title.format(n=named), ""
     if ends_silences(verb, alerts):
         title = f"End the silence of {named}"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from agent.core.ops.message import VERBS
 from agent.core.views.jobs import JobRow
 from agent.core.views.safe_text import clean
+from discovery.wording import counted
 from tui.model.blast import Forecast
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def forecast_jobs(verb: str, jobs: Sequence[JobRow], data_age_ms: float) -> Fore
     """Returns the forecast of the op for each job."""
     count = len(jobs)
     return Forecast(
-        title=VERBS[verb].title.format(n=f"{count} job{'s' * (count != 1)}"),
+        title=VERBS[verb].title.format(n=counted(count, "job")),
         lines=tuple((f"{job.command}, {job.progress} done", _effect(verb, job)) for job in jobs),
         warnings=(),
         danger=False,

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from agent.engine.copies.member_fitness import CONSOLE
 from agent.process.system.interpreter import AgentPython
+from discovery.wording import some_names
 from tui.deploy.python_builds import Build
 
 NAMED = 10
@@ -34,20 +35,15 @@ def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build])
     found = []
     if systems:
         found.append(
-            f"{_names(systems)}: the agent runs on the Python of the host's system, which an upgrade may replace; "
-            f"run `qd deploy --python bundled {_arguments(systems)}`"
+            f"{some_names(systems, NAMED)}: the agent runs on the Python of the host's system, which an upgrade may "
+            f"replace; run `qd deploy --python bundled {_arguments(systems)}`"
         )
     if older:
         found.append(
-            f"{_names(older)}: this machine has a newer Python for the agent, with security fixes; "
+            f"{some_names(older, NAMED)}: this machine has a newer Python for the agent, with security fixes; "
             f"run `qd deploy {_arguments(older)}`"
         )
     return found
-
-
-def _names(hosts: Sequence[str]) -> str:
-    rest = len(hosts) - NAMED
-    return ", ".join(hosts[:NAMED]) + (f" and {rest} more" if rest > 0 else "")
 
 
 def _arguments(hosts: Sequence[str]) -> str:

@@ -18,6 +18,7 @@ from agent.core.views.glyphs import UNSEEN
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import clean
 from discovery.levels import STANDING_IN, supports
+from discovery.wording import counted
 
 LEASE_KINDS = ("gateway", "console")
 """Kinds of nodes that may hold a mesh's lease, in the order in which they take it."""
@@ -167,7 +168,7 @@ def _stopping(verb: str, running: Mapping[str, int]) -> str:
     if not count:
         return "no daemon stops"
     what = "restart" if verb in ("update", "restart_daemons") else "stop"
-    return f"{count} daemon{'s' * (count != 1)} {what}{'s' * (count == 1)} on {nodes} of {len(running)} nodes"
+    return f"{counted(count, 'daemon')} {what}{'s' * (count == 1)} on {nodes} of {len(running)} nodes"
 
 
 def _moving(heirs: Sequence[NodeRow | None]) -> str:
@@ -220,7 +221,7 @@ def _underheld(
     for node, count in own.items():
         texts[node] = (
             *texts.get(node, ()),
-            f"record{'s' * (count != 1)} of {count} node{'s' * (count != 1)} short of copies",
+            f"record{'s' * (count != 1)} of {counted(count, 'node')} short of copies",
         )
     return texts, lost, short
 
@@ -267,7 +268,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
         return "is already leaving"
     running = _running(row, names)
     named = f" ({_some(names)})" if names else ""
-    daemons = f"{running} daemon{'s' * (running != 1)} stop" + "s" * (running == 1) + named if running else ""
+    daemons = f"{counted(running, 'daemon')} stop" + "s" * (running == 1) + named if running else ""
     if verb == "kill":
         return daemons or ("its agent exits; no daemons" if row.daemons else "its agent exits")
     if verb == "drain":
@@ -332,11 +333,7 @@ def _quiet_effect(row: NodeRow, verb: str, running: int, named: str, chains: Seq
     if verb == "cordon":
         if cordoned:
             return "is already cordoned"
-        stays = (
-            f"; its {running} daemon{'s' * (running != 1)}{named} stay{'s' * (running == 1)}"
-            if running
-            else ""
-        )
+        stays = f"; its {counted(running, 'daemon')}{named} stay{'s' * (running == 1)}" if running else ""
         return f"takes no new work{stays}"
     if verb == "uncordon":
         if row.state == "draining":
@@ -346,7 +343,7 @@ def _quiet_effect(row: NodeRow, verb: str, running: int, named: str, chains: Seq
         if not running:
             return "no daemon runs there" if row.daemons else "restarts all that runs there"
         each = "restarts" if running == 1 else "restart"
-        return f"{running} daemon{'s' * (running != 1)} {each}{named}"
+        return f"{counted(running, 'daemon')} {each}{named}"
     if verb == "tag":
         return "gets other tags; daemons whose place depends on them may start, stop or move"
     if verb == "clear_avoid":

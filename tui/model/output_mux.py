@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from agent.process.host_text import HOST_ERRORS
+from discovery.wording import some_names
 
 SILENT_S = 0.5
 TURN_S = 3.0
@@ -115,7 +116,7 @@ def summary(voices: Sequence[HostOutput]) -> list[str]:
     (usual, most), *others = sorted(ends.items(), key=lambda end: -len(end[1]))
     of = f" of {len(voices)}" if others else ""
     lines = [*_others(most), f"{len(most)}{of} hosts: {usual}"]
-    return lines + [f"{_names([voice.name for voice in them])}: {end}" for end, them in others]
+    return lines + [f"{some_names([voice.name for voice in them], NAMES_MAX)}: {end}" for end, them in others]
 
 
 def _others(voices: Sequence[HostOutput]) -> list[str]:
@@ -141,8 +142,3 @@ def _first_difference(one: str, other: str) -> tuple[str, str]:
         if pair[0] != pair[1]:
             return pair[0].strip()[:80], pair[1].strip()[:80]
     return "more of the same", "less"
-
-
-def _names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more

@@ -15,6 +15,7 @@ from agent.core.views.formatting import number
 from agent.core.views.node_causes import causes_of
 from agent.core.views.safe_text import clean
 from discovery.lifecycle import Cause, CauseCode
+from discovery.wording import some_names
 
 NOT_TRIED = "not_tried"
 MOVED_MS = 5_000
@@ -87,10 +88,7 @@ def _idle(verb: str, before: NodeHealthBefore, page: Page, sent_ms: float, since
             and (number(daemon.get("age_ms")) or 0) >= sent_ms
         ):
             missing.append(f"{name} (not restarted yet)")
-    if not missing:
-        return None
-    more = f" and {len(missing) - NAMES_MAX} more" if len(missing) > NAMES_MAX else ""
-    return f"does not run {', '.join(missing[:NAMES_MAX])}{more}"
+    return f"does not run {some_names(missing, NAMES_MAX)}" if missing else None
 
 
 def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.views.safe_text import clean, wrap
 from agent.core.views.spans import Line
+from discovery.wording import counted
 
 if TYPE_CHECKING:
     from agent.core.spec.diff import SpecDiff
@@ -39,7 +40,7 @@ class StoppedDaemons:
     def text(self) -> str:
         """Text for people; empty if nothing stops."""
         return " and ".join(
-            f"{count} daemon{'s' * (count != 1)} {verb}{'s' * (count == 1)}"
+            f"{counted(count, 'daemon')} {verb}{'s' * (count == 1)}"
             for count, verb in ((self.stops, "stop"), (self.restarts, "restart"))
             if count
         )

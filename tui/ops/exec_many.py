@@ -6,13 +6,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
+from agent.core.ops.answers import ExecItem, Waited
 from agent.core.ops.message import RETRY_CODES
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import too_old
 from tui.keys.signers import OpFields, SignedOp, Signer, authorize_key, choose_signer, sign_op
+from tui.ops.op_result import outcome_of
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -39,8 +43,17 @@ METHODS = {"confirm": "confirm_change"}
 UPDATING = "updating"
 UPDATE_S, UPDATE_POLL_S = 30.0, 0.25
 """Time to wait for the end of an update, and between two attempts."""
-OnItem = Callable[[dict[str, Any]], Awaitable[None]]
+OnItem = Callable[[ExecItem], Awaitable[None]]
 """Receives the output of a target. The target waits until this returns."""
+
+
+class ExecResult(ExecItem, total=False):
+    """The last item of a target, or why there is none. `result` is done, timed_out, refused or unreachable."""
+
+    op_id: str | None
+    confirm_id: str | None
+    wait: Waited
+    old_build: bool
 
 
 async def exec_on(
@@ -51,11 +64,9 @@ async def exec_on(
     on_item: OnItem,
     turns: asyncio.Semaphore,
     reach: Reach | None = None,
-) -> dict[str, Any]:
-    """Runs one op to its end and returns `result` (`done`, `timed_out`, `refused`, `unreachable`), `reason`, `code`,
-    `op_id`, `took_ms`, and what else the target reports. Raises none of our errors. `turns` limits how many start at
-    once. With `reach` a command that outlives its connection is found again. A target that is being updated is waited
-    for."""
+) -> ExecResult:
+    """Runs one op to its end. Raises none of our errors. `turns` limits how many start at once. With `reach` a command
+    that outlives its connection is found again. A target that is being updated is waited for."""
     began = time.monotonic()
     updating = target.state == UPDATING
     while True:
@@ -79,9 +90,9 @@ async def _exec_once(
     on_item: OnItem,
     turns: asyncio.Semaphore,
     reach: Reach | None,
-) -> dict[str, Any]:
+) -> ExecResult:
     """Makes one attempt for `exec_on`."""
-    outcome: dict[str, Any] = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
+    outcome: ExecResult = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
     try:
         if target.state in ("dead", "leaving"):
             evidence = (target.row or {}).get("evidence")
@@ -97,25 +108,19 @@ async def _exec_once(
                 await session.begin()
             async for item in session.items(letter.op_id, reach):
                 if "result" in item:
-                    outcome |= item
+                    outcome = {**outcome, **item}
                 elif item:
                     await on_item(item)
         if outcome["result"] == "unreachable":
-            raise Unreachable(outcome["reason"] or "it did not report the result")
+            outcome["reason"] = outcome["reason"] or "it did not report the result"
     except TimeoutError:
         outcome["reason"] = f"no answer within {ANSWER_S:g} s"
-    except Refused as why:
-        outcome |= {"result": "refused", "reason": why.sentence, "code": why.code}
-        if why.code == "gone":
-            outcome["result"] = "unreachable"
-        elif why.code == "unknown_method":
-            outcome |= {"reason": too_old(target.client.name), "code": "old_build"}
-        elif why.code == "unknown_key" and (cure := authorize_key(signer)):
-            outcome["reason"] = f"{why.sentence}; {cure}"
-    except Unreachable as why:
-        outcome |= {"result": "unreachable", "reason": str(why)}
     except QuarterdeckError as why:
-        outcome |= {"result": "refused", "reason": str(why), "code": "nonsense"}
+        outcome = {**outcome, **outcome_of(why, sent=False)}
+    if outcome["code"] == "unknown_method":
+        outcome |= {"reason": too_old(target.client.name), "code": "old_build"}
+    elif outcome["code"] == "unknown_key" and (cure := authorize_key(signer)):
+        outcome["reason"] = f"{outcome['reason']}; {cure}"
     if outcome["reason"]:
         outcome["reason"] = str(outcome["reason"]).removeprefix(f"{target.name}: ")
     return outcome
@@ -124,13 +129,13 @@ async def _exec_once(
 class _Session:
     """The connection over which a target reports how its op goes, and the next one where that breaks."""
 
-    def __init__(self, target: Target, method: str, request: dict[str, Any]) -> None:
+    def __init__(self, target: Target, method: str, request: Mapping[str, object]) -> None:
         self._target = target
         self._token: str | None = None
         self._at = 0
         self._open(target.client, method, request)
 
-    def _open(self, client: Client, method: str, request: dict[str, Any]) -> None:
+    def _open(self, client: Client, method: str, request: Mapping[str, object]) -> None:
         self._stream: Any = client.link.stream(method, request)
         self._items = _while_it_lives(self._stream)
 
@@ -138,7 +143,7 @@ class _Session:
         begun = await anext(self._items, None) or {}
         self._token = begun.get("token") or self._token
 
-    async def items(self, op_id: str, reach: Reach | None) -> AsyncIterator[dict[str, Any]]:
+    async def items(self, op_id: str, reach: Reach | None) -> AsyncIterator[ExecItem]:
         """Yields the items until the result."""
         while True:
             try:
@@ -191,27 +196,27 @@ async def _signed(verb: str, target: Target, signer: Signer, fields: OpFields) -
     raise AssertionError("it was asked twice")
 
 
-async def _while_it_lives(items: AsyncIterator[Any]) -> AsyncIterator[dict[str, Any]]:
+async def _while_it_lives(items: AsyncIterator[Any]) -> AsyncIterator[ExecItem]:
     """Yields the items while the target sends signs of life. Unreachable when they stop."""
     while True:
         try:
             async with asyncio.timeout(SILENT_S):
-                item = await anext(items)
+                item = msgspec.convert(await anext(items), ExecItem)
         except StopAsyncIteration:
             return
         except TimeoutError:
             raise Unreachable(f"no answer for {SILENT_S:g} s") from None
-        if not isinstance(item, dict):
-            raise RemoteError("it sent an invalid answer; does it run another version?")
+        except msgspec.ValidationError as why:
+            raise RemoteError("it sent an invalid answer; does it run another version?") from why
         yield item
 
 
 async def exec_on_all(
     count: int,
-    one: Callable[[int], Awaitable[dict[str, Any]]],
+    one: Callable[[int], Awaitable[ExecResult]],
     at_once: int,
-    on_end: Callable[[int, dict[str, Any]], None] = lambda at, outcome: None,
-) -> list[dict[str, Any]]:
+    on_end: Callable[[int, ExecResult], None] = lambda at, outcome: None,
+) -> list[ExecResult]:
     """Runs `one` for each number below `count`, at most `at_once` at a time, and returns the results. Cancels all with
     the caller. A target that was refused as `busy` is tried again after another one has ended: gateways relay a
     limited number of connections."""
@@ -219,7 +224,7 @@ async def exec_on_all(
     under_way = 0
     ended = asyncio.Event()
 
-    async def turn(at: int) -> dict[str, Any]:
+    async def turn(at: int) -> ExecResult:
         nonlocal under_way
         while True:
             async with room:

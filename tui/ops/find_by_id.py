@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from discovery.errors import Refused
-
-MAX_NAMED = 8
+from discovery.wording import some_names
 
 
 def ids_like(text: str, ids: Iterable[str]) -> list[str]:
@@ -23,8 +22,5 @@ def find_id(text: str, ids: Iterable[str], noun: str, command: str) -> str:
     if not found:
         raise Refused("unknown", f"{text}: no such {noun}; `{command}` lists them")
     if len(found) > 1:
-        more = f" and {len(found) - MAX_NAMED} more" if len(found) > MAX_NAMED else ""
-        raise Refused(
-            "ambiguous", f"{text}: {', '.join(found[:MAX_NAMED])}{more}; give more characters of the id"
-        )
+        raise Refused("ambiguous", f"{text}: {some_names(found)}; give more characters of the id")
     return found[0]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
+
+import msgspec
 
 from discovery.errors import RemoteError
 from tui.keys.signers import Signer, sign_op
@@ -12,7 +15,17 @@ if TYPE_CHECKING:
     from agent.engine.copies.upload import UploadSource
     from tui.client.client import Client
 
-ANSWER_KEYS = ("result", "name", "hash", "size", "replicas", "op_id", "node")
+
+class Stored(TypedDict):
+    """The answer of the node that has stored a file."""
+
+    result: str
+    name: str
+    hash: str
+    size: int
+    replicas: int
+    op_id: str | None
+    node: str
 
 
 async def put_artifact(
@@ -22,20 +35,18 @@ async def put_artifact(
     name: str,
     replicas: int,
     on_progress: Callable[[int], None] = lambda done: None,
-) -> dict[str, Any]:
+) -> Stored:
     """Uploads a file to the node that `client` is attached to. Calls `on_progress` with the number of bytes that have
     arrived."""
     about = {"name": name, "hash": offer.hash, "list": offer.list_digest, "size": offer.size}
     op = await sign_op(client, signer, "put", client.id, about | {"replicas": replicas})
     client.link.methods = {**client.link.methods, **offer.methods()}
-    answer: dict[str, Any] = {}
+    answer: object = None
     async for item in client.link.stream("artifact_put", {"message": op.message, "signature": op.signature}):
-        if not isinstance(item, dict):
-            raise RemoteError(f"{client.name}: invalid answer; does it run another version?")
-        if "result" in item:
-            answer = item
-        elif isinstance(item.get("done"), int):
+        if isinstance(item, dict) and isinstance(item.get("done"), int) and "result" not in item:
             on_progress(item["done"])
-    if not answer:
-        raise RemoteError(f"put {name}: {client.name} did not report the result; run the command again")
-    return {key: answer.get(key) for key in ANSWER_KEYS}
+        else:
+            answer = item or answer
+    with contextlib.suppress(msgspec.ValidationError):
+        return msgspec.convert(answer, Stored)
+    raise RemoteError(f"put {name}: {client.name} did not report the result; run the command again")

@@ -42,3 +42,28 @@ class Waited(TypedDict):
     reached: bool
     ms: NotRequired[int]
     reason: NotRequired[str]
+
+
+class ExecItem(TypedDict, total=False):
+    """One item of the stream that answers `run`, `copy` or `confirm`. An empty one is a sign of life."""
+
+    begun: bool
+    token: str
+    """With `begun`: lets the client find the command again, and read on from the position `at`."""
+    out: bytes
+    err: bytes
+    at: int
+    done: int
+    """Bytes of a file that have arrived."""
+    result: str | None
+    """Only in the last item, as the keys below."""
+    reason: str | None
+    code: str | None
+    took_ms: int | float
+    status: int | None
+    confirmed: list[str]
+    path: str
+    created: bool | None
+    open_to_all: bool | None
+    link_to: str | None
+    link_kept: bool | None

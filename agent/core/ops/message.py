@@ -88,7 +88,7 @@ class OpMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     mesh: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]
     target: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     op: Annotated[str, Meta(pattern=r"^[a-z_]{1,32}\Z")]
-    args: dict[str, Any] = {}
+    args: dict[str, object] = {}
     op_id: Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
     issued_at_ms: Time
     expires_at_ms: Time
@@ -479,7 +479,7 @@ def build_op(
         raise LocalError(f"{verb!r} is not a command; use one of {', '.join(VERBS)}")
     if not 0 < lifetime_ms <= LIFETIME_MAX_MS:
         raise LocalError(f"a command is valid for at most {LIFETIME_MAX_MS // 1000} s")
-    args: dict[str, Any] = {}
+    args: dict[str, object] = {}
     if spec.state is not None:
         args["state"] = spec.state
     if deadline_ms is not None:
@@ -572,7 +572,7 @@ def _verb(message: OpMessage) -> str:
     return verb
 
 
-def strict_object(message: bytes) -> dict[str, Any]:
+def strict_object(message: bytes) -> dict[str, object]:
     """Returns the JSON object in these bytes. Refused `malformed`, also for a repeated key."""
     try:
         fields = json.loads(message.decode(), object_pairs_hook=_no_repeats, parse_constant=_no_constant)
@@ -588,7 +588,7 @@ def one_line_text(why: Exception) -> str:
     return "".join(c if c.isprintable() else "?" for c in str(why))[:120]
 
 
-def _no_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _no_repeats(pairs: list[tuple[str, Any]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
         raise ValueError("a key appears twice")

@@ -20,6 +20,7 @@ from agent.core.spec.spec_file import (
     FleetSpec,
     Resources,
 )
+from discovery.wording import some_names
 
 TABLES = ("daemon", "chain", "artifact", "alert")
 
@@ -294,10 +295,7 @@ def _by_node(of: Plan, stopped: Mapping[str, Mapping[int, str]]) -> dict[int, se
 
 
 def _listed(names: Iterable[str], most: int = 6) -> str:
-    words = list(names)
-    if not words:
-        return "no node"
-    return ", ".join(words[:most]) + (f" and {len(words) - most} more" if len(words) > most else "")
+    return some_names(names, most) or "no node"
 
 
 def _shown(key: str, value: Any) -> str:

@@ -30,6 +30,7 @@ import msgspec
 from agent.core.spec.resources import UNKNOWN, Capacity, ResourceReservations
 from agent.core.spec.selector import read_selector
 from agent.core.spec.spec_file import DaemonSpec, FleetSpec
+from discovery.wording import counted
 
 PLACEMENT_SETTLE_MS = 3_000
 RUNNABLE_STATES = frozenset({"joining", "alive", "degraded", "updating"})
@@ -70,7 +71,7 @@ class Shortfall(msgspec.Struct, frozen=True):
     reason: str = ""
 
     def __str__(self) -> str:
-        nodes = "no node" if self.placed == 0 else f"{self.placed} node{'s' * (self.placed != 1)}"
+        nodes = "no node" if self.placed == 0 else counted(self.placed, "node")
         summary = f"{self.daemon}: {self.wanted} wanted, {nodes} can run it"
         return f"{summary}; {self.reason}" if self.reason else summary
 

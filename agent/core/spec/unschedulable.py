@@ -12,6 +12,7 @@ import msgspec
 from agent.core.spec.placement import Plan, wanted_count
 from agent.core.spec.selector import Selector, read_selector
 from agent.core.spec.spec_file import DaemonSpec, FleetSpec
+from discovery.wording import some_names
 
 MAX_NAMED = 3
 """Maximum of nodes named in a reason."""
@@ -104,5 +105,4 @@ def _reason(daemon: DaemonSpec, matching: list[KnownNode]) -> str:
     if not barred:
         on = f" {daemon.on}" if daemon.on else ""
         return f"only {len(matching)} match{on}" if matching else f"none matches{on}"
-    more = f" and {len(barred) - MAX_NAMED} more" if len(barred) > MAX_NAMED else ""
-    return ", ".join(f"{node.name} {node.bar}" for node in barred[:MAX_NAMED]) + more
+    return some_names((f"{node.name} {node.bar}" for node in barred), MAX_NAMED)

@@ -13,6 +13,7 @@ from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import elide, pad, width
 from agent.core.views.spans import Line
 from agent.core.views.table import CellContext, Column, hidden
+from discovery.wording import counted
 
 RowCell = Callable[[NodeRow, CellContext, int], Line]
 RowValue = Callable[[NodeRow, float], Value]
@@ -342,7 +343,7 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
         head, _, rest = explanation.partition(": ")
         running = row.daemons[0] if row.daemons else 0
         if running and row.state == "draining" and "daemon" not in rest:
-            rest = ", ".join(filter(None, (rest, f"{running} daemon{'s' * (running != 1)} to stop")))
+            rest = ", ".join(filter(None, (rest, f"{counted(running, 'daemon')} to stop")))
         left = row.left_ms(now)
         count = ""
         if left is not None:  # first, because the end of the line may be cut

@@ -15,6 +15,7 @@ from typing import Any
 from agent.core.views.formatting import UNKNOWN
 from agent.core.views.glyphs import STATES, UNICODE, UNSEEN
 from agent.core.views.safe_text import clean
+from discovery.wording import counted
 
 COLUMN_WORDS = {
     "mem": "memory",
@@ -95,5 +96,5 @@ def describe_meshes(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     for mesh, states in sorted(meshes.items()):
         counts = Counter(states)
         summary = ", ".join(f"{counts[state]} {state}" for state in reversed(STATES) if counts[state])
-        lines.append(f"mesh {mesh}: {len(states)} node{'s' * (len(states) != 1)}, {summary}")
+        lines.append(f"mesh {mesh}: {counted(len(states), 'node')}, {summary}")
     return lines or ["no nodes"]

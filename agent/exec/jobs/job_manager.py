@@ -35,11 +35,10 @@ from agent.exec.jobs.job_state import (
     stopped_by,
 )
 from agent.host.services.host_services import HostServices
-from agent.mesh.network.call_params import mapping
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.rpc.fanout import rows_of
+from agent.rpc.fanout import Fanout
 from discovery import levels
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
@@ -58,8 +57,8 @@ BEGIN_S, BEGIN_EVERY_S = 60.0, 1.0
 AWAY_S = 600.0
 """Time for which a host may be away in its round."""
 COMMIT_S = 1.0
-COUNT_S, CALLS_MAX = 3.0, 32
-"""Time for a node to list its daemons, and how many are asked at the same time."""
+COUNT_S = 3.0
+"""Time for a node to list its daemons."""
 CATCH_UP_S, CATCH_UP_MEMBERS = 2.0, 8
 ROUNDS_KEPT = 20
 """Number of rounds whose output is kept on this host."""
@@ -75,6 +74,7 @@ class JobManager:
         context: NodeContext,
         swim: Swim,
         router: Router,
+        fanout: Fanout,
         engine: Engine,
         chains: NodeChains,
         host_services: HostServices,
@@ -83,6 +83,7 @@ class JobManager:
         self._id = id_text(context.id)
         self._swim = swim
         self._router = router
+        self._fanout = fanout
         self._engine = engine
         self._chains = chains
         self._host_services = host_services
@@ -343,24 +344,13 @@ class JobManager:
 
     async def _count_daemons(self, without: Collection[str]) -> Counter[str]:
         """Returns by name how many other nodes run each daemon well, without these hosts."""
-        others = [m for m in self._swim.members.values() if m.present and id_text(m.id) not in without]
-        slots = asyncio.Semaphore(CALLS_MAX)
-
-        async def ask(member: Member) -> list[str]:
-            async with slots:
-                try:
-                    answer, _ = await self._router.call(member, "own_daemons", {}, COUNT_S)
-                except QuarterdeckError:
-                    return []
-            rows = rows_of(mapping(answer)) or []
-            return [
-                str(row.get("name"))
-                for row in rows
-                if (row.get("state"), row.get("intent")) == ("running", "run")
-                and row.get("health") in (None, "healthy")
-            ]
-
-        return Counter(name for names in await asyncio.gather(*map(ask, others)) for name in names)
+        others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
+        return Counter(
+            str(row.get("name"))
+            for _, row in (await self._fanout.ask(others, "own_daemons", {}, COUNT_S)).rows()
+            if (row.get("state"), row.get("intent")) == ("running", "run")
+            and row.get("health") in (None, "healthy")
+        )
 
     async def _report_step(self, step: HostStep) -> None:
         job = self.jobs().get(step.job)

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from discovery.wording import span_text
+
 NAMED_MAX = 3
 
 Row = Mapping[str, Any]
 
 
 def hint_text(row: Row, before_ms: int) -> str:
-    """Returns `libssl3 3.0.15 → 3.0.17, 4 minutes before; also on web-2 and web-3, which are well`."""
+    """Returns `libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2 and web-3, which are well`."""
     what = f"command `{row['text']}`" if row.get("kind") == "command" else row["text"]
-    text = f"{what}, {_duration(before_ms)} before"
+    text = f"{what}, {span_text(before_ms)} before"
     if row.get("by"):
         text += f", by {row['by']}"
     well, ill = _names(row.get("well_on")), _names(row.get("ill_on"))
@@ -43,9 +45,3 @@ def _list(names: Sequence[str]) -> str:
         else [*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more"]
     )
     return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
-
-
-def _duration(ms: int) -> str:
-    """Returns a duration in whole seconds or minutes."""
-    count, unit = (round(ms / 1000), "second") if ms < 90_000 else (round(ms / 60_000), "minute")
-    return f"{count} {unit}{'s' * (count != 1)}"

@@ -23,6 +23,7 @@ from agent.host.changes.host_parts import HostSigns, addresses, boot, disks
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes
 from agent.host.changes.rotated_log import Position, read_new
+from agent.process.event_log import wall_ms
 from agent.process.home import write_private
 from agent.process.host_text import host_text
 from agent.process.system.os_info import host_name
@@ -118,12 +119,12 @@ class HostWatch:
         step_ms = self._clock_ms - before
         if abs(step_ms) < CLOCK_STEP_MS:
             return None
-        now_ms = _now_ms()
+        now_ms = wall_ms()
         return Change(now_ms, "clock", "clock", _clock_text(now_ms - step_ms), _clock_text(now_ms))
 
     def changes(self, news: News, images: Mapping[str, str]) -> list[Change]:
         """Returns what changed. `save` stores the new state, once the changes are safe. Blocks: call it in a thread."""
-        last, now_ms = self._load(), _now_ms()
+        last, now_ms = self._load(), wall_ms()
         is_first = not last.seen_ms
         time.tzset()  # somebody may have set another time zone
         found: list[Change] = []
@@ -221,13 +222,9 @@ def version_text(build: str) -> str:
     return f"build {build}"
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 def _clock_offset_ms() -> int:
     """Returns the wall time of the boot; it changes when somebody sets the clock, not while the host sleeps."""
-    return _now_ms() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+    return wall_ms() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
 def _clock_text(at_ms: int) -> str:

@@ -21,16 +21,16 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
 from agent.core.chain import Gated, OpEntry
 from agent.core.node_context import NodeContext
+from agent.core.ops.answers import Challenge, OpAnswer
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.ops.message import (
     LIFETIME_MAX_MS,
@@ -45,6 +45,7 @@ from agent.core.ops.message import (
 from agent.core.ops.operators_file import Operator
 from agent.core.rights import ADMIN, max_role_for, require_max_role
 from agent.mesh.access.nonces import Nonces, RefusalLimit
+from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
@@ -218,11 +219,7 @@ def _check_times(issued_ms: int, expires_ms: int, now_ms: int) -> None:
         )
 
 
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
-_Outcome = tuple[dict[str, Any], Callable[[], None] | None]
+_Outcome = tuple[OpAnswer, Callable[[], None] | None]
 """An answer, and the function to call after it was sent."""
 
 
@@ -248,7 +245,7 @@ class OpProcessor:
         ledger: Ledger | None = None,
         *,
         verify_signature: Callable[[bytes, str, str], Signer] = _verify_sshsig,
-        wall_ms: Callable[[], int] = _wall_ms,
+        wall_ms: Callable[[], int] = wall_ms,
         monotonic: Callable[[], float] = boottime_s,
         max_role: str = ADMIN,
     ) -> None:
@@ -274,7 +271,7 @@ class OpProcessor:
         """Applies ops that were authorised elsewhere, such as orders."""
         return self._applier
 
-    def challenge(self, carrier: Carrier | None = None) -> dict[str, Any]:
+    def challenge(self, carrier: Carrier | None = None) -> Challenge:
         """Returns a nonce for one op, and this node's wall clock, which the op has to use for its times."""
         return {
             "nonce": self._nonces.issue(carrier.fingerprint if carrier else ""),
@@ -294,7 +291,7 @@ class OpProcessor:
         carrier: Carrier | None = None,
         peer_addr: str | None = None,
         content: bytes | None = None,
-    ) -> dict[str, Any]:
+    ) -> OpAnswer:
         """Returns the answer to a signed op: `{op_id, target, op, result, state, reason, code, recorded}`.
         Never raises.
 
@@ -335,7 +332,7 @@ class OpProcessor:
         """Records and emits the result of an op that was begun with `begin_attended`."""
         op, operator = judged.op, judged.operator
         op_result = self._result(op.op_id, op.verb, result, reason, code)
-        self._journal.finish_op(op.op_id, op_result, at_ms=self._wall_ms())
+        self._journal.finish_op(op.op_id, {**op_result}, at_ms=self._wall_ms())
         self._emit_result(op_result, operator.comment, carrier, operator.fingerprint)
 
     def finish_command(
@@ -343,7 +340,7 @@ class OpProcessor:
     ) -> None:
         """Records and emits the end of a `run`, which may have begun under an earlier agent."""
         op_result = self._result(op_id, "run", result, reason, code)
-        self._journal.finish_op(op_id, op_result, at_ms=self._wall_ms())
+        self._journal.finish_op(op_id, {**op_result}, at_ms=self._wall_ms())
         self._emit_result(op_result, by, None, fingerprint)
 
     def _judge(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
@@ -379,13 +376,13 @@ class OpProcessor:
             return OpEntry(op_id, applying[0], "", "", "", 0, None, None)
         return self._journal.find_op(op_id)
 
-    async def _repeated_answer(self, judged: AuthorizedOp, entry: OpEntry) -> dict[str, Any]:
+    async def _repeated_answer(self, judged: AuthorizedOp, entry: OpEntry) -> OpAnswer:
         self.counters["repeated"] += 1
         applying = self._applying.get(entry.op_id)
         if applying is not None:
             return (await asyncio.shield(applying[1]))[0]
         if entry.result is not None:
-            return entry.result
+            return cast(OpAnswer, entry.result)
         reason = "the node accepted it, but stopped before the result was known; check the node's state"
         return self._result(judged.op.op_id, judged.op.verb, UNKNOWN, reason, "interrupted")
 
@@ -396,7 +393,7 @@ class OpProcessor:
         signature: str | bytes,
         carrier: Carrier | None,
         content: bytes | None,
-    ) -> dict[str, Any]:
+    ) -> OpAnswer:
         op, operator = judged.op, judged.operator
         if (entry := self._accept_op(judged, message, signature, carrier)) is not None:
             return await self._repeated_answer(judged, entry)
@@ -477,14 +474,14 @@ class OpProcessor:
         result["recorded"] = recorded
         try:
             self._journal.finish_op(
-                op.op_id, result, at_ms=self._wall_ms(), durable=VERBS[op.verb].ends_process
+                op.op_id, {**result}, at_ms=self._wall_ms(), durable=VERBS[op.verb].ends_process
             )
         except Refused as why:
             self.counters["result_not_durable"] += 1
             result["reason"] = "; ".join(filter(None, (result["reason"], why.sentence)))
         if self._ledger is not None and recorded is not None:
             last = VERBS[op.verb].ends_process
-            await self._ledger.result(op.op_id, op.verb, result["result"], result["reason"], last=last)
+            await self._ledger.result(op.op_id, op.verb, applied.result, result["reason"], last=last)
         explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
         self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
         return result, applied.after_answer
@@ -518,7 +515,7 @@ class OpProcessor:
         carrier: Carrier | None,
         verb: str | None = None,
         target: str | None = None,
-    ) -> dict[str, Any]:
+    ) -> OpAnswer:
         op_id = None
         if signer is not None and isinstance(message, bytes):
             op_id, seen = peek_op(message)
@@ -542,7 +539,7 @@ class OpProcessor:
 
     def _record_refusal(
         self,
-        result: dict[str, Any],
+        result: OpAnswer,
         by: str | None,
         fingerprint: str | None,
         carrier: Carrier | None,
@@ -570,12 +567,12 @@ class OpProcessor:
         return self._authority.name_of(signer.blob) or signer.fingerprint
 
     def _emit_result(
-        self, result: Mapping[str, Any], by: str | None, carrier: Carrier | None, fingerprint: str | None
+        self, result: OpAnswer, by: str | None, carrier: Carrier | None, fingerprint: str | None
     ) -> None:
-        self.counters[result["result"]] += 1
+        self.counters[str(result["result"])] += 1
         if result["code"]:
             self.counters[f"{result['result']}.{result['code']}"] += 1
-        if result["result"] == DONE and VERBS[result["op"]].own_event:
+        if result["result"] == DONE and VERBS[str(result["op"])].own_event:
             return
         try:
             self._emit(
@@ -602,7 +599,7 @@ class OpProcessor:
         reason: str | None,
         code: str | None,
         state: str | None = None,
-    ) -> dict[str, Any]:
+    ) -> OpAnswer:
         return {
             "op_id": op_id,
             "target": self._target,

@@ -34,6 +34,7 @@ from discovery.errors import LocalError, Refused
 from discovery.identity import MESH_NAME, Identity
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
+from discovery.wording import span_text
 
 if TYPE_CHECKING:
     from discovery.links import Link
@@ -364,9 +365,9 @@ class Invitations:
             return f"invitation: this node doesn't know it; {again}"
         if state == "expired":
             ago = self._monotonic() - self._expires_at[given.pub]
-            return f"invitation: expired {_duration_text(ago)} ago by that host's clock; {again}"
+            return f"invitation: expired {span_text(ago * 1000)} ago by that host's clock; {again}"
         ago = (self._wall() - (given.used_ms or 0)) / 1000
-        return f"invitation: already used {_duration_text(ago)} ago from {given.used_from}; {again}"
+        return f"invitation: already used {span_text(ago * 1000)} ago from {given.used_from}; {again}"
 
     def _forget_spent(self) -> None:
         """Drops invitations that were used or have expired long ago."""
@@ -396,10 +397,3 @@ def _join_key(link: Link) -> bytes:
     if link.login.kind != "join" or link.login.pub is None:
         raise Refused("login", "not a newcomer")
     return link.login.pub
-
-
-def _duration_text(seconds: float) -> str:
-    """Returns a duration as text for people."""
-    if seconds < 120:
-        return f"{max(0, seconds):.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

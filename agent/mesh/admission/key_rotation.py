@@ -38,6 +38,7 @@ from discovery.identity import Identity, id_text, verify
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.seal import KEY_BYTES, Keyring, Opener
+from discovery.wording import counted
 
 if TYPE_CHECKING:
     from discovery.links import Link
@@ -172,7 +173,7 @@ class KeyRotation:
         self._drives_until = float("inf")
         self._emit_stage("spreading", by=by, op_id=op_id)
         count = len(self._present())
-        return f"generation {ring.generation}: the new key goes to {count} other member{'s' * (count != 1)}"
+        return f"generation {ring.generation}: the new key goes to {counted(count, 'other member')}"
 
     async def run(self) -> None:
         """Drives rotations, retires keys and checks the file, until it is cancelled."""

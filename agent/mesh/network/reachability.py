@@ -12,6 +12,7 @@ from typing import Any
 from agent.mesh.network.connections import ConnectionPool
 from discovery.errors import QuarterdeckError
 from discovery.member import Addr, Member
+from discovery.wording import some_names
 
 SAMPLE_SIZE = 16
 """Number of members that are tried by TCP, chosen at random each time."""
@@ -75,6 +76,4 @@ async def check_members(
 def _name_list(failed: Sequence[str], tried: int) -> str:
     if len(failed) == tried > 1:
         return f"any of {tried} others"
-    return ", ".join(sorted(failed)[:NAMES_SHOWN]) + (
-        f" and {len(failed) - NAMES_SHOWN} more" if len(failed) > NAMES_SHOWN else ""
-    )
+    return some_names(sorted(failed), NAMES_SHOWN)

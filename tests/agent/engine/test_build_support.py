@@ -15,6 +15,7 @@ from agent.engine.build_support import BuildSupport, reads_spec
 from discovery.errors import Refused, Unreachable
 from discovery.sshkey import blob_of
 from discovery.sshsig import SignerKey
+from tests.agent.rpc.fanouts import FanoutOver
 from tests.needs import need
 
 PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zone=a"\n[[chain]]\nname = "c"\n'
@@ -44,19 +45,18 @@ def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -
     def member(name: str) -> Any:
         return SimpleNamespace(present=True, record=SimpleNamespace(name=name))
 
-    members = {name: member(name) for name in ("me", "new", "released", "older", "silent")}
+    members = {name: member(name) for name in ("new", "released", "older", "silent")}
 
-    async def call(target: Any, method: str, params: Any, timeout_s: float) -> Any:
+    async def call(target: Any, method: str, params: Any) -> Any:
         match target.record.name:
             case "released":
                 raise Refused("unknown_method", "no such method")
             case "silent":
                 raise Unreachable("no answer")
             case name:
-                return {"why": "no key" if name == "older" else None}, "direct"
+                return {"why": "no key" if name == "older" else None}
 
-    swim = SimpleNamespace(local=members["me"], members=members)
-    old_builds = BuildSupport(cast(Any, swim), cast(Any, SimpleNamespace(call=call)), cast(Any, None))
+    old_builds = BuildSupport(cast(Any, None), FanoutOver(list(members.values()), call), cast(Any, None))
     asyncio.run(old_builds.refuse_unread(PLAIN.encode()))
     with pytest.raises(Refused, match="older, released run an older version") as refused:
         asyncio.run(old_builds.refuse_unread((PLAIN + '[[alert]]\nname = "down"\n').encode()))
@@ -79,18 +79,17 @@ def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_
         run("-t", "ed25519", "-N", "", "-f", name)
     bound, free = signer("-O", "source-address=10.0.0.0/8"), signer()
 
-    async def call(target: Any, method: str, params: Any, timeout_s: float) -> Any:
-        raise Refused("unknown_method", "no such method")
-
-    old = SimpleNamespace(present=True, record=SimpleNamespace(name="released"))
-    swim = SimpleNamespace(local=None, members={"released": old})
-    old_builds = BuildSupport(cast(Any, swim), cast(Any, SimpleNamespace(call=call)), cast(Any, None))
-    asyncio.run(old_builds.refuse_bound(free))
+    members = [
+        SimpleNamespace(record=SimpleNamespace(name=name, level=level, back_within_s=None, fresh=None))
+        for name, level in (("released", 0), ("new", 4))
+    ]
+    old_builds = BuildSupport(cast(Any, None), FanoutOver(members, cast(Any, None)), cast(Any, None))
+    old_builds.refuse_bound(free)
     with pytest.raises(Refused, match="released runs an older version") as refused:
-        asyncio.run(old_builds.refuse_bound(bound))
+        old_builds.refuse_bound(bound)
     assert refused.value.code == "old_build"
-    swim.members.clear()
-    asyncio.run(old_builds.refuse_bound(bound))
+    del members[0]
+    old_builds.refuse_bound(bound)
 
 
 def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:

@@ -11,6 +11,7 @@ import pytest
 from agent.engine.build_support import BuildSupport
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
+from tests.agent.rpc.fanouts import FanoutOver
 
 ID = "k3f9a2xy"
 
@@ -19,28 +20,37 @@ def support(**answers: Any) -> tuple[BuildSupport, dict[str, str]]:
     """Returns the support of a node whose peers give these answers, and the names of the peers by id."""
     members = {
         at: SimpleNamespace(
-            id=at, present=True, record=SimpleNamespace(id=at, name=name, kind="compute", workstation=False)
+            id=at,
+            present=True,
+            record=SimpleNamespace(
+                id=at,
+                name=name,
+                kind="compute",
+                workstation=False,
+                level=2 if isinstance(answers[name], Refused) else 4,
+                back_within_s=None,
+                fresh=None,
+            ),
         )
         for at, name in enumerate(answers, 1)
     }
 
-    async def call(member: Any, method: str, request: Any, timeout_s: float) -> Any:
+    async def call(member: Any, method: str, request: Any) -> Any:
         answer = answers[member.record.name]
         if isinstance(answer, Exception):
             raise answer
-        return {"rows": answer}, "direct"
+        return {"rows": answer}
 
     swim: Any = SimpleNamespace(members=members, local=None)
-    router: Any = SimpleNamespace(call=call)
     inventory: Any = None
-    return BuildSupport(swim, router, inventory), {
+    return BuildSupport(swim, FanoutOver(list(members.values()), call), inventory), {
         id_text(at): member.record.name for at, member in members.items()
     }
 
 
 def code_of(work: Any) -> str | None:
     try:
-        asyncio.run(work)
+        work() if callable(work) else asyncio.run(work)
     except Refused as why:
         assert "web-2" in why.sentence and "web-1" not in why.sentence
         return why.code
@@ -59,7 +69,7 @@ def code_of(work: Any) -> str | None:
 def test_answer_of_a_host_decides(answer: Any, before: str | None, after: str | None) -> None:
     found, hosts = support(**{"web-1": [{"id": ID}], "web-2": answer})
     assert found.hosts() == hosts
-    assert code_of(found.refuse_without_trial()) == before
+    assert code_of(found.refuse_without_trial) == before
     assert code_of(found.refuse_unanswered(ID, hosts)) == after
 
 

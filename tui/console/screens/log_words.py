@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from agent.core.views.locator import Locator
 from agent.core.views.safe_text import elide
 from agent.core.views.spans import Line, justify, line_width
+from discovery.wording import counted
 
 
 def describe_logs(names: Sequence[str]) -> str:
@@ -41,7 +42,7 @@ def lines_shown(total: int, shown: int, newest: bool, numbers: tuple[int, int] |
     if total != shown:
         return f"{shown} of {total} lines"
     part = f", {numbers[0]} to {numbers[1]}" if numbers else ", the newest" if newest else ""
-    return f"{total} line{'s' * (total != 1)}{part}"
+    return f"{counted(total, 'line')}{part}"
 
 
 def no_log_selected(key: Callable[[str], str]) -> list[Line]:

@@ -38,6 +38,7 @@ from agent.core.chain.record import DISPATCHED, Record, record_hash
 from agent.core.chain.replication.feed_reader import StoredRecord
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.ops.message import decode_op
+from agent.process.event_log import wall_ms
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity
 
@@ -73,7 +74,7 @@ class AdminChain:
         mesh: str,
         genesis: str | list[str],
         *,
-        now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        now_ms: Callable[[], int] = wall_ms,
         hold: int = HELD_EVENTS_MIN,
     ) -> None:
         self._genesis = genesis

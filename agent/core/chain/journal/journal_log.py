@@ -22,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -42,6 +41,7 @@ from agent.core.chain.record import (
 )
 from agent.core.chain.sqlite_file import ChainFile, NewerFormat, is_damaged, move_aside
 from agent.core.chain.verify import Link, unused_number
+from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
 
@@ -56,10 +56,6 @@ TAIL_CHECKED = 64
 CHECKPOINT_COMMITS = 64
 
 
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 class JournalLog:
     """The chain of `identity` in the file `path`. Raises LocalError if the path can't be used."""
 
@@ -68,7 +64,7 @@ class JournalLog:
         path: Path,
         identity: Identity,
         *,
-        now_ms: Callable[[], int] = _wall_ms,
+        now_ms: Callable[[], int] = wall_ms,
         keep_records: int = KEEP_RECORDS,
         wrote_before: bool = False,
         read_only: str = "",

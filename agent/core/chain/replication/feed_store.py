@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import ceil
@@ -54,6 +53,7 @@ from agent.core.chain.verify import (
     unused_number,
     verify_run,
 )
+from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text, node_id, verify
 from discovery.topic import Topic
@@ -100,10 +100,6 @@ class _FileDamaged(sqlite3.DatabaseError):
     """Raised if SQLite's own check finds the structure of the file damaged."""
 
 
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 class FeedStore(FeedReader):
     """The feeds of a node of `mesh` in the file `path`. Raises LocalError if the path can't be used.
     `wrote_before`: the node had such a file before, so a missing or empty one was lost. `read_only`: as of `ChainFile`.
@@ -117,7 +113,7 @@ class FeedStore(FeedReader):
         identity: Identity,
         mesh: str,
         *,
-        now_ms: Callable[[], int] = _wall_ms,
+        now_ms: Callable[[], int] = wall_ms,
         wrote_before: bool = False,
         read_only: bool = False,
     ) -> None:

@@ -31,10 +31,12 @@ from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.replication.journal_feed import JournalFeed
 from agent.core.chain.replication.store_upkeep import StoreUpkeep
 from agent.core.chain.verify import NODE_CHAIN, Head, Link, RecordRun
+from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, report_failure
 from agent.process.ticker import tick, tick_or_event
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
+from discovery.wording import counted
 
 STATE_CHAINS_MAX = 512
 SETTLE_TIMEOUT_S = 1.0
@@ -84,7 +86,7 @@ class Replicator(FeedServer):
         there: Callable[[], Mapping[int, Peer]] | None = None,
         call: Callable[[Any, str, Any, float], Awaitable[Any]],
         journal: JournalFeed | None = None,
-        now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        now_ms: Callable[[], int] = wall_ms,
     ) -> None:
         super().__init__(store, me=me, members=members, journal=journal, there=there)
         self.clock = HybridClock()
@@ -146,10 +148,7 @@ class Replicator(FeedServer):
             async with asyncio.timeout(timeout_s):
                 await confirmed
         except TimeoutError:
-            problem = (
-                f"none of {len(others)} other node{'s' * (len(others) != 1)} confirmed it within "
-                f"{timeout_s:g} s"
-            )
+            problem = f"none of {counted(len(others), 'other node')} confirmed it within {timeout_s:g} s"
             return Committed(link, stamp, "local", (), problem)
         finally:
             self._waiting = [each for each in self._waiting if each[2] is not confirmed]
