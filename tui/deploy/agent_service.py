@@ -14,9 +14,11 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from agent.process.host_text import host_text
+
+T = TypeVar("T")
 
 UNIT = "quarterdeck.service"
 GUARD = "quarterdeck-trial.service"
@@ -34,10 +36,10 @@ def ran(words: list[str], **how: Any) -> Any:
     return subprocess.CompletedProcess(words, done.returncode, host_text(done.stdout), host_text(done.stderr))
 
 
-def read(path: Path) -> dict[str, Any] | None:
-    """Returns the JSON object in a file; None if there is none that this user may read."""
+def read(path: Path, kind: type[T]) -> T | None:
+    """Returns the JSON object in a file, unchecked; None if there is none that this user may read."""
     try:
-        found: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+        found: T = json.loads(path.read_text(encoding="utf-8"))
         return found
     except (OSError, ValueError):
         return None

@@ -23,12 +23,12 @@ import sys
 import tarfile
 import time
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypedDict, cast
 
 from agent.process.system.textfiles import decode_text
 from tui.deploy.agent_service import Loop, Systemd, put, ran, read
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
-from tui.deploy.host_facts import RECORD, others, unknown_certificates
+from tui.deploy.host_facts import RECORD, Installed, NodeRow, Record, others, unknown_certificates
 from tui.deploy.needrestart import exempt_agent, remove_exemption
 
 MARK = "quarterdeck "
@@ -52,7 +52,33 @@ OTHERS_S = 120.0
 UP = ("alive", "degraded", "draining")
 """States of a running node. A drained node stays drained."""
 
-Order = dict[str, Any]
+
+class Order(Record, total=False):
+    """An order: the method `do` of `Here`, the agent's place, and the record of what shall run."""
+
+    do: str
+    code: str
+    home: str
+    folder: str
+    units: str
+    user: bool
+    ssh_port: int | None
+    programs: dict[str, str]
+    leaves: bool
+    max_role: str | None
+
+
+class Trial(TypedDict):
+    """The version and the settings to go back to."""
+
+    version: str
+    record: Record
+    config: str
+
+
+class RunFile(TypedDict, total=False):
+    pid: int
+    pub: str
 
 
 class Trouble(Exception):
@@ -111,10 +137,10 @@ class Here:
 
     # --- orders
 
-    def stand(self, _: Any) -> Order:
+    def stand(self, _: Any) -> Installed:
         """Returns what is installed, after any other deployment has ended. Changes nothing."""
         with Alone(self):
-            record = read(self.record_file)
+            record = self.record()
             return {
                 "there": self.code.is_dir(),
                 "record": record,
@@ -164,7 +190,7 @@ class Here:
             if asked.returncode:
                 raise Trouble(last(asked.stderr) or f"qd join: exit {asked.returncode}")
 
-    def run(self, _: Any) -> Order:
+    def run(self, _: Any) -> NodeRow:
         """Runs a version as the service with the order's settings, and goes back if the node isn't alive in time or
         fails its self-test. A separate process does this, so that it survives a lost connection."""
         reading, writing = os.pipe()
@@ -174,7 +200,7 @@ class Here:
             os.setsid()
             for number in (signal.SIGHUP, signal.SIGPIPE, signal.SIGTERM):
                 signal.signal(number, signal.SIG_IGN)
-            answer: Order
+            answer: dict[str, NodeRow | str]
             try:
                 with Alone(self, mend=True):
                     try:
@@ -194,31 +220,30 @@ class Here:
             os._exit(0)
         os.close(writing)
         with os.fdopen(reading, "rb") as file:
-            answer = json.loads(file.read() or b'{"failed": "the trial was killed"}')
+            outcome = json.loads(file.read() or b'{"failed": "the trial was killed"}')
         os.waitpid(child, 0)
-        if "failed" in answer:
-            raise Trouble(answer["failed"])
-        done: Order = answer["done"]
+        if "failed" in outcome:
+            raise Trouble(outcome["failed"])
+        done: NodeRow = outcome["done"]
         return done
 
     def self_test(self, _: Any) -> None:
         """Has the running agent start a harmless program. Trouble if it can't."""
         with Alone(self):
-            if why := self.self_test_failure(read(self.record_file) or {}):
+            if why := self.self_test_failure(self.record() or {}):
                 raise Trouble(why)
 
-    def leave(self, _: Any) -> Order:
+    def leave(self, _: Any) -> None:
         """Tells the following drain to leave the host's own services running (`adoption.LEAVING_FILE`), or
         no longer."""
-        record = read(self.record_file) or {}
+        record = self.record() or {}
         folder = self.home / "state" / str(record.get("mesh")) / str(record.get("name"))
         if not self.order["leaves"]:
             (folder / "leaving").unlink(missing_ok=True)
         elif folder.is_dir():
             (folder / "leaving").touch()
-        return {}
 
-    def remove(self, _: Any) -> Order:
+    def remove(self, _: Any) -> dict[str, bool]:
         """Stops the service and removes unit, code, state and keys."""
         if self.foreign():
             raise Trouble(f"{self.keeper.unit}: not written by qd deploy; delete it by hand")
@@ -289,9 +314,9 @@ class Here:
 
     def has_run(self) -> bool:
         """Returns True if some version has been alive here, to which a failed one can go back."""
-        return self.version() is not None and bool((read(self.record_file) or {}).get("row"))
+        return self.version() is not None and bool((self.record() or {}).get("row"))
 
-    def begun(self) -> Order:
+    def begun(self) -> NodeRow:
         """Starts the first version. If it fails, it is stopped, and its code stays for the next try."""
         record = self.wanted()
         write(self.record_file, {**record, "row": None})
@@ -307,18 +332,18 @@ class Here:
         self.forget_pythons()
         return row
 
-    def tried(self, config: str) -> Order:
+    def tried(self, config: str) -> NodeRow:
         """Tries another version or other settings. Replaces the running process in place where possible, so that its
         daemons go on. `config`: the config.toml to go back to."""
-        before, was = self.version(), read(self.record_file) or {}
+        before, was = self.version(), self.record() or {}
         record = self.wanted()
         row, pid = self.row(was), self.entry().get("pid", 0)
-        write(self.trial_file, {"version": before, "record": was, "config": config})
+        write(self.trial_file, {"version": str(before), "record": was, "config": config})
         self.keeper.guard(before, self.current)
         say(step="starting the new version")
         self.point(record["version"])
         why, in_place = "", row is not None and was["unit"] == record["unit"] and pid > 0
-        max_role = (row or {}).get("max_role") or "admin"
+        max_role = (row and row.get("max_role")) or "admin"
         if max_role == "observe" or self.order.get("max_role") not in (None, max_role):
             in_place = False  # such an agent refuses `qd update`
         if in_place:
@@ -335,7 +360,7 @@ class Here:
             raise Trouble(f"{why}; went back to {before}")
         if why := self.self_test_failure(record):
             self.back(restart=True)
-            if found["build"] == was["row"]["build"]:
+            if was["row"] and found["build"] == was["row"]["build"]:
                 self.self_test_failure(was)  # or `qd doctor` would take the failure for that of what runs now
             raise Trouble(f"the self-test failed: {why}; went back to {before}")
         write(self.record_file, {**record, "row": found})
@@ -354,18 +379,22 @@ class Here:
             if folder not in needed:
                 shutil.rmtree(folder, ignore_errors=True)
 
-    def wanted(self) -> Order:
+    def wanted(self) -> Record:
         """Returns the record of what shall run."""
-        return {key: self.order[key] for key in ("mesh", "name", "kind", "tags", "version", "unit", "python")}
+        return cast(
+            Record, {key: value for key, value in self.order.items() if key in Record.__annotations__}
+        )
 
-    def start(self, record: Order) -> None:
+    def start(self, record: Record) -> None:
         """Starts a version that has not run yet. First another process imports its modules and so compiles them: an agent
         that had to do so itself would keep 4 MB more for life."""
         self.qd(record["version"], "agent", "--mesh", record["mesh"], "--self-check")
         self.keeper.install(record["unit"])
         self.keeper.restart()
 
-    def up_within(self, limit_s: float, record: Order, company: bool = False, pid: int = 0) -> Order | None:
+    def up_within(
+        self, limit_s: float, record: Record, company: bool = False, pid: int = 0
+    ) -> NodeRow | None:
         """Returns the node's row once it is alive with the code on disk, in another process than `pid`, and sees other
         nodes if `company` asks for that."""
         until = time.monotonic() + limit_s
@@ -376,7 +405,7 @@ class Here:
             time.sleep(0.3)
         return None
 
-    def self_test_failure(self, record: Order) -> str:
+    def self_test_failure(self, record: Record) -> str:
         """Returns why the running agent fails its self-test; empty if it passes, or is of a version that has none."""
         words = ("doctor", "--self-test", "--json", "--mesh", record["mesh"], "--via", record["name"])
         for _ in range(SELF_TEST_TRIES):
@@ -399,7 +428,7 @@ class Here:
     def back(self, restart: bool = False) -> None:
         """Restores the version before. Restarts nothing if that one never stopped; otherwise its daemons go on.
         `restart`: the new version is known to run. Its build may be the same, as with only another Python."""
-        trial = read(self.trial_file)
+        trial = read(self.trial_file, Trial)
         if trial is None:
             return
         record = trial["record"]
@@ -407,8 +436,8 @@ class Here:
             put(self.config_file, trial["config"])  # the version before may not know a new setting
         self.point(trial["version"])
         self.keeper.install(record["unit"])
-        row = self.row(record)
-        if restart or row is None or row["state"] not in UP or row["build"] != record["row"]["build"]:
+        row, before = self.row(record), record["row"]
+        if restart or not row or not before or row["state"] not in UP or row["build"] != before["build"]:
             self.keeper.kill()  # a goodbye would end its daemons
             time.sleep(0.5)
             self.keeper.restart()
@@ -441,6 +470,9 @@ class Here:
             say(step=f"qd is not on the PATH there: {why.strerror}")
 
     # --- what is there
+
+    def record(self) -> Record | None:
+        return read(self.record_file, Record)
 
     def version(self) -> str | None:
         """Returns the version that the link `current` points to."""
@@ -478,10 +510,10 @@ class Here:
         """Returns True if a unit of that name was written by somebody else."""
         return self.keeper.unit.exists() and not self.record_file.exists()
 
-    def entry(self) -> Order:
+    def entry(self) -> RunFile:
         """Returns the agent's run file; empty while none runs."""
         for path in (self.home / "run").glob("*.json"):
-            found = read(path) or {}
+            found = read(path, RunFile) or {}
             if Path(f"/proc/{found.get('pid')}").exists():
                 return found
         return {}
@@ -493,7 +525,7 @@ class Here:
         ]
         return f": {lines[-1].removeprefix('qd: ')}" if lines else ""
 
-    def row(self, record: Order) -> Order | None:
+    def row(self, record: Record) -> NodeRow | None:
         """Returns the node's row, as it reports itself; None while it doesn't answer."""
         version = self.version()
         if version is None:
@@ -506,7 +538,7 @@ class Here:
             return None
         others = sum(other["id"] != row["id"] and other["state"] in UP for other in rows)
         summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags", "max_role")}
-        return {**summary, "others": others, "pub": self.entry().get("pub")}
+        return cast(NodeRow, {**summary, "others": others, "pub": self.entry().get("pub")})
 
     def qd(self, version: str, *words: str, **how: Any) -> Any:
         """Runs the `qd` of that version in the agent's home, or of the ordered one if the Python of that version is gone."""
@@ -585,7 +617,7 @@ def with_max_role(config: str, max_role: str | None) -> str:
 # --- files and commands
 
 
-def write(path: Path, what: Order) -> None:
+def write(path: Path, what: Record | Trial) -> None:
     put(path, json.dumps(what, indent=1) + "\n")
 
 

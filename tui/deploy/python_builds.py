@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 from urllib.error import HTTPError
 from urllib.parse import unquote, urlsplit, urlunsplit
 
@@ -43,7 +43,7 @@ class Build:
     libc: str
     url: str
     sha256: str | None
-    entry: Mapping[str, Any]
+    entry: Mapping[str, object]
     """Its entry in uv's format."""
 
     @property
