@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 
 from agent.core.chain.journal.journal import Journal
@@ -31,6 +33,8 @@ class NodeContext(msgspec.Struct, frozen=True):
     topics: NodeTopics
     system_name: str
     """Such as `Debian GNU/Linux 12`."""
+    spare_folder: Path | None
+    """Folder in memory for the commands of a node whose disk is full."""
     awaited_name: str | None
     """The host name of `bind`, if it had no address at the start. The node listens on loopback then."""
 

@@ -45,7 +45,7 @@ class RunningCommands:
         self._processor = processor
         self._life = life
         self._folder = context.place.path / "commands"
-        self._spare_folder = spare_folder(context.id)
+        self._spare_folder = context.spare_folder
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
         self._ends: dict[str, asyncio.Task[ExecItem]] = {}
@@ -185,7 +185,7 @@ def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:
 
 def spare_folder(node_id: int) -> Path | None:
     """Returns the folder in memory for the commands of a node whose disk is full, or None if this user has none. The
-    reserve is not enough for them: whatever filled the disk may take its room before the command has started."""
+    reserve is not enough for them: whatever filled the disk may take its room before the command has started. Blocks."""
     runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR", "")
     return Path(runtime, f"quarterdeck-commands-{id_text(node_id)}") if os.access(runtime, os.W_OK) else None
 

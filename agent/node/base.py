@@ -16,6 +16,7 @@ from agent.core.node_context import NodeContext
 from agent.core.node_folder import NodeFolder
 from agent.core.node_topics import NodeTopics
 from agent.core.settings.config import Settings
+from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
 from agent.node.part_failures import PartFailures
 from agent.node.part_stack import PartStack
@@ -26,6 +27,7 @@ from agent.process.home import Home
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
 from agent.process.system.os_info import read_system_name
+from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from discovery.errors import LocalError
 from discovery.ip_mapping import ANY_ADDRESS
@@ -91,6 +93,9 @@ async def open_base(
     folder.journal.set(LAST_PORT, port)
     times.end_step("sockets")
 
+    spare = None
+    with contextlib.suppress(OSError):
+        spare = await call_on_path("XDG_RUNTIME_DIR", partial(spare_folder, folder.identity.id))
     context = NodeContext(
         settings=settings,
         home=home,
@@ -101,6 +106,7 @@ async def open_base(
         local_addr=addresses.local_address(settings.bind, port),
         topics=NodeTopics(),
         system_name=await read_system_name(),
+        spare_folder=spare,
         awaited_name=awaited_name,
     )
     events.restore(folder.load_events())
