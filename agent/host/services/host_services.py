@@ -224,7 +224,12 @@ class HostServices:
                 return FoundService("unit" if kind == "unit" else "container", service)
         if plain in {row["name"] for row in self._daemons()}:
             raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
-        return await self.find(ServiceArgs(name))
+        try:
+            return await self.find(ServiceArgs(name))
+        except (
+            Refused
+        ) as why:  # the caller may still find the log of a former daemon while a manager is silent
+            raise Refused("unknown" if why.code == "no_answer" else why.code, why.sentence) from why
 
     async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the wanted lines of a unit or container, oldest first."""
