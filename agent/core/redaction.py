@@ -31,7 +31,9 @@ def events(answer: Answer) -> Answer:
 def audit(answer: Answer) -> Answer:
     """Redacts a page of the audit."""
     return _each(
-        answer, "rows", lambda row: {**row, "reason": None} if row.get("op") in OPS_WITH_COMMAND else row
+        answer,
+        "rows",
+        lambda row: {**row, "reason": None, "subject": None} if row.get("op") in OPS_WITH_COMMAND else row,
     )
 
 

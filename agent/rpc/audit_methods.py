@@ -80,7 +80,7 @@ class AuditMethods:
             ):
                 row |= {
                     "result": job["state"],
-                    "reason": ": ".join(filter(None, (row["reason"], job["reason"]))),
+                    "reason": job["reason"],
                 }
 
     async def _remote_refusals(

@@ -191,7 +191,7 @@ class HostSearch:
 
 def _add_command(found: Hits, row: dict[str, Any]) -> None:
     """Adds a signed command. It is about its target, or else about the node that took it."""
-    done = ": ".join(filter(None, (row["result"], row["reason"])))
+    done = ": ".join(filter(None, (row["result"], row["subject"], row["reason"])))
     node = row["target"] or row["node"]
     text = f"{row['operator']}: {done}" if row["operator"] else done
     found.add(

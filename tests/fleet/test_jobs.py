@@ -119,16 +119,17 @@ def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: 
     assert (job["state"], job["failed"], job["reason"]) == ("failed", 1, "b: exit 1")
     audit = hosts.fleet.qd_json("audit", "--via", "a")
     assert [(row["op"], row["target"], row["result"], row["status"], row["reason"]) for row in audit] == [
-        ("job", "a", "failed", None, "sh -c 'test $QD_NODE != b', on 3 hosts: b: exit 1"),
+        ("job", "a", "failed", None, "b: exit 1"),
         ("run", "b", "done", 1, "sh -c 'test $QD_NODE != b': exit 1"),
     ]
+    assert audit[0]["subject"] == "sh -c 'test $QD_NODE != b', on 3 hosts"
     hits = hosts.fleet.qd_json("search", "QD_NODE", "--via", "a")
     assert {("audit", "b"), ("change", "b")} <= {(hit["where"], hit["node"]) for hit in hits}
 
     assert hosts.fleet.qd("jobs", "resume", job["id"], "--via", "b").returncode == 0
     wait_for(lambda: hosts.job("a")["state"] == "done", "the job goes on without b")
     rows = {row["op"]: row for row in hosts.fleet.qd_json("audit", "--via", "a")}
-    assert (rows["job"]["result"], rows["job_resume"]["reason"]) == ("done", f"job {job['id']}")
+    assert (rows["job"]["result"], rows["job_resume"]["subject"]) == ("done", f"job {job['id']}")
     assert len(b.of("job.run")) == 1 and len(a.of("job.done")) == 1
     assert not a.of("job.drain") and not a.of("job.reboot"), "only what was asked for is reported"
     assert hosts.fleet.qd("jobs", "cancel", job["id"], "--via", "a").returncode == 1, "it is over"

@@ -55,7 +55,7 @@ def test_host_obeys_its_orders_before_it_starts_a_daemon(fleet: Fleet, tmp_path:
     row = fleet.rows("a")["b"]
     assert row["state"] == "draining" and row["planned"]["reason"] == "new disk"
     assert not b.of("daemon.started")
-    audit = [(row["op"], row["target"], row["reason"]) for row in fleet.qd_json("audit", "--via", "a")]
+    audit = [(row["op"], row["target"], row["subject"]) for row in fleet.qd_json("audit", "--via", "a")]
     assert ("order", "a", "drain for b") in audit and ("drain", "b", None) in audit
     assert "drain" in [row["subject"] for row in fleet.qd_json("changes", "b", "--via", "a")]
     assert fleet.qd("resume", "b", "--via", "a").returncode == 0

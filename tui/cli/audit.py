@@ -64,7 +64,7 @@ async def _audit(scope: Scope, place: Path | None) -> None:
             f"{counted(count, 'signed command')} of {len(rows)} rows written to {place}; see {place / 'README'}"
         )
     shown = [
-        {key: row.get(key) for key in (*_keys(), *row) if key not in ("message", "signature")}
+        {key: row.get(key) for key in (*_keys(), *row, "subject") if key not in ("message", "signature")}
         | {"status": exit_status(str(row.get("op")), str(row.get("reason")))}
         for row in rows
     ]
@@ -109,7 +109,7 @@ def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
                 *(str(row.get(key) or UNKNOWN) for key in ("op", "target", "operator")),
                 failure_text(str(row.get("op")), str(row.get("reason"))) or str(row.get("result") or UNKNOWN),
                 verified.get(row.get("verified"), UNKNOWN),
-                str(row.get("reason") or ""),
+                ": ".join(str(row[key]) for key in ("subject", "reason") if row.get(key)),
             ]
             for row in rows
         ],

@@ -316,7 +316,8 @@ ANSWERS: dict[str, Answer] = {
             "operator": "who signed it",
             "fingerprint": "fingerprint of the key that signed it",
             "result": "`done`, `accepted`, `refused` …; of a job that has stopped: `done`, `failed` or `cancelled`",
-            "reason": "what it was about, and why",
+            "reason": "why",
+            "subject": "what a command for the mesh was about: the command of a job, a host, a key …",
             "status": "exit status of a command of `qd run`; `result` is `done` whatever it is",
             "verified": "true if the answering node checked the signature and it is valid",
             "node": "the node that recorded it",
@@ -402,9 +403,10 @@ ANSWERS: dict[str, Answer] = {
     "apply": Answer(
         "`qd apply`",
         MANY,
-        {key: about for key, about in OP.items() if key != "id"}
+        OP
         | {
             "target": "name of the mesh",
+            "id": "id of the node that took the spec",
             "mesh": "the same name",
             "op": "`apply`",
             "state": "null",

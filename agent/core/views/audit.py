@@ -36,7 +36,7 @@ class AuditRow:
         self.target = clean(data.get("target_name")) or clean(data.get("target"))
         self.operator = clean(data.get("operator"))
         self.result = clean(data.get("result"))
-        self.reason = clean(data.get("reason"))
+        self.reason = ": ".join(filter(None, (self.text("subject"), self.text("reason"))))
         self.mesh = clean(data.get("mesh"))
         self.node = clean(data.get("node"))
         self.by_node = clean(data.get("node_name")) or self.node

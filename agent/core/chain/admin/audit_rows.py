@@ -190,14 +190,13 @@ def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup
         result, reason = "void", verdict
     elif event.kind == OWN:
         result = _text(event.fields.get("state") or event.fields.get("result") or "done")
-        about = [f"{key} {event.fields[key]}" for key in ("order", "spec") if key in event.fields]
-        reason = _text(": ".join(filter(None, (*about, _text(event.fields.get("reason"))))) or None)
+        reason = _text(event.fields.get("reason"))
     elif result is None or (event.verb == "job" and result == "done"):  # the job has only begun
         result = "accepted"
     if event.op is not None and event.op.reason is not None:
         reason = "; ".join(filter(None, (event.op.reason, reason)))
-    if event.op is not None and (subject := _subject(event.op.args)):
-        reason = f"{reason}; {subject}" if verdict else ": ".join(filter(None, (subject, reason)))
+    own = "".join(f"{key} {event.fields[key]}" for key in ("order", "spec") if key in event.fields)
+    subject = own if event.op is None else _subject(event.op.args)
     return {
         "at_ms": event.dated_ms,
         "op_id": event.op_id,
@@ -210,6 +209,7 @@ def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup
         "node": id_text(event.position.node),
         "fingerprint": event.fingerprint,
         "position": position_json(event.position),
+        "subject": _text(subject or None),
         "message": event.message,
         "signature": event.signature,
     }
@@ -256,6 +256,7 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
         "node": id_text(node),
         "fingerprint": _text(body.get("fingerprint")),
         "position": None,
+        "subject": None,
     }
     if record.kind == REFUSED_KIND:
         row["result"] = "refused"
