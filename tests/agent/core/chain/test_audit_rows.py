@@ -152,6 +152,7 @@ def test_row_of_each_op_tells_who_what_and_what_came_of_it() -> None:
         "node": 0,
         "position": 0,
         "fingerprint": 0,
+        "subject": None,
     }
     assert by_id[ulid(2)]["result"] == "accepted"
     assert (by_id[ulid(3)]["result"], by_id[ulid(3)]["verified"]) == ("void", True)
