@@ -285,9 +285,9 @@ def test_late_revocation_of_whoever_revoked_its_author_comes_first_all_the_same(
 
 def test_key_that_revokes_itself_is_in_the_roster_no_more_whatever_it_makes_void() -> None:
     kept, gone = drain(1, 10, OPS2, B), drain(2, 20, OPS2, C)
-    for last, told in ((place(kept), [None, "revoked", None]), (place(gone), [None, None, None])):
+    for last, reported in ((place(kept), [None, "revoked", None]), (place(gone), [None, None, None])):
         fold = folded([kept, gone, revoke(3, 30, OPS2, last, OPS2)])
-        assert verdicts(fold) == told
+        assert verdicts(fold) == reported
         assert fingerprint(OPS2) not in fold.state.roster and fingerprint(OPS2) in fold.state.cuts
 
 
@@ -493,13 +493,13 @@ def lively(seed: int) -> tuple[Made, ...]:
             args = {"line": line(dice.choice(people), "x", dice.choice(("admin", "operate")))}
             message = mesh_op("grant_operator", args, n, commits, at_ms)
         elif kind < 0.36:
-            said = own_body("maintenance", state=dice.choice(("maintenance", "recovery")))
-            made.append((commits, number, Stamp(at_ms, 0), said, OWN))
+            printed = own_body("maintenance", state=dice.choice(("maintenance", "recovery")))
+            made.append((commits, number, Stamp(at_ms, 0), printed, OWN))
             events.append(event(*made[-1]))
             continue
         elif kind < 0.4:
-            told = result_body("0" * 26, "drain", "done", None)
-            made.append((commits, number, Stamp(at_ms, 0), told, RESULT))
+            reported = result_body("0" * 26, "drain", "done", None)
+            made.append((commits, number, Stamp(at_ms, 0), reported, RESULT))
             events.append(event(*made[-1]))
             continue
         else:
@@ -620,8 +620,8 @@ def resumed(checkpoint: Checkpoint, events: list[AdminEvent], forks: dict[int, i
 def test_same_records_come_to_the_same_state_as_ever() -> None:
     """Where this fails, the fold has changed: FOLD_VERSION goes up, and this with it."""
     states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]
-    told = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
-    packed = msgspec.msgpack.encode([FOLD_VERSION, told], order="deterministic")
+    reported = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
+    packed = msgspec.msgpack.encode([FOLD_VERSION, reported], order="deterministic")
     assert hashlib.sha256(packed).hexdigest()[:16] == "6a54308034a77db1"
 
 

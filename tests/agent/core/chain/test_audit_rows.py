@@ -107,20 +107,20 @@ def kept(number: int, kind: str, body: dict[str, Any], disposition: Disposition 
     )
 
 
-def refusal(number: int, code: str, said: str) -> Record:
+def refusal(number: int, code: str, printed: str) -> Record:
     body = {
         "op_id": ulid(number),
         "target": id_text(B.id),
         "op": "kill",
         "result": "refused",
         "state": "alive",
-        "reason": said,
+        "reason": printed,
         "code": code,
         "by": "ops3",
         "fingerprint": fingerprint(STRANGER),
         "carrier": "member",
     }
-    return kept(number, "control.refused", body, Gated(said))
+    return kept(number, "control.refused", body, Gated(printed))
 
 
 def keygen(place: Path, name: str, content: bytes | None = None, who: str = "operator") -> bool:
@@ -132,12 +132,14 @@ def keygen(place: Path, name: str, content: bytes | None = None, who: str = "ope
 
 
 def test_row_of_each_op_tells_who_what_and_what_came_of_it() -> None:
-    told = event(C, 1, Stamp(NOW_MS + 500, 0), result_body(ulid(1), "drain", "done", "nothing left"), RESULT)
+    reported = event(
+        C, 1, Stamp(NOW_MS + 500, 0), result_body(ulid(1), "drain", "done", "nothing left"), RESULT
+    )
     lie = event(B, 1, Stamp(NOW_MS + 700, 0), result_body(ulid(1), "drain", "refused", "so there"), RESULT)
     own = event(C, 2, Stamp(NOW_MS + 600, 0), own_body("maintenance", state="recovery", reason="back"), OWN)
     bare = op(3, STRANGER, "ops3")
     forged = event(A, 4, Stamp(NOW_MS, 9), {**body_of(node_op("drain", 4, C), OPS1), "message": b"{}"})
-    found = rows(judged(op(1), told, lie, own, op(2), bare, forged), {})
+    found = rows(judged(op(1), reported, lie, own, op(2), bare, forged), {})
     assert all(tuple(row)[:8] == COLUMNS for row in found)
     by_id = {row["op_id"]: row for row in found}
     assert by_id[ulid(1)] | {"node": 0, "position": 0, "fingerprint": 0} == {
@@ -248,8 +250,8 @@ def test_exported_command_verifies_what_an_expired_certificate_signed(tmp_path: 
     signature = (tmp_path / "op.sig").read_text()
     row = {"op_id": ulid(1), "message": message, "signature": signature, "operator": "ops2", "result": "done"}
     assert export([row], tmp_path / "out") == 1
-    said = (tmp_path / "out" / "README").read_text()
-    command = said.partition(": ")[2].partition(" (if a")[0].replace("OP_ID", ulid(1))
+    printed = (tmp_path / "out" / "README").read_text()
+    command = printed.partition(": ")[2].partition(" (if a")[0].replace("OP_ID", ulid(1))
     done = subprocess.run(["sh", "-c", command], cwd=tmp_path / "out", capture_output=True, text=True)
     assert done.returncode == 0 and "Good" in done.stdout, done.stderr
 
@@ -410,8 +412,8 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
     def run(*words: str) -> tuple[int, str, str]:
         program = click.Group("qd", commands={"audit": audit.audit, "operators": audit.operators})
         status = run_command(program, [*words], "qd", words[0])
-        said = capsys.readouterr()
-        return status, said.out, said.err
+        printed = capsys.readouterr()
+        return status, printed.out, printed.err
 
     run.client = client  # type: ignore[attr-defined]
     return run
@@ -423,11 +425,11 @@ def test_qd_audit_shows_and_exports(qd: Any, tmp_path: Path) -> None:
     status, text, _ = qd("audit", "--home", str(tmp_path), "--json")
     shown = json.loads(text)
     assert status == 0 and len(shown) == 21 and all(tuple(row)[:8] == COLUMNS for row in shown)
-    status, text, said = qd("audit", "--home", str(tmp_path), "--export", str(tmp_path / "out"))
-    assert (status, text) == (0, "") and "20 signed commands of 21 rows" in said
+    status, text, printed = qd("audit", "--home", str(tmp_path), "--export", str(tmp_path / "out"))
+    assert (status, text) == (0, "") and "20 signed commands of 21 rows" in printed
     assert keygen(tmp_path / "out", f"{ulid(3, NOW_MS + 3)}.json")
-    status, _, said = qd("audit", "--home", str(tmp_path), "--mesh", "beta")
-    assert status == 2 and said.startswith("qd: audit: ")
+    status, _, printed = qd("audit", "--home", str(tmp_path), "--mesh", "beta")
+    assert status == 2 and printed.startswith("qd: audit: ")
 
 
 def test_qd_operators_lists_grants_and_revokes(qd: Any, tmp_path: Path) -> None:
@@ -448,8 +450,8 @@ def test_qd_operators_lists_grants_and_revokes(qd: Any, tmp_path: Path) -> None:
     assert status == 0
     assert json.loads(qd.client.ops[1])["args"]["last"] == [0, 0, "0" * 16, 0]
     assert fingerprint(OPS2) in qd.client.fold.state.cuts
-    status, _, said = qd("operators", "revoke", "ops2", "--yes", *home)
-    assert status == 2 and "no such key in the mesh" in said
+    status, _, printed = qd("operators", "revoke", "ops2", "--yes", *home)
+    assert status == 2 and "no such key in the mesh" in printed
     status, text, _ = qd("operators", "revoke", "ops1", "--from-now", "--json", *home)
     [refused] = json.loads(text)
     assert (status, refused["code"]) == (1, "last_admin") and refused.keys() >= keys_of("uncordon").keys()
@@ -462,8 +464,8 @@ def test_qd_operators_lists_grants_and_revokes(qd: Any, tmp_path: Path) -> None:
     status, text, _ = qd("operators", *home)
     assert status == 0 and any("ops4" in row and "until 2099-12-31" in row for row in text.splitlines())
     (tmp_path / "late").write_text(f'expiry-time="20200101" {OTHER_KEY.pub_openssh("ops4")}\n')
-    status, _, said = qd("operators", "grant", str(tmp_path / "late"), "--role", "operate", "--yes", *home)
-    assert status == 2 and "has expired" in said
+    status, _, printed = qd("operators", "grant", str(tmp_path / "late"), "--role", "operate", "--yes", *home)
+    assert status == 2 and "has expired" in printed
     (tmp_path / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\n")
-    status, _, said = qd("operators", "grant", str(tmp_path / "id"), "--role", "admin", "--yes", *home)
-    assert status == 2 and ".pub" in said
+    status, _, printed = qd("operators", "grant", str(tmp_path / "id"), "--role", "admin", "--yes", *home)
+    assert status == 2 and ".pub" in printed

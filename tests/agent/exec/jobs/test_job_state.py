@@ -37,7 +37,7 @@ def step(host: str, stage: str, **more: Any) -> dict[str, Any]:
     return {"job": ID, "host": host, "stage": stage, "began_ms": 1, "at_ms": 2, **more}
 
 
-def book(*steps: dict[str, Any], by: str | None = None) -> KnownJobs:
+def known_jobs(*steps: dict[str, Any], by: str | None = None) -> KnownJobs:
     found = KnownJobs()
     for number, each in enumerate(steps, 1):
         found.apply(Position(number, 0, int(by or each["host"], 16), number), each)
@@ -45,7 +45,7 @@ def book(*steps: dict[str, Any], by: str | None = None) -> KnownJobs:
 
 
 def progress(*steps: dict[str, Any]) -> Progress:
-    return book(*steps).progress(ID)
+    return known_jobs(*steps).progress(ID)
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ def test_carrier_is_the_first_node_that_is_not_at_work() -> None:
 
 
 def test_only_a_failure_may_be_reported_by_another_node() -> None:
-    assert book(step(A, "done"), by=B).progress(ID).steps == {}
-    lost = book(step(A, "failed", reason="not back"), by=B).progress(ID)
+    assert known_jobs(step(A, "done"), by=B).progress(ID).steps == {}
+    lost = known_jobs(step(A, "failed", reason="not back"), by=B).progress(ID)
     assert lost.has_ended(A) and lost.failed == {A: "not back"}
 
 
@@ -132,7 +132,7 @@ def test_another_node_cannot_give_a_host_an_exit_status() -> None:
 
 
 def test_host_that_comes_back_late_does_not_start_a_failed_job_again() -> None:
-    found = book(step(A, "reboot"))
+    found = known_jobs(step(A, "reboot"))
     found.apply(Position(5, 0, int(B, 16), 1), step(A, "failed", result="unreachable"))
     found.apply(Position(6, 0, int(A, 16), 2), step(A, "done", result="done"))
     late = found.progress(ID)
@@ -196,7 +196,7 @@ def test_step_is_short_in_the_chain() -> None:
 def test_forget_drops_unlisted_jobs_and_knows_which_it_may_lack() -> None:
     older, newer = ID[:-4] + "0000", ID[:-1] + "2"
     dropped = ID[:-1] + "1"
-    known = book(step(A, "done", job=older), step(A, "done", job=dropped))
+    known = known_jobs(step(A, "done", job=older), step(A, "done", job=dropped))
     known.forget([older])
     assert list(known.jobs) == [older]
     assert not known.may_lack([older, newer])
