@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.harness import Fleet
+from tests.fleet.harness import Fleet, wait_for
 
 pytestmark = pytest.mark.fleet
 
@@ -37,10 +37,11 @@ def test_command_after_an_apply_waits_for_what_it_began(fleet: Fleet, tmp_path: 
     run_in_a_row(
         fleet,
         (("apply", str(spec), "--yes"), "done"),
-        (("logs", "b/greeter"), "hello"),
+        (("logs", "b/greeter"), ""),  # it has started, but may not have written yet
         (("append", "notes", str(record)), "done"),
         (("tail", "notes"), "first"),
     )
+    wait_for(lambda: "hello" in fleet.qd("logs", "b/greeter").stdout, "its first line")
 
 
 @pytest.mark.soak
