@@ -30,6 +30,8 @@ from tui.client.connect import attach_entry
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(sys.executable).parent
 NULL = os.open(os.devnull, os.O_RDWR)
+NO_ARCHIVE = shutil.ignore_patterns("*.pyc.*", "modules.cpython-*")
+"""Leaves half-written compiled files out of a copy of the code, and the archive of modules, which fits only one folder."""
 DEFAULT_WAIT_S = 120.0
 """Limit for everything that a test waits for. Long, because it is only reached if something never happens, and a busy
 machine takes long."""
@@ -56,7 +58,7 @@ def copy_code(to: Path) -> Path:
     """Copies the three packages, so that a test may change them. The files that Python compiled are copied too:
     without them every agent would compile all modules at its start."""
     for package in ("discovery", "agent", "tui"):
-        shutil.copytree(ROOT / package, to / package, ignore=shutil.ignore_patterns("*.pyc.*"))
+        shutil.copytree(ROOT / package, to / package, ignore=NO_ARCHIVE)
     return to
 
 
@@ -169,6 +171,7 @@ class Fleet:
             "QD_REBOOT_COMMAND": "false",
             "HOME": str(home),
             "NO_COLOR": "1",
+            "QD_NO_MDNS": "1",
             **env,
         }
 

@@ -230,6 +230,7 @@ class Lan:
         creates mesh alpha; later hosts get a copy of its config."""
         number = len(self.hosts) + 1
         fleet = Fleet(self.base / f"host{number}", **env)
+        del fleet.env["QD_NO_MDNS"]  # multicast stays in the simulated network
         if self.hosts:
             shutil.copytree(self.hosts[0].fleet.home / "config", fleet.home / "config")
         else:

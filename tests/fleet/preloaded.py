@@ -8,10 +8,13 @@ library) run the real programs.
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import ctypes
 import functools
 import importlib
 import os
+import pkgutil
 import socket
 import subprocess
 import sys
@@ -25,20 +28,21 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = [str(Path(sys.executable).with_name(name)) for name in ("qd", "qd-agent")]
 IN_NAMESPACE = ["ip", "netns", "exec"]
 """The first words of a command line that runs on a simulated host. The host's namespace follows."""
+LAZY_PACKAGES = ("agent.core.views", "agent.host.changes", "tui.client", "tui.keys", "tui.model", "tui.ops")
 LAZY_MODULES = {
-    "agent.core.views.glyphs",
-    "agent.core.views.table",
+    "concurrent.futures.thread",
     "discovery.backbone.jetstream",
+    "encodings.ascii",
+    "encodings.idna",
     "tui.cli.text_table",
     "tui.cli.deploy_mesh",
-    "tui.client.all_nodes",
-    "tui.keys.key_files",
-    "tui.ops.sender",
-    "tui.client.reconnect",
 }
 """Modules that the programs import only when they need them."""
 START_VARIABLES = ("LD_", "PYTHON", "LC_", "LANG", "FAKETIME")
 """Prefixes of variables that have an effect only when a process starts. A fork can't apply them."""
+
+_statuses: list[int] = []
+"""In a fork, the exit status of its program, once that has returned."""
 
 
 def can_fork(argv: Sequence[str], env: Mapping[str, str]) -> bool:
@@ -98,7 +102,23 @@ def _run_program(argv: list[str]) -> object:
         _enter_namespace(argv[3])
         argv = argv[4:]
     sys.argv, sys.orig_argv = argv, [sys.executable, *argv]
-    return {"qd": main, "qd-agent": agent.cli.main}[Path(argv[0]).name]()
+    try:
+        status: object = {"qd": main, "qd-agent": agent.cli.main}[Path(argv[0]).name]()
+    except SystemExit as end:
+        status = end.code
+    if isinstance(status, int):
+        _statuses.append(status)
+    return status
+
+
+def _exit_without_teardown() -> None:
+    """Ends a fork once its threads and exit handlers have run. To free the modules Python would write to every page that
+    the fork shares, which takes longer than most commands."""
+    if _statuses:
+        with contextlib.suppress(OSError, ValueError):  # Python's own exit reports these
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(_statuses[0])
 
 
 def _enter_namespace(namespace: str) -> None:
@@ -115,15 +135,23 @@ def _load_modules() -> None:
     import agent.node.node  # noqa: F401
     from agent.engine import engine
     from agent.process import build_id
+    from discovery.identity import Identity
     from tui.cli import program
 
     commands = {place.partition(":")[0] for place, _ in program.COMMANDS.values()}
-    for module in (commands | LAZY_MODULES) - {"tui.cli.console", "demo_fleet"}:
+    lazy = LAZY_MODULES | {
+        found.name
+        for package in LAZY_PACKAGES
+        for found in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}.")
+    }
+    for module in sorted((commands | lazy) - {"tui.cli.console", "demo_fleet"}):
         importlib.import_module(module)
+    Identity.generate()  # OpenSSL sets itself up at its first use. Each fork seeds its random numbers anew.
     build_id.running_build()
     engine.EngineConfig = functools.partial(engine.EngineConfig, late_tick_ms=600_000)
 
 
 if __name__ == "__main__":
+    atexit.register(_exit_without_teardown)  # the first one runs last
     _load_modules()
     serve(socket.socket(fileno=int(sys.argv[1])), _run_program)

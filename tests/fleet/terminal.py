@@ -72,5 +72,5 @@ class Terminal:
         end = time.monotonic() + timeout_s
         while not condition(screen := self.screen):
             assert time.monotonic() < end, f"waited {timeout_s} s in vain until the screen {what}:\n{screen}"
-            time.sleep(0.05)
+            time.sleep(0.15)  # each look starts tmux
         return screen

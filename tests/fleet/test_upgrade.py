@@ -13,10 +13,16 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.fleet.harness import Agent, Fleet, copy_code, wait_for
+from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, copy_code, wait_for
 from tests.stored.releases import COMMITS, argv, code_of, environment
 
 pytestmark = pytest.mark.fleet
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Returns the folder with the code of each version. The tests share them, so that each module is compiled once."""
+    return {version: code_of(version, tmp_path_factory.mktemp("code")) for version in COMMITS}
 
 
 def released_agent(fleet: Fleet, name: str, code: Path, join: Agent | None = None) -> Agent:
@@ -51,12 +57,13 @@ def replace_code(code: Path, agent: Agent) -> None:
     agent.signal(signal.SIGCONT)
 
 
-def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fleet, tmp_path: Path) -> None:
+def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
     new = fleet.agent("new").start()
-    code = {version: code_of(version, tmp_path / version) for version in COMMITS}
     old = {
         version: released_agent(fleet, f"old-{version}", folder, join=new).start()
-        for version, folder in code.items()
+        for version, folder in released.items()
     }
     everybody = [new, *old.values()]
     for one in everybody:
@@ -84,7 +91,7 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fl
     for version, agent in old.items():
         drained = fleet.qd_json("drain", agent.name, "--wait", "draining")
         assert [row["state"] for row in drained] == ["draining"], version
-        answer = run_released_qd(code[version], fleet, "cordon", "new", "--yes", "--json")
+        answer = run_released_qd(released[version], fleet, "cordon", "new", "--yes", "--json")
         assert answer.returncode == 0, answer.stderr
         assert json.loads(answer.stdout)[0]["result"] == "done", f"by `qd` of {version}"
         assert fleet.rows(new)["new"]["cordoned"]
@@ -100,10 +107,11 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(fleet: Fl
     assert fleet.qd("copy", str(secret), f"new:{place}").returncode == 0
     assert place.stat().st_mode & 0o777 == 0o600
     assert (
-        run_released_qd(code["0.2.0"], fleet, "copy", str(spec), f"new:{tmp_path}/", "--yes").returncode == 0
+        run_released_qd(released["0.2.0"], fleet, "copy", str(spec), f"new:{tmp_path}/", "--yes").returncode
+        == 0
     )
     pairs = [(f"old-{version}", fleet.qd) for version in ("0.2.0", "0.3.0")]
-    pairs += [("new", partial(run_released_qd, code[version], fleet)) for version in ("0.2.0", "0.3.0")]
+    pairs += [("new", partial(run_released_qd, released[version], fleet)) for version in ("0.2.0", "0.3.0")]
     for target, qd in pairs:
         ran = qd("run", target, "--yes", "--", "sh", "-c", "echo $QD_NODE; exit 3")
         assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
@@ -141,10 +149,12 @@ def test_missing_hosts_and_workstations_beside_an_agent_of_0_2_0(fleet: Fleet, t
     wait_for(lambda: set(running().values()) == {"a"} and len(running()) == len(names), "they moved")
 
 
-def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(fleet: Fleet, tmp_path: Path) -> None:
+def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
     """Until its update the agent can't import the modules that it had not loaded yet. So `qd run`, new alerts and the
     console over plain ssh fail with a message that says so. Everything else works."""
-    code = code_of("0.2.0", tmp_path / "code")
+    code = shutil.copytree(released["0.2.0"], tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
     build = fleet.rows(agent)["n1"]["build"]
@@ -159,10 +169,10 @@ def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(fleet: Fleet, t
 
 
 def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
-    fleet: Fleet, tmp_path: Path
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
 ) -> None:
     """Its modules have moved since. It imports them from its archive, and starts today's helper programs by name."""
-    code = code_of("0.3.0", tmp_path / "code")
+    code = shutil.copytree(released["0.3.0"], tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
     wait_for(lambda: list(code.glob("agent/__pycache__/modules.*[0-9]")), "it has archived its modules")

@@ -129,7 +129,10 @@ def _methods(package: Path) -> dict[str, str | None]:
         return dict.fromkeys(importlib.import_module("agent.core.rights").RIGHTS)
     found: dict[str, str | None] = {}
     for path in package.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        source = path.read_text(encoding="utf-8")
+        if "calls(" not in source and "streams(" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
             for key, value in zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ():
                 if isinstance(key, ast.Constant) and isinstance(value, ast.Call):
                     kind = getattr(value.func, "id", "")

@@ -184,10 +184,17 @@ def key_paths(shaped: Any) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("version", COMMITS)
-def test_commands_settings_spec_sdk_and_methods_of_a_released_build_are_still_there(version: str) -> None:
+@pytest.fixture(scope="module")
+def offered() -> Any:
+    """Returns the commands, settings, spec keys, SDK and methods of today's code."""
     done = subprocess.run([sys.executable, HERE / "surface.py"], capture_output=True, text=True, check=True)
-    offered = json.loads(done.stdout)
+    return json.loads(done.stdout)
+
+
+@pytest.mark.parametrize("version", COMMITS)
+def test_commands_settings_spec_sdk_and_methods_of_a_released_build_are_still_there(
+    version: str, offered: Any
+) -> None:
     released = {key: each for key, each in RELEASED[version].items() if key != "answers"}
     released["methods"] = dict.fromkeys(released["methods"])  # test_permissions.py compares their kinds
     assert missing_paths(released, offered) == []
