@@ -43,7 +43,8 @@ def test_nodes_started_in_bad_weather_see_each_other_before_the_first_push_pull_
     play(seed, [BAD, Grow(50), Converged(12.0), NobodyDied()])
 
 
-@pytest.mark.parametrize("n", [80, pytest.param(150, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("n", [80, 150])
 def test_many_nodes_started_together_see_each_other_within_three_seconds(n: int) -> None:
     play(1, [Grow(n), Converged(3.0), NobodyDied()])
 
@@ -125,7 +126,7 @@ def test_processes_on_one_host_are_told_exited_by_their_loopback() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("n", [2, 5, 25, 60])
+@pytest.mark.parametrize("n", [2, 5, 25, pytest.param(60, marks=pytest.mark.soak)])
 def test_a_crashed_host_is_dead_as_silent_within_the_bound_of_the_formula(n: int, seed: int) -> None:
     net = play(seed, [Grow(n), Converged(4), Run(20), NobodyDied()])
     victim, crashed_at = net.nodes[n // 2], net.now
@@ -200,8 +201,9 @@ def test_everybody_paused_at_once_wakes_to_a_whole_pool() -> None:
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_goodbye_reaches_all(loss: float, seed: int) -> None:
-    net = play(seed, [Grow(60), Converged(8), Run(5), Weather(loss=loss)])
+@pytest.mark.parametrize("n", [25, pytest.param(60, marks=pytest.mark.soak)])
+def test_a_goodbye_reaches_all(n: int, loss: float, seed: int) -> None:
+    net = play(seed, [Grow(n), Converged(8), Run(5), Weather(loss=loss)])
     leaver, began = net.nodes[10], net.now
     net.leave(leaver)
     assert net.run_until(lambda: net.all_hold(leaver, None), 1.0), f"seed {seed}"
@@ -279,8 +281,9 @@ def test_a_split_of_a_pair_heals_after_eviction() -> None:
     play(1, [Grow(2), Converged(3), Split((1,)), Run(600), Held(1, None, 1), Heal(), Converged(40)])
 
 
-def test_a_split_into_halves_of_a_big_pool_heals_within_seconds() -> None:
-    play(1, [Grow(40), Converged(3), Split(tuple(range(20))), Run(300), Heal(), Converged(10)])
+@pytest.mark.parametrize("n", [20, pytest.param(40, marks=pytest.mark.soak)])
+def test_a_split_into_halves_of_a_big_pool_heals_within_seconds(n: int) -> None:
+    play(1, [Grow(n), Converged(3), Split(tuple(range(n // 2))), Run(300), Heal(), Converged(10)])
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -363,9 +366,9 @@ def test_idle_pool_without_loss_sends_little() -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("run_s", [80, pytest.param(3600, marks=pytest.mark.soak)])
-def test_a_live_node_is_never_dead_at_ten_percent_loss(run_s: int) -> None:
-    net = play(20, [Weather(loss=0.1), Grow(100), Converged(20), Run(run_s)])
+@pytest.mark.parametrize(("n", "run_s"), [(40, 80), pytest.param(100, 3600, marks=pytest.mark.soak)])
+def test_a_live_node_is_never_dead_at_ten_percent_loss(n: int, run_s: int) -> None:
+    net = play(20, [Weather(loss=0.1), Grow(n), Converged(20), Run(run_s)])
     assert not net.deaths(), net.deaths()[:3]
     assert net.run_until(net.all_see_all, 10)
     for node in net.nodes:
@@ -397,9 +400,9 @@ def test_an_idle_pool_stays_up_for_a_day() -> None:
     _assert_small(net)
 
 
-@pytest.mark.parametrize("rounds", [40, pytest.param(2000, marks=pytest.mark.soak)])
-def test_a_churning_pool_keeps_its_tables_small_and_its_views_true(rounds: int) -> None:
-    net = play(7, [Weather(loss=0.05), Grow(40), Converged(10)])
+@pytest.mark.parametrize(("n", "rounds"), [(15, 40), pytest.param(40, 2000, marks=pytest.mark.soak)])
+def test_a_churning_pool_keeps_its_tables_small_and_its_views_true(n: int, rounds: int) -> None:
+    net = play(7, [Weather(loss=0.05), Grow(n), Converged(10)])
     for _ in range(rounds):
         node = net.rng.choice(net.nodes[1:])
         if not node.up:

@@ -99,8 +99,12 @@ def random_changes(rng: random.Random, rows: list[dict[str, Any]]) -> dict[str, 
     return delta(changed, events=happened)
 
 
-@pytest.mark.parametrize("size", [NORMAL, WIDE])
-def test_terminal_shows_what_textual_would_have_drawn(size: tuple[int, int], rng: random.Random) -> None:
+@pytest.mark.parametrize(
+    ("size", "steps"), [(NORMAL, 100), (WIDE, 25), pytest.param(WIDE, 100, marks=pytest.mark.soak)]
+)
+def test_terminal_shows_what_textual_would_have_drawn(
+    size: tuple[int, int], steps: int, rng: random.Random
+) -> None:
     terminal, written = CellTerminal(), 0
 
     def displayed(app: App[Any], _screen: object, update: object) -> None:
@@ -114,7 +118,7 @@ def test_terminal_shows_what_textual_would_have_drawn(size: tuple[int, int], rng
         for each, name in zip(rows, ("日本語のノードがここに", "alpha.größer.é", "n" * 60), strict=False):
             each["name"] = name
         async with console(first_frame(rows), size=size, drawn=True) as here:
-            for step in range(100):
+            for step in range(steps):
                 if not written or rng.random() < 0.6:  # no key until numbers were written directly
                     here.client.put(random_changes(rng, rows))
                 else:

@@ -49,8 +49,8 @@ class Terminal:
         if select.select([self.fd], [], [], 0.05)[0]:
             try:
                 self.seen += os.read(self.fd, 65536)
-            except OSError:
-                return
+            except OSError:  # the console has closed the terminal and is about to end
+                time.sleep(0.005)
 
     def until_shown(self, text: bytes) -> None:
         end = time.monotonic() + LIMIT_S

@@ -178,7 +178,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 def test_key_file_of_any_type_signs_what_ssh_keygen_verifies(home: Home, tmp_path: Path, kind: str) -> None:
     key = tmp_path / "key"
     need("ssh-keygen")
-    subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", "", "-f", str(key)], check=True)
+    bits = ["-b", "2048"] if kind == "rsa" else []  # a longer one takes seconds to make
+    subprocess.run(["ssh-keygen", "-q", "-t", kind, *bits, "-N", "", "-f", str(key)], check=True)
     signer = asyncio.run(find_signer(home, key))
     armored = asyncio.run(signer.sign(b"an op", "quarterdeck-op"))
     assert sshsig.verify(b"an op", armored, "quarterdeck-op").fingerprint == signer.fingerprint

@@ -58,7 +58,11 @@ def test_hour_under_way_is_not_rolled_up_and_one_that_is_done_not_twice() -> Non
 
 
 def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
-    rolled = run(24 * 400)
+    rolled = Rollup()
+    for day in range(398):  # a day at a time, which is much less work
+        ended = BEGIN_MS + (day + 1) * DAY_MS
+        rolled = extend_rollup(rolled, minutes(24 * day, 24, 200), ended + 5_000) or rolled
+    rolled = run(48, rolled, first_hour=24 * 398)
     assert len(rolled.hours) + len(rolled.days) == 5 * (HOURS_KEPT + DAYS_KEPT)
     reported = list(parts(rolled))
     assert reported[0].from_ms == BEGIN_MS + (400 - DAYS_KEPT) * DAY_MS

@@ -42,7 +42,7 @@ class Authority:
     def __init__(self, place: Path, kind: str = "ed25519") -> None:
         self.place = place
         self.number = 0
-        bits = ["-b", {"rsa": "3072", "ecdsa": "384"}[kind]] if kind != "ed25519" else []
+        bits = ["-b", {"rsa": "2048", "ecdsa": "384"}[kind]] if kind != "ed25519" else []
         self.run("-q", "-t", kind, *bits, "-N", "", "-C", "the-ca", "-f", str(place / "ca"))
         self.pub = (place / "ca.pub").read_text().strip()
 
