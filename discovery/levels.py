@@ -19,6 +19,7 @@ STANDING_IN = 2
 BOUND_CERTIFICATES = 2
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
+SKIPPED_CHANGES = 4
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

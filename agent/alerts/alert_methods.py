@@ -12,20 +12,22 @@ from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
 from agent.core.chain.admin.admin_state import AdminState, Silence
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER
 from agent.core.spec.alert_rules import needs_of
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.core.unanswered import Unanswered
-from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping, octets, text_of
+from agent.mesh.network.call_params import mapping, octets, text_of
 from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Answers, Fanout
 from discovery.errors import LocalError, Refused
 from discovery.links import Handler, Link
 from discovery.member import Member
 
-Row = dict[str, Any]
 TEST_RELAY_S = 75.0
 OTHER_MESH_S = 2.5
 """Seconds to wait for another mesh. Its nodes first ask their own mesh, which takes up to two seconds."""
@@ -85,6 +87,10 @@ def with_operator(row: Row, state: AdminState, silences: Mapping[str, Silence], 
     }
 
 
+def _valid(answers: Answers) -> list[tuple[Member, Row]]:
+    return [(member, row) for member, row in answers.rows() if ALERTS.parse_one(row) is not None]
+
+
 class AlertMethods:
     """Handles `alerts`, `own_alerts`, `test_alert`, and the alert count in `watch`."""
 
@@ -123,25 +129,23 @@ class AlertMethods:
         asked = [member for member in members if member.id in tellers]
         answers = await self._fanout.ask(asked, "own_alerts", {})
         found = {row["id"]: row for row in self._own_rows()}
-        found |= {row["id"]: row for _, row in answers.rows() if isinstance(row.get("id"), str)}
+        found |= {row["id"]: row for _, row in _valid(answers)}
         state, now_ms = self._alerts.admin_state, wall_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
         complete = [with_operator(row, state, silences, now_ms) for row in found.values()]
         return complete, answers.missing
 
-    async def alerts(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Streams the alerts of all visible meshes that allow it, or only those of `mesh`."""
-        mesh = mapping(params or {}).get("mesh")
+    async def alerts(self, query: Query) -> Listing:
+        """Returns the alerts of all visible meshes that allow it, or only those of the query's."""
+        mesh = query.mesh
         others = [m for m in await self._fanout.live_nodes(mesh) if m.record.mesh != self._context.mesh]
         rows, missing = await self._mesh_rows() if mesh in (None, self._context.mesh) else ([], Unanswered())
         meshes: dict[str, list[Member]] = {}
         for member in sorted(others, key=lambda m: (m.record.kind != "gateway", m.id)):
             meshes.setdefault(member.record.mesh, []).append(member)
         found = await asyncio.gather(*(self._other_mesh(nodes[:MEMBERS_ASKED]) for nodes in meshes.values()))
-        rows += [{**row, "mesh": member.record.mesh} for answers in found for member, row in answers.rows()]
-        fields = Unanswered.read(missing.fields(), *(answers.missing.fields() for answers in found)).fields()
-        for part in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": part, **fields, "answered_by": self._context.name}
+        rows += [{**row, "mesh": member.record.mesh} for answers in found for member, row in _valid(answers)]
+        return Listing(rows, Unanswered.read(missing.fields(), *(each.missing.fields() for each in found)))
 
     async def _other_mesh(self, members: Iterable[Member]) -> Answers:
         """Returns the first answer of a member of another mesh. A mesh that has no alerts for this one isn't missed."""
@@ -231,7 +235,6 @@ class AlertMethods:
             "unsendable": self.unsendable,
             "own_unsendable": self.own_unsendable,
             "watch": self.watch,
-            "alerts": self.alerts,
             "own_alerts": self.own_alerts,
             "test_alert": self.test,
         }

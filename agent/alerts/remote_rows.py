@@ -1,47 +1,39 @@
-"""Fetches rows that gossip doesn't carry: meshes, and daemons, chains and failures, for which other nodes
-have to be asked."""
+"""Fetches rows that gossip doesn't carry: meshes, and the lists, for which other nodes have to be asked."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
-from agent.core.views.chains import Chains
-from agent.core.views.daemons import Daemons
-from agent.core.views.failures import FailureRow, Failures
-from agent.core.views.jobs import Jobs
+from agent.core.lists import LISTS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.services import SERVICES
+from agent.core.views.failures import FailureRow
 from agent.core.views.meshes import mesh_rows
+from agent.core.views.registry import VIEWS
 from agent.core.views.services import with_services
 from agent.daemons.supervisor import UNWATCHED_END
 from agent.mesh.federation.federation import Federation
 
-POLL_EVERY_S = {"meshes": 1.0, "daemons": 5.0, "chains": 5.0, "failures": 5.0, "jobs": 5.0}
+POLL_EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0)
 """Seconds between two fetches of each view, while an alert uses it."""
 REPEATED_WITHIN_MS = 600_000.0
 """Longest time between a failure and its repetition. Daemons are started again after 5 minutes at most."""
-Stream = Callable[[Any, dict[str, Any]], AsyncIterator[Any]]
 
 
 class RemoteRows:
     """Fetches the same rows as `qd view`, for one mesh. `meshes` knows all other meshes."""
 
     def __init__(
-        self,
-        mesh: str,
-        federation: Federation,
-        *,
-        daemons: Stream,
-        services: Stream,
-        failures: Stream,
-        chains: Any,
-        jobs: Callable[[], list[dict[str, Any]]],
+        self, mesh: str, federation: Federation, gather: Callable[[ListSpec[Any], Query], Awaitable[Listing]]
     ) -> None:
         self._mesh = mesh
         self._federation = federation
-        self._streams = {"daemons": daemons, "services": services, "failures": failures}
-        self._chains = chains
-        self._jobs = jobs
+        self._gather = gather
 
     async def rows(self, view: str) -> tuple[list[Any], set[str]]:
         """Returns the rows of a view, and the names of nodes that didn't answer.
@@ -50,35 +42,19 @@ class RemoteRows:
         trouble.
         """
         now = time.monotonic()
-        match view:
-            case "meshes":
-                with self._federation.directory_client.reading():
-                    await self._federation.directory_client.ready()
-                return list(mesh_rows(self._federation.rows(), now)), set()
-            case "chains":
-                answer = await self._chains(None, {})
-                return Chains.read(answer["rows"], now), set(answer["silent"])
-            case "jobs":
-                return Jobs.read(self._jobs(), now), set()
-            case "failures":
-                answer = await self._collect("failures", {})
-                return first_failures(Failures.read(answer["rows"], now)), set(answer["silent"])
-            case _:
-                answer = await self._collect("daemons", {"all": True})
-                services = await self._collect("services", {})
-                rows = with_absent_nodes(with_services(answer, services["rows"])["rows"])
-                return Daemons.read(rows, now), {
-                    *answer["silent"],
-                    *services["silent"],
-                }
-
-    async def _collect(self, name: str, params: dict[str, Any]) -> dict[str, Any]:
-        rows: list[Any] = []
-        silent: set[str] = set()
-        async for part in self._streams[name](None, {**params, "mesh": self._mesh}):
-            rows += part["rows"]
-            silent.update(part["silent"])
-        return {"rows": rows, "silent": sorted(silent)}
+        if view == "meshes":
+            with self._federation.directory_client.reading():
+                await self._federation.directory_client.ready()
+            return list(mesh_rows(self._federation.rows(), now)), set()
+        spec = LISTS[view]
+        found = await self._gather(spec, Query(mesh=self._mesh, all=spec is DAEMONS))
+        silent = set(found.missing.names)
+        if spec is DAEMONS:
+            services = await self._gather(SERVICES, Query(mesh=self._mesh))
+            found.rows = with_absent_nodes(with_services(found, services.rows).rows)
+            silent.update(services.missing.names)
+        rows = VIEWS[view].items(found.rows, now)
+        return first_failures(rows) if spec is FAILURES else rows, silent
 
 
 def first_failures(rows: list[FailureRow]) -> list[FailureRow]:
@@ -94,7 +70,7 @@ def first_failures(rows: list[FailureRow]) -> list[FailureRow]:
     return found
 
 
-def with_absent_nodes(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def with_absent_nodes(rows: list[Row]) -> list[Row]:
     """Returns the rows of daemons. Those that run nowhere name the dead nodes that had them, if no others are known."""
     had: dict[Any, list[Any]] = {}
     for row in rows:

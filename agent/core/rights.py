@@ -7,11 +7,13 @@ stands in its `Verb`. Pure.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from agent.core import redaction
+from agent.core.lists import LISTS
+from agent.core.lists.list_spec import ListSpec
 from agent.core.ops.message import ROLES, VERBS, role_suffices
 from discovery.errors import Refused
 
@@ -64,6 +66,11 @@ def _is_command_output(params: Mapping[str, object]) -> bool:
     return str(params.get("name")).startswith(COMMAND_LOG_PREFIX)
 
 
+def _of_list(spec: ListSpec[Any]) -> dict[str, Right]:
+    own = Right(CARRIERS if spec.other_meshes else MEMBERS, spec.other_meshes or OBSERVE, max_role=spec.role)
+    return {spec.name: Right(READERS, spec.role)} | ({} if spec.asks == "nobody" else {spec.own_method: own})
+
+
 RIGHTS: dict[str, Right] = {
     # Signed ops. The signature decides, not the login that brings it.
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
@@ -71,16 +78,11 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(READERS), "invite", "artifact_put"),
     "holders": Right(READERS, None),
     # Lists, and each node's share of them.
-    **_each(Right(READERS), "daemons", "failures", "past", "history", "search"),
-    **_each(Right(CARRIERS), "own_daemons", "own_failures", "dead_failures", "own_past", "own_history"),
-    "own_search": Right(CARRIERS),
-    **_each(Right(READERS), "services", "alerts"),
-    **_each(Right(CARRIERS, OPERATE), "own_services", "own_alerts"),
-    **_each(Right(READERS), "changes", "unconfirmed", "chains", "unsendable"),
-    **_each(Right(MEMBERS), "own_changes", "own_unconfirmed", "own_chains", "own_refusals", "own_unsendable"),
-    **_each(Right(READERS), "jobs", "orders", "specs", "operators"),
-    "processes": Right(READERS, OPERATE),
-    "own_processes": Right(CARRIERS, OPERATE, max_role=OPERATE),
+    **{method: right for spec in LISTS.values() for method, right in _of_list(spec).items()},
+    **_each(Right(READERS), "past", "history", "search", "unsendable"),
+    **_each(Right(CARRIERS), "dead_failures", "own_past", "own_history", "own_search"),
+    "own_alerts": Right(CARRIERS, OPERATE),
+    **_each(Right(MEMBERS), "own_chains", "own_refusals", "own_unsendable"),
     "reach": Right(READERS, OPERATE, audited_as="reach"),
     "own_reach": Right(MEMBERS, max_role=OPERATE),
     # Nodes, events, the spec and stored data.

@@ -7,9 +7,21 @@ from typing import TYPE_CHECKING
 
 from agent.alerts.alert_methods import AlertMethods
 from agent.alerts.alert_setup import make_alerts
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.listing import Query, Report
+from agent.core.lists.operators import OPERATORS
+from agent.core.lists.orders import ORDERS
+from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES
+from agent.core.lists.services import SERVICES
+from agent.core.lists.specs import SPECS
+from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.reconciler.inputs import LocalFailure
 from agent.engine import build_support
-from agent.exec.confirm_methods import ConfirmMethods
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.jobs.job_methods import JobMethods
 from agent.exec.self_test import SelfTest
@@ -31,6 +43,7 @@ from agent.rpc.fanout import Fanout
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.forward import Forwarder
 from agent.rpc.host_search import HostSearch
+from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory, PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_methods import MemberMethods
@@ -81,6 +94,7 @@ class NodeMethods:
         self._resolver = NodeResolver(context, swim, federation, federation.inventory)
         self._forwarder = Forwarder(context, self._resolver, federation.directory_client, network.router)
         self._fanout = self._new_fanout()
+        self._lists = Lists(context, self._fanout)
         self._table = NodeTable(context.home, swim, federation, member_rows, federation.inventory)
         self._local_node = LocalNode(context, workload.engine, workload.assignments, self._name_of)
         self._missing_daemons = MissingDaemons(
@@ -91,6 +105,7 @@ class NodeMethods:
         self._make_commands()
         self._make_lists()
         self._make_alerts(member_rows)
+        self._serve_lists()
         self._make_search()
         self._make_doctor(code_watch)
 
@@ -170,6 +185,7 @@ class NodeMethods:
             context,
             swim,
             fanout,
+            self._lists,
             chains,
             name_of=name_of,
             host_services=workload.host_services,
@@ -180,6 +196,7 @@ class NodeMethods:
         self._fleet_methods = FleetMethods(
             context,
             fanout,
+            self._lists,
             local_node=self._local_node,
             missing_daemons=self._missing_daemons,
             past_loads=PastLoads(context, swim, chains, name_of),
@@ -198,16 +215,39 @@ class NodeMethods:
         )
         self._service_methods = ServiceMethods(
             context,
-            fanout,
             self._forwarder,
             self._remote_logs,
             workload.host_services,
             workload.engine.daemons,
         )
         self._reach_methods = ReachMethods(context, self._new_fanout(), self._sshd_methods.caller_name)
-        self._confirm_methods = ConfirmMethods(
-            context, fanout, [self.exec_sessions.unconfirmed_rows, chains.trial.rows]
-        )
+
+    def _serve_lists(self) -> None:
+        """Says where the rows of each list come from."""
+        serve, fleet, workload = self._lists.serve, self._fleet_methods, self._workload
+
+        async def services(query: Query) -> Report:
+            return Report(*await workload.host_services.services(query.all))
+
+        async def processes(query: Query) -> Report:
+            limit = min(LIMIT if query.limit is None else query.limit, LIMIT_MAX)
+            return Report(*await workload.host_services.processes(query.by or "cpu", limit))
+
+        async def unconfirmed(query: Query) -> Report:
+            return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
+
+        serve(SERVICES, services)
+        serve(PROCESSES, processes)
+        serve(UNCONFIRMED, unconfirmed)
+        serve(DAEMONS, fleet.own_daemons, fleet.daemons)
+        serve(FAILURES, fleet.own_failures, fleet.failures)
+        serve(CHANGES, self.changes.own_changes, self.changes.changes)
+        serve(ALERTS, gather=self._alert_methods.alerts)
+        serve(CHAINS, gather=self._audit_methods.chains)
+        serve(JOBS, gather=self._job_methods.jobs)
+        serve(OPERATORS, gather=self._chain_methods.operators)
+        serve(ORDERS, gather=self._chain_methods.orders)
+        serve(SPECS, gather=self._spec_methods.specs)
 
     def _make_alerts(self, member_rows: MemberRows) -> None:
         self.alerts = make_alerts(
@@ -265,15 +305,7 @@ class NodeMethods:
             RemoteRows,  # late: loads agent.core.views, which only notifiers need
         )
 
-        return RemoteRows(
-            self._context.mesh,
-            self._network.federation,
-            daemons=self._fleet_methods.daemons,
-            services=self._service_methods.services,
-            failures=self._fleet_methods.failures,
-            chains=self._audit_methods.chains,
-            jobs=self._job_methods.rows,
-        )
+        return RemoteRows(self._context.mesh, self._network.federation, self._lists.gather)
 
     def exporter(self) -> Exporter:
         """Returns the metrics of this node, for Prometheus."""
@@ -341,32 +373,23 @@ class NodeMethods:
             "resolve": reads.resolve,
             "own_events": self._event_collector.own_events,
             "others_events": self._event_collector.others_events,
-            "daemons": fleet.daemons,
-            "own_daemons": fleet.own_daemons,
-            "failures": fleet.failures,
-            "own_failures": fleet.own_failures,
             "dead_failures": fleet.dead_failures,
             "past": fleet.past,
             "own_past": fleet.own_past,
             "spec": chains.spec,
-            "operators": chains.roster,
-            "orders": chains.orders,
             "holders": chains.holders,
             "tail": chains.tail,
-            "specs": self._spec_methods.specs,
             "spec_text": self._spec_methods.spec_text,
             "audit": audit.audit,
             "own_refusals": audit.own_refusals,
-            "chains": audit.chains,
             "own_chains": audit.own_chains,
             "doctor": self._doctor_methods.doctor,
             "self_test": SelfTest(self._context).run,
             "keys": self._network.keys.serve_status,
             **self._load_history.methods(),
-            **self.changes.methods(),
+            **self._lists.methods(),
             **self._job_methods.methods(),
             **self._reach_methods.methods(),
-            **self._confirm_methods.methods(),
             **self._service_methods.methods(),
             **self._sshd_methods.methods(),
             **self.exec_sessions.methods(),

@@ -9,6 +9,8 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import OPERATE, require_role
 from agent.core.unanswered import Unanswered
@@ -102,7 +104,7 @@ class AuditMethods:
         rows = await chains.audit.local_rows(REFUSALS_MAX, chains.with_names, with_bytes=with_bytes)
         return {"rows": rows}
 
-    async def chains(self, link: Link, params: Any) -> Any:
+    async def chains(self, query: Query) -> Listing:
         """Returns every artifact and chain of this mesh with its holders, as each live node reports them."""
         mesh, members = self._context.mesh, self._fanout.live_members()
         answers = await self._fanout.ask(members, "own_chains", {})
@@ -112,14 +114,13 @@ class AuditMethods:
                 kept[member.id] = msgspec.convert(answer["rows"], list[chain_rows.Kept])
             except msgspec.ValidationError:
                 answers.missing.silent.add(member.record.name)
-        artifacts = mapping(await self._data.requests.chains(link, params))["rows"]
+        artifacts = await self._data.requests.chains()
         rows = [chain_rows.with_size(row, kept) for row in artifacts]
         known_chains = {row["name"] for row in rows if row["kind"] == "chain"}
         unheld = chain_rows.unheld_rows(self._chains.users.unheld(), mesh)
         rows += [row for row in unheld if row["name"] not in known_chains]
         rows += chain_rows.mesh_rows(kept, mesh, self._name_of)
-        rows = [{"held_back": None, **row} for row in rows]
-        return {"rows": rows, **answers.missing.fields(), "answered_by": self._context.name}
+        return Listing([CHAINS.complete(row) for row in rows], answers.missing)
 
     async def own_chains(self, link: Link, params: Any) -> Any:
         return {"rows": chain_rows.kept_chains(self._chains.replicas.rows())}

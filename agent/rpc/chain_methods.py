@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.orders import ListedOrder
 from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER, MESH, OPERATE, has_role, require_role
 from agent.engine.assignments import Assignments
@@ -119,26 +121,25 @@ class ChainMethods:
                 why = error
         raise why
 
-    async def orders(self, link: Link, params: Any) -> Any:
-        """Returns `{"rows"}`: the orders for hosts that are or were away, newest first."""
+    async def orders(self, query: Query) -> Listing:
+        """Returns the orders for hosts that are or were away, newest first."""
         now_ms = wall_ms()
-        rows = [
-            {
-                "id": op_id,
-                "op": order.args.op,
-                "node": order.args.name,
-                "node_id": order.args.node,
-                "mesh": self._context.mesh,
-                "by": order.by,
-                "made_at_ms": order.at_ms,
-                "until_ms": order.until_ms,
-                "state": order.state(now_ms),
-                "reason": order.reason,
-            }
-            for op_id, order in self._chains.admin.state().orders.items()
-        ]
-        return {"rows": rows[::-1]}
+        return Listing.of(
+            ListedOrder(
+                id=op_id,
+                op=order.args.op,
+                node=order.args.name,
+                node_id=order.args.node,
+                mesh=self._context.mesh,
+                by=order.by,
+                made_at_ms=order.at_ms,
+                until_ms=order.until_ms,
+                state=order.state(now_ms),
+                reason=order.reason,
+            )
+            for op_id, order in reversed(self._chains.admin.state().orders.items())
+        )
 
-    async def roster(self, link: Link, params: Any) -> Any:
+    async def operators(self, query: Query) -> Listing:
         """Returns the operators of the mesh, with those whose rights were revoked."""
-        return {"operators": self._chains.operators()}
+        return Listing(self._chains.operators())

@@ -4,34 +4,34 @@ answer."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
+
+import msgspec
 
 from agent.core.chain.journal.load_records import Source, records
 from agent.core.chain.verify import Feed
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
 from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
 from agent.host.changes.change import Change, row_of
 from agent.host.changes.journal_reader import READ_KINDS, JournalChanges
 from agent.host.changes.tracker import ChangeTracker
 from agent.host.services.host_services import HostServices
-from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout
+from agent.rpc.fanout import Answers, Fanout
+from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.member_rows import Row
-from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
-from discovery.levels import too_old
-from discovery.links import Handler, Link
+from discovery.levels import SKIPPED_CHANGES, supports
 from discovery.member import Member
 from discovery.swim import Swim
 
-OWN_METHOD = "own_changes"
 DAY_MS = 24 * 3_600_000
 KEPT_MS = 30 * DAY_MS
 CHECK_TIMEOUT_S = 2.0
-CALL_TIMEOUT_S = 6.0
 COPY_TIMEOUT_S = 3.0
 """Time for the copies of a departed node's journal, if this node has none."""
 NEWER_TIMEOUT_S = 1.0
@@ -39,16 +39,18 @@ NEWER_TIMEOUT_S = 1.0
 FAR_MS = 2**53
 BY_OPERATOR = frozenset(("command", "copy"))
 """Kinds of changes that concern a node, and not its whole host."""
+Wanted = Callable[[Change], bool]
 
 
 class ChangeMethods:
-    """Methods `changes` and `own_changes`. `is_well()`: True if this node has no trouble."""
+    """The list `changes`. `is_well()`: True if this node has no trouble."""
 
     def __init__(
         self,
         context: NodeContext,
         swim: Swim,
         fanout: Fanout,
+        lists: Lists,
         chains: NodeChains,
         *,
         name_of: Callable[[int], str],
@@ -59,6 +61,7 @@ class ChangeMethods:
         self._context = context
         self._swim = swim
         self._fanout = fanout
+        self._lists = lists
         self._chains = chains
         self._name_of = name_of
         self._is_well = is_well
@@ -66,88 +69,66 @@ class ChangeMethods:
         self.tracker = ChangeTracker(context, is_reporter=is_reporter, images=lambda: host_services.images)
         self._check: asyncio.Task[None] | None = None
 
-    def methods(self) -> dict[str, Handler]:
-        return {"changes": self.changes, OWN_METHOD: self.own_changes}
+    async def own_changes(self, query: Query) -> Report:
+        """Returns the changes that this node knows, newest first: of itself and of departed nodes, or of the selected
+        nodes. `well` is true if this node has no trouble."""
+        if query.nodes is None or id_text(self._context.id) in query.nodes:
+            await self._check_now()
+        rows = await self.known_rows(query)
+        return Report(sorted(rows, key=lambda row: row["at_ms"])[::-1], more={"well": await self._is_well()})
 
-    async def own_changes(self, link: Link, params: Any) -> Any:
-        """Returns `{"rows", "well"}`: the changes since `since_ms` that this node knows, of itself and of departed nodes, or
-        of those in `nodes`. With `same`, `[kind, subject, to]` of some changes, only those."""
-        since_ms, selected = _parse(params)
-        rows = await self.known_rows(since_ms, selected, looks=True)
-        same = mapping(params).get("same")
-        if isinstance(same, list):
-            wanted = {tuple(each) for each in same if isinstance(each, list | tuple)}
-            rows = [row for row in rows if identity(row) in wanted]
-        return {"rows": rows[-ROWS_PER_NODE:], "well": await self._is_well()}
-
-    async def changes(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Yields the changes since `since_ms`, oldest first: of all nodes of this mesh, or of those in `nodes`."""
-        since_ms, selected = _parse(params)
-        me = self._context
-        if mapping(params).get("mesh") not in (None, me.mesh):
-            raise Refused(
-                "unknown_mesh", f"changes: {me.name} is a node of mesh {me.mesh} and knows only its changes"
-            )
+    async def changes(self, query: Query) -> Listing:
+        """Returns the changes of all nodes of this mesh, or of the selected ones, oldest first."""
+        query = msgspec.structs.replace(query, since_ms=_since_ms(query))
         members = self._fanout.live_members()
-        live = {id_text(member.id) for member in members} | {id_text(me.id)}
-        if selected is not None and selected <= live:
-            members = [member for member in members if id_text(member.id) in selected]
-        request = {"since_ms": since_ms, "nodes": None if selected is None else sorted(selected)}
-        own, answers = await asyncio.gather(
-            self.known_rows(since_ms, selected, looks=True), self.call(members, request)
+        live = {id_text(member.id) for member in members} | {id_text(self._context.id)}
+        if query.nodes is not None and live.issuperset(query.nodes):
+            members = [member for member in members if id_text(member.id) in query.nodes]
+        old = [member for member in members if query.skip and not supports(member.record, SKIPPED_CHANGES)]
+        found = await self._lists.ask(CHANGES, query, [member for member in members if member not in old])
+        found.missing.old.update(member.record.name for member in old)
+        found.rows = sorted(
+            found.rows[::-1] + ([] if query.skip else self.spec_rows(query)), key=lambda row: row["at_ms"]
         )
-        rows = merge([*own, *self.spec_rows(since_ms, selected)], answers)
-        notes = [{"node": name, "text": too_old(to="note changes")} for name in sorted(answers.missing.old)]
-        missing = answers.missing.fields(old_is_silent=False)
-        for part in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": part, **missing, "notes": notes, "answered_by": me.name}
-            notes = []
+        return found
 
     async def call(
-        self, members: Iterable[Member], request: dict[str, Any], timeout_s: float = CALL_TIMEOUT_S
+        self, members: Iterable[Member], query: Query, timeout_s: float = CHANGES.timeout_s
     ) -> Answers:
         """Returns the answer of each of these nodes to `own_changes`."""
-        return await self._fanout.ask(members, OWN_METHOD, request, timeout_s)
+        return await self._fanout.ask(members, CHANGES.own_method, query.params(), timeout_s)
 
-    async def known_rows(
-        self, since_ms: int, selected: frozenset[str] | None, *, looks: bool = False
-    ) -> list[Row]:
-        """Returns the changes of this node, and of departed nodes whose journals it holds; of `selected` nodes also if they
-        seem alive, because the caller may know of a death earlier. `looks`: it looks for new ones first."""
+    async def known_rows(self, query: Query, wanted: Wanted = lambda change: True) -> list[Row]:
+        """Returns the changes of this node, and of departed nodes whose journals it holds; of selected nodes also if they
+        seem alive, because the caller may know of a death earlier. Of each node it returns one more than an answer holds."""
         rows: list[Row] = []
-        if selected is None or id_text(self._context.id) in selected:
-            rows += await self.own_rows(since_ms, of_host=selected is not None, looks=looks)
+        if query.nodes is None or id_text(self._context.id) in query.nodes:
+            self._context.journal.flush()
+            journal = self._chains.journal
+            rows += self._rows(self._context.id, await _read(journal, journal.feed(), query, wanted))
+            rows += await self._noted_by_other(query) if query.nodes else []
         store = self._chains.store
-        for node, feed in departed_feeds(self._swim, store) if selected is None else copied_feeds(store):
-            if selected is None or id_text(node) in selected:
-                rows += self._rows(node, await _read(store, feed, since_ms))
+        for node, feed in departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store):
+            if query.nodes is None or id_text(node) in query.nodes:
+                rows += self._rows(node, await _read(store, feed, query, wanted))
         return rows
 
-    async def departed_rows(self, since_ms: int, node: str) -> list[Row]:
+    async def departed_rows(self, query: Query, wanted: Wanted) -> list[Row]:
         """Returns the changes of a departed node, from all copies of its journal: the one here may be old, or missing."""
-        here = await self.known_rows(since_ms, frozenset([node]))
-        request = {"since_ms": since_ms, "nodes": [node]}
-        timeout_s = NEWER_TIMEOUT_S if here else COPY_TIMEOUT_S
-        return merge(here, await self.call(self._fanout.live_members(), request, timeout_s))
+        here = await self.known_rows(query, wanted)
+        answers = await self.call(
+            self._fanout.live_members(), query, NEWER_TIMEOUT_S if here else COPY_TIMEOUT_S
+        )
+        return CHANGES.unique([*here, *(row for _, row in answers.rows() if CHANGES.parse_one(row))])
 
-    async def own_rows(self, since_ms: int, *, of_host: bool, looks: bool = False) -> list[Row]:
-        """Returns the changes that this node has noted. With `of_host` also those that another node notes for this
-        host."""
-        if looks:
-            await self._check_now()
-        journal = self._chains.journal
-        self._context.journal.flush()
-        rows = self._rows(self._context.id, await _read(journal, journal.feed(), since_ms))
-        if of_host and (reporter := self._reporter()) is not None:
-            request = {"since_ms": since_ms, "nodes": [id_text(reporter.id)]}
-            answers = await self.call([reporter], request)
-            mine = {"node": self._context.name, "node_id": id_text(self._context.id)}
-            rows += [
-                {**row, **mine}
-                for _, row in answers.rows()
-                if is_change(row) and row["kind"] not in BY_OPERATOR
-            ]
-        return rows
+    async def _noted_by_other(self, query: Query) -> list[Row]:
+        """Returns the changes of this host that another node on it notes."""
+        if (reporter := self._reporter()) is None:
+            return []
+        answers = await self.call([reporter], msgspec.structs.replace(query, nodes=(id_text(reporter.id),)))
+        mine = {"node": self._context.name, "node_id": id_text(self._context.id)}
+        rows = (row for _, row in answers.rows() if CHANGES.parse_one(row))
+        return [{**row, **mine} for row in rows if row["kind"] not in BY_OPERATOR]
 
     def _reporter(self) -> Member | None:
         """Returns the other node that notes the changes of this host, if this one doesn't."""
@@ -172,10 +153,11 @@ class ChangeMethods:
         about = {"node": self._name_of(node), "node_id": id_text(node), "mesh": self._context.mesh}
         return [{**row_of(change), **about} for change in changes]
 
-    def spec_rows(self, since_ms: int, selected: frozenset[str] | None) -> list[Row]:
+    def spec_rows(self, query: Query) -> list[Row]:
         """Returns the specs that were applied: each once, at the node that took it, or at each selected node."""
         rows: list[Row] = []
         before: str | None = None
+        since_ms, selected = _since_ms(query), query.nodes
         for spec in self._chains.admin.state().specs:
             if spec.at_ms >= since_ms:
                 change = Change(spec.at_ms, "spec", spec.op_id, before, spec.op_id, spec.by)
@@ -187,9 +169,16 @@ class ChangeMethods:
         return rows
 
 
-async def _read(source: Source, feed: Feed, since_ms: int) -> list[Change]:
-    """Returns the changes in a journal. It pauses while it reads, so that the node can do other work."""
-    found = JournalChanges(since_ms)
+async def _read(source: Source, feed: Feed, query: Query, wanted: Wanted) -> list[Change]:
+    """Returns the newest changes in a journal. It pauses while it reads, so that the node can do other work."""
+    since_ms, same = _since_ms(query), None if query.same is None else set(query.same)
+    found = JournalChanges(
+        since_ms,
+        lambda change: (
+            (same is None or (change.kind, change.subject, change.after) in same) and wanted(change)
+        ),
+        query.skip + ROWS_PER_NODE + 1,
+    )
     for record in records(
         source, feed.chain, feed.writer, feed.base, feed.head, since_ms, FAR_MS, READ_KINDS
     ):
@@ -197,38 +186,13 @@ async def _read(source: Source, feed: Feed, since_ms: int) -> list[Change]:
             await asyncio.sleep(0)
         else:
             found.add(record)
-    return found.changes()
+    return found.changes()[: -query.skip or None]
 
 
-def _parse(params: Any) -> tuple[int, frozenset[str] | None]:
-    """Returns the time since when changes are wanted, and the ids of the wanted nodes."""
-    since_ms, nodes = mapping(params).get("since_ms"), mapping(params).get("nodes")
-    if since_ms is not None and (not isinstance(since_ms, int) or not 0 <= since_ms < FAR_MS):
-        raise RemoteError("since_ms: a time in milliseconds expected")
-    wanted = frozenset(str(node) for node in nodes) if isinstance(nodes, list) else None
-    try:
-        for node in wanted or ():
-            int(node, 16)
-    except ValueError as why:
-        raise RemoteError("nodes: ids expected") from why
-    return max(since_ms if since_ms is not None else wall_ms() - DAY_MS, wall_ms() - KEPT_MS), wanted
-
-
-def merge(rows: Iterable[Row], answers: Answers) -> list[Row]:
-    """Returns these changes and those in the answers, each once, oldest first."""
-    found = [*rows, *(row for _, row in answers.rows() if is_change(row))]
-    unique = {(row["node_id"], row["at_ms"], *identity(row)): row for row in found}
-    return sorted(unique.values(), key=lambda row: row["at_ms"])
+def _since_ms(query: Query) -> int:
+    return max(wall_ms() - DAY_MS if query.since_ms is None else query.since_ms, wall_ms() - KEPT_MS)
 
 
 def identity(row: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns what equal changes on two hosts have in common."""
     return row["kind"], row["subject"], row["to"]
-
-
-def is_change(row: Mapping[str, Any]) -> bool:
-    return (
-        isinstance(row.get("at_ms"), int)
-        and all(isinstance(row.get(key), str) for key in ("node_id", "kind", "subject", "text"))
-        and "to" in row
-    )

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
 from agent.engine.node_chains import NodeChains
@@ -28,7 +29,6 @@ from agent.rpc.fanout import Fanout
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import unmatched_adoptions
-from agent.rpc.service_methods import NODE_TIMEOUT_S
 from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
@@ -118,7 +118,7 @@ class DoctorMethods:
         others = self._fanout.live_members()
         own = await Containers(dict, lambda name: None).rows()
         found = [(self._swim.local.record.name, own.notes)]
-        for member, answer in (await self._fanout.ask(others, "own_services", {}, NODE_TIMEOUT_S)).given:
+        for member, answer in (await self._fanout.ask(others, "own_services", {}, SERVICES.timeout_s)).given:
             remote = answer.get("notes")
             found.append((member.record.name, remote if isinstance(remote, list) else []))
         return [

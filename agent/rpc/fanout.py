@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.lists.listing import ROWS_PER_NODE
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import mapping
@@ -19,7 +20,6 @@ from discovery.swim import Swim
 
 CALL_TIMEOUT_S = 1.0
 CONCURRENT_MAX = 64
-ROWS_PER_NODE = 2000
 
 Body = dict[str, Any]
 """A request or an answer, as on the wire."""

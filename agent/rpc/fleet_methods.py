@@ -3,15 +3,21 @@ report what is known of dead ones."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
 from agent.core.node_context import NodeContext
+from agent.core.rights import role_of
 from agent.engine.node_chains import NodeChains
 from agent.host.changes.hint import nearest
 from agent.host.services.failed_services import FailedServices
-from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
-from agent.rpc.fanout import ROWS_PER_NODE, Answers, Fanout
+from agent.mesh.network.call_params import chunked, mapping
+from agent.rpc.fanout import Fanout, node_fields, rows_of
+from agent.rpc.lists import Lists
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.member_rows import Row
@@ -22,18 +28,17 @@ from discovery.links import Link
 LOADS_PER_FRAME = 40
 CHANGED_BEFORE_MS = 3_600_000
 SERVICE_KINDS = ("unit", "container")
-FAILURE_KEY = ("node_id", "at_ms", "source", "action", "target", "reason")
-"""Two reports with equal values of these keys are the same failure."""
 
 
 class FleetMethods:
-    """The methods `daemons`, `failures` and `past`, and those by which each node contributes to them. `changes()`:
-    changes of this host before its present trouble."""
+    """The lists `daemons` and `failures`, and the method `past`. `changes()`: changes of this host before its present
+    trouble."""
 
     def __init__(
         self,
         context: NodeContext,
         fanout: Fanout,
+        lists: Lists,
         *,
         local_node: LocalNode,
         missing_daemons: MissingDaemons,
@@ -44,6 +49,7 @@ class FleetMethods:
     ) -> None:
         self._context = context
         self._fanout = fanout
+        self._lists = lists
         self._local_node = local_node
         self._missing_daemons = missing_daemons
         self._past_loads = past_loads
@@ -51,21 +57,14 @@ class FleetMethods:
         self._failed_services = failed_services
         self._changes = changes
 
-    async def own_daemons(self, link: Link, params: Any) -> Any:
+    async def own_daemons(self, query: Query) -> Report:
         """Returns this node's daemons. With `all`, `absent` lists the daemons it knows of that run nowhere."""
-        rows = self._local_node.daemons()
-        if mapping(params).get("all") is not True:
-            return {"rows": rows}
-        return {"rows": rows, "absent": self._missing_daemons.rows()[: max(0, ROWS_PER_NODE - len(rows))]}
+        more = {"absent": self._missing_daemons.rows()[:ROWS_PER_NODE]} if query.all else {}
+        return Report(self._local_node.daemons(), more=more)
 
-    async def own_failures(self, link: Link, params: Any) -> Any:
+    async def own_failures(self, query: Query) -> Report:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
-        rows = await self._failures()
-        return (
-            {"rows": rows}
-            if mapping(params).get("all") is not True
-            else {"rows": rows, "dead": self._dead_failures()}
-        )
+        return Report(await self._failures(), more={"dead": self._dead_failures()} if query.all else {})
 
     async def _failures(self) -> list[Row]:
         """Returns the recent failures of this node, and the services of its host that are failed now."""
@@ -76,84 +75,53 @@ class FleetMethods:
 
     async def failed_services(self) -> list[Row]:
         """Returns the units and containers that are failed now on the hosts of this mesh."""
-        answers = await self._fanout.ask(self._fanout.live_members(), "own_failures", {})
-        rows = await self._failures() + answers.named_rows()
-        return [row for row in rows if row.get("source") in SERVICE_KINDS]
+        found = await self._lists.ask(FAILURES, Query(mesh=self._context.mesh))
+        return [row for row in found.rows if row.get("source") in SERVICE_KINDS]
 
     async def dead_failures(self, link: Link, params: Any) -> Any:
         """Returns the failures of dead nodes. Only agents of 0.1.0 call this."""
-        return {"rows": self._dead_failures()}
+        return {"rows": FAILURES.for_role(self._dead_failures(), role_of(link.login))}
 
     def _dead_failures(self) -> list[Row]:
         return self._chains.failures_of_dead()[-ROWS_PER_NODE:]
 
-    async def daemons(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Yields every live node's daemons, as that node reports them. With `all` also daemons that no live node
-        has."""
-        with_missing = mapping(params).get("all") is True
-        answers = await self._call_nodes(params, "own_daemons", {"all": with_missing})
-        for frame in self._frames(params, answers, self._local_node.daemons):
-            yield frame
-        rows = self._absent_rows(params, answers) if with_missing else []
-        for rows_part in chunked(rows, ROWS_A_FRAME) if rows else ():
-            yield {"rows": rows_part, "silent": [], "answered_by": self._context.name}
-
-    def _absent_rows(self, params: Any, answers: Answers) -> list[Row]:
-        """Returns wanted daemons that run nowhere, as one node of each mesh sees them (this node for its own mesh), and
-        the daemons of dead nodes, as the holders of their chains know them."""
-        rows = self._missing_daemons.rows() if self._includes_own(params) else []
+    async def daemons(self, query: Query) -> Listing:
+        """Returns every live node's daemons. With `all` also wanted daemons that run nowhere, and those of dead nodes, as
+        the holders of their chains know them."""
+        found, mesh = await self._lists.ask(DAEMONS, query), self._context.mesh
         members = {member.record.name for member in self._fanout.live_members()}
-        if self._includes_own(params) and members.isdisjoint(answers.missing.names):
-            theirs = [row for member, row in answers.rows() if member.record.mesh == self._context.mesh]
-            rows += self._missing_daemons.unmet(
-                {r.get("name") for r in (*theirs, *self._local_node.daemons())}
+        is_whole = (
+            query.mesh in (None, mesh) and query.nodes is None and members.isdisjoint(found.missing.names)
+        )
+        running = {row["name"] for row in found.rows if row["mesh"] == mesh}
+        for node, answer in found.answers:
+            found.rows += _valid(DAEMONS, answer, "absent", {"state": None, "mesh": node["mesh"]})
+        if query.all and is_whole:
+            found.rows += Listing.of(self._missing_daemons.unmet(running)).rows
+        return found
+
+    async def failures(self, query: Query) -> Listing:
+        """Returns every live node's last failures, and then those of dead nodes. Any node may hold these, so all are
+        asked."""
+        found = await self._lists.ask(FAILURES, Query(mesh=query.mesh, all=True))
+        older = {node["node_id"] for node, answer in found.answers if "dead" not in answer}
+        members = (
+            [m for m in await self._fanout.live_nodes(query.mesh) if id_text(m.id) in older] if older else []
+        )
+        again = (await self._fanout.ask(members, "dead_failures", {})).given
+        for node, answer in (*found.answers, *((node_fields(m), {"dead": a["rows"]}) for m, a in again)):
+            found.rows += _valid(
+                FAILURES, answer, "dead", {"mesh": node["mesh"], "from_replica": node["node"]}
             )
-        rows += [{**row, "state": None, "mesh": member.record.mesh} for member, row in answers.rows("absent")]
-        unique: dict[tuple[Any, ...], Row] = {}
-        for row in rows:
-            unique.setdefault((row["mesh"], row.get("node_id"), row.get("name")), row)
-        return list(unique.values())
-
-    async def failures(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Yields every live node's last failures, and then those of dead nodes, each once."""
-        answers = await self._call_nodes(params, "own_failures", {"all": True})
-        own = await self._failures() if self._includes_own(params) else []
-        for frame in self._frames(params, answers, lambda: own):
-            yield frame
-        older = [member for member, answer in answers.given if "dead" not in answer]
-        dead = answers.rows("dead") + (await self._fanout.ask(older, "dead_failures", {})).rows()
-        rows = self._dead_failures() if self._includes_own(params) else []
-        rows += [{**row, "mesh": m.record.mesh, "from_replica": m.record.name} for m, row in dead]
-        unique: dict[tuple[Any, ...], Row] = {}
-        for row in rows:
-            unique.setdefault(tuple(row.get(key) for key in FAILURE_KEY), row)
-        for rows_part in chunked(list(unique.values()), ROWS_A_FRAME):
-            yield {"rows": rows_part, "silent": [], "answered_by": self._context.name}
-
-    def _frames(
-        self, params: Any, answers: Answers, own: Callable[[], list[Row]]
-    ) -> Iterator[dict[str, Any]]:
-        """Yields rows of this node and of those that answered, ROWS_A_FRAME at a time."""
-        rows = own() if self._includes_own(params) else []
-        for frame in chunked(rows + answers.named_rows(), ROWS_A_FRAME):
-            yield {"rows": frame, **answers.missing.fields(), "answered_by": self._context.name}
-
-    def _includes_own(self, params: Any) -> bool:
-        """Returns True if the caller asks about this node's own mesh."""
-        return mapping(params).get("mesh") in (None, self._context.mesh)
-
-    async def _call_nodes(self, params: Any, method: str, request: dict[str, Any]) -> Answers:
-        """Returns every other live node in view (with `mesh` in `params`, of that mesh) with its answer. Raises Refused
-        `unknown_mesh`."""
-        others = await self._fanout.live_nodes(mapping(params).get("mesh"))
-        return await self._fanout.ask(others, method, request)
+        return found
 
     async def past(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the loads that nodes recorded from `from_ms` to `to_ms`; `now_ms` is the caller's time. There is one
         row for each node that sent any, or of whose chain another node holds a copy."""
         span = {key: mapping(params).get(key) for key in ("from_ms", "to_ms", "now_ms")}
-        rows = await self._past_loads.own(span) if self._includes_own(params) else []
-        answers = await self._call_nodes(params, "own_past", span)
+        mesh = mapping(params).get("mesh")
+        rows = await self._past_loads.own(span) if mesh in (None, self._context.mesh) else []
+        answers = await self._fanout.ask(await self._fanout.live_nodes(mesh), "own_past", span)
         for member, row in answers.rows():
             name, own = member.record.name, row.get("node_id") == id_text(member.id)
             source = {"node": name, "from_replica": None} if own else {"from_replica": name}
@@ -163,3 +131,8 @@ class FleetMethods:
 
     async def own_past(self, link: Link, params: Any) -> Any:
         return {"rows": await self._past_loads.own(params)}
+
+
+def _valid(spec: ListSpec[Any], answer: Row, key: str, known: Row) -> list[Row]:
+    """Returns the valid rows that a node reports about others, with the fields that are `known` better here."""
+    return [{**row, **known} for row in rows_of(answer, key) if spec.parse_one(row) is not None]

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.lists.listing import Query, Report
 from agent.core.node_context import NodeContext
 from agent.daemons.log_files import read_log
 from agent.daemons.log_query import YIELD_EVERY, LogQuery
@@ -44,7 +45,7 @@ class HostSearch:
         *,
         local_node: LocalNode,
         host_services: HostServices,
-        failures: Callable[[Any, Any], Awaitable[Any]],
+        failures: Callable[[Query], Awaitable[Report]],
     ) -> None:
         self._context = context
         self._engine = engine
@@ -67,8 +68,8 @@ class HostSearch:
         for row in self._local_node.daemons():
             text = ": ".join(filter(None, (row["state"], row["reason"] or row["held_back"] or row["status"])))
             found.add("daemon", now_ms - (row["age_ms"] or 0), row["name"], text, row["status"])
-        failures = await self._failures(None, {"all": every})
-        for row in (*failures["rows"], *failures.get("dead", ())):
+        failures = await self._failures(Query(all=every))
+        for row in msgspec.to_builtins([*failures.rows, *failures.more.get("dead", ())]):
             text = ": ".join(filter(None, (str(row["action"] or "").replace("_", " "), row["reason"])))
             found.add("failure", row["at_ms"], row["target"], text, row["node"], node=row["node"])
         if audit:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Container, Iterable, Iterator
-from typing import Any
 
+from agent.core.lists.daemons import ListedDaemon
+from agent.core.lists.listing import Listing
 from agent.core.spec.placement import may_run
 from agent.core.spec.spec_file import DaemonSpec
 from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
@@ -34,15 +35,15 @@ class MissingDaemons:
     def rows(self) -> list[Row]:
         """Returns the rows. Their `state` is None, because it is unknown. `last_state` is the last report of the
         daemon's node, `age_ms` its age. A daemon that runs nowhere has `wanted` and `placed` instead."""
-        return [*self._unplaced(), *self._daemons_of_dead()]
+        return Listing.of([*self._unplaced(), *self._daemons_of_dead()]).rows
 
-    def _unplaced(self) -> list[Row]:
+    def _unplaced(self) -> list[ListedDaemon]:
         plan = self._assignments.plan
         if plan is None:
             return []
         return [
-            _row(
-                self._mesh,
+            ListedDaemon(
+                mesh=self._mesh,
                 name=missing.daemon,
                 reason=missing.reason,
                 intent="run",
@@ -55,13 +56,13 @@ class MissingDaemons:
             for missing in unschedulable(self._assignments.spec, plan, self._placement_candidates())
         ]
 
-    def unmet(self, running: Container[object]) -> list[Row]:
+    def unmet(self, running: Container[object]) -> list[ListedDaemon]:
         """Returns rows for daemons that adopt a unit or container which no node has. `running` has the names of all
         daemons that the nodes reported."""
         plan = self._assignments.plan
         return [
-            _row(
-                self._mesh,
+            ListedDaemon(
+                mesh=self._mesh,
                 name=spec.name,
                 reason=f"no node has the {' '.join(spec.adopts or ())}",
                 intent="run",
@@ -98,7 +99,7 @@ class MissingDaemons:
                 obstacle = "has left" if left else "is dead"
                 yield _known_node(tombstone.record, obstacle, gone=left, absent=True)
 
-    def _daemons_of_dead(self) -> Iterator[Row]:
+    def _daemons_of_dead(self) -> Iterator[ListedDaemon]:
         """Yields the daemons that dead nodes last reported, as far as their chains are held here."""
         swim, now = self._swim, time.monotonic()
         dead: dict[int, tuple[Record, float]] = {
@@ -114,23 +115,16 @@ class MissingDaemons:
             for daemon in post_mortem.daemons if post_mortem is not None else ():
                 if daemon["state"] == "stopped":
                     continue
-                yield _row(
-                    self._mesh,
+                yield ListedDaemon(
+                    mesh=self._mesh,
                     name=daemon["name"],
                     node=record.name,
                     node_id=id_text(node),
-                    last_state=daemon["state"],
+                    last_state=str(daemon["state"]),
                     reason=f"{record.name} is dead",
-                    restarts=daemon["restarts"],
+                    restarts=count if isinstance(count := daemon["restarts"], int) else None,
                     age_ms=max(0, round((now - seen_at) * 1000)),
                 )
-
-
-def _row(mesh: str, **known: Any) -> Row:
-    keys = ("name", "node", "node_id", "mesh", "state", "last_state", "health", "reason", "saturation")
-    more = ("restarts", "until_ms", "pid", "age_ms", "intent", "held_back", "status", "resources")
-    last = ("errors_per_min", "last_error", "snapshot_from", "snapshot_age_ms")
-    return {**dict.fromkeys((*keys, *more, *last)), "mesh": mesh, **known}
 
 
 def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object]) -> list[DaemonSpec]:

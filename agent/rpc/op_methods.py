@@ -61,6 +61,7 @@ class OpMethods:
             "kind": record.kind,
             "build": record.build,
             "wire": record.wire,
+            "level": record.level,
             "state": me.state.word,
             "role": link.login.role,
             **self._processor.challenge(link.login),

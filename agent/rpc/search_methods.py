@@ -8,13 +8,16 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.core.rights import HOME, MEMBER, OPERATE
 from agent.daemons.log_query import LogQuery
+from agent.host.changes.change import Change, text_of
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
+from agent.rpc.change_methods import Wanted
 from agent.rpc.fanout import Fanout, rows_of
 from agent.rpc.host_search import LOGS_TIMEOUT_S, HostSearch
 from agent.rpc.member_rows import Row
@@ -39,9 +42,9 @@ class SearchMethods:
         context: NodeContext,
         fanout: Fanout,
         host_search: HostSearch,
-        alerts: Callable[[Link, Any], AsyncIterator[Any]],
+        alerts: Callable[[Query], Awaitable[Listing]],
         name_of: Callable[[int], str],
-        changes: Callable[[int, None], Awaitable[list[Row]]],
+        changes: Callable[[Query, Wanted], Awaitable[list[Row]]],
         logs_of_dead: Callable[[Hits], Awaitable[None]] | None = None,
     ) -> None:
         self._context = context
@@ -116,9 +119,8 @@ class SearchMethods:
         nodes."""
         found = await self._host_search.records(query, audit=True, every=True)
         await self._add_changes(found)
-        async for frame in self._alerts(link, {"mesh": mesh}):
-            for row in frame["rows"]:
-                _add_alert(found, row)
+        for row in (await self._alerts(Query(mesh=mesh))).rows:
+            _add_alert(found, row)
         names = None if selected is None else {self._name_of(int(node, 16)) for node in selected}
         found.rows = [
             row
@@ -129,7 +131,11 @@ class SearchMethods:
 
     async def _add_changes(self, found: Hits) -> None:
         """Adds the changes of this host, and of those whose nodes are gone."""
-        for row in await self._changes(found.query.since_ms or 0, None):
+
+        def matches(change: Change) -> bool:
+            return found.query.matches(change.at_ms, f"{text_of(change)}\n{change.kind}\n{change.by or ''}")
+
+        for row in await self._changes(Query(since_ms=max(0, found.query.since_ms or 0)), matches):
             found.add(
                 "change", row["at_ms"], row["subject"], row["text"], row["kind"], row["by"], node=row["node"]
             )

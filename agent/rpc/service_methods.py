@@ -1,11 +1,10 @@
-"""Methods about services and processes on the hosts of the fleet, also those that Quarterdeck did not start. Each node
-reports its own."""
+"""Methods about one service on a host, also one that Quarterdeck did not start: its name and its log."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any
 
 from agent.core.node_context import NodeContext
@@ -17,31 +16,24 @@ from agent.daemons.log_query import LogQuery, SentLine, messages, select_lines
 from agent.daemons.supervisor import Supervisor
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
-from agent.host.services.host_services import HostRows, HostServices
-from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, limit_of, mapping, text_of
-from agent.rpc.fanout import ROWS_PER_NODE, Fanout
+from agent.host.services.host_services import HostServices
+from agent.mesh.network.call_params import text_of
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
-from agent.rpc.member_rows import Row
 from agent.rpc.remote_logs import RemoteLogs
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
 
-NODE_TIMEOUT_S = 6.0
-"""Long, because the service manager may have to start, and processor shares need two measurements."""
 FORWARD_TIMEOUT_S = 8.0
-PROCESSES_MAX = 500
-NODES_MAX = 10_000
 
 
 class ServiceMethods:
-    """Methods about services and processes."""
+    """Methods `service_named` and `service_log`."""
 
     def __init__(
         self,
         context: NodeContext,
-        fanout: Fanout,
         forwarder: Forwarder,
         remote_logs: RemoteLogs,
         host_services: HostServices,
@@ -49,69 +41,9 @@ class ServiceMethods:
     ) -> None:
         self._daemons = daemons
         self._context = context
-        self._fanout = fanout
         self._forwarder = forwarder
         self._remote_logs = remote_logs
         self._host_services = host_services
-
-    async def own_services(self, link: Link, params: Any) -> Any:
-        found = await self._host_services.services(mapping(params).get("all") is True)
-        return {"rows": found.rows, "notes": found.notes}
-
-    async def own_processes(self, link: Link, params: Any) -> Any:
-        found = await self._host_services.processes(*_process_params(params))
-        return {"rows": found.rows, "notes": found.notes}
-
-    async def services(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Yields the services on every live node, or on the nodes with the ids in `nodes`. `notes` lists what a node
-        can't report."""
-        with_all = mapping(params).get("all") is True
-        async for part in self._collect(
-            params, "own_services", {"all": with_all}, lambda: self._host_services.services(with_all)
-        ):
-            yield part
-
-    async def processes(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Yields the processes with the highest use of processor or memory on each of these nodes."""
-        by, limit = _process_params(params)
-        request = {"by": by, "limit": limit}
-        async for part in self._collect(
-            params, "own_processes", request, lambda: self._host_services.processes(by, limit)
-        ):
-            yield part
-
-    async def _collect(
-        self,
-        params: Any,
-        method: str,
-        request: dict[str, Any],
-        own: Callable[[], Coroutine[Any, Any, HostRows]],
-    ) -> AsyncIterator[dict[str, Any]]:
-        selected, mesh = _selected_nodes(params), mapping(params).get("mesh")
-
-        def is_selected(node: int, kind: str) -> bool:
-            """A console is asked by name alone: it is there to look, and its host may have a node of its own."""
-            return kind != "console" if selected is None else id_text(node) in selected
-
-        others = [m for m in await self._fanout.live_nodes(mesh) if is_selected(m.id, m.record.kind)]
-        mine = mesh in (None, self._context.mesh) and is_selected(
-            self._context.id, self._context.settings.kind
-        )
-        own_answer, answers = await asyncio.gather(
-            own() if mine else no_rows(), self._fanout.ask(others, method, request, NODE_TIMEOUT_S)
-        )
-        rows: list[Row] = [*own_answer.rows, *answers.named_rows()]
-        notes = [{"node": self._context.name, "text": text} for text in own_answer.notes]
-        for member, answer in answers.given:
-            remote_notes = answer.get("notes")
-            if isinstance(remote_notes, list):
-                notes += [
-                    {"node": member.record.name, "text": str(text)} for text in remote_notes[:ROWS_PER_NODE]
-                ]
-        missing = answers.missing.fields()
-        for part in chunked(rows, ROWS_A_FRAME):
-            yield {"rows": part, **missing, "notes": notes, "answered_by": self._context.name}
-            notes = []
 
     async def named(self, link: Link, params: Any) -> Any:
         """Returns `{"name"}`, the full name of the service `name` on `node`, as an op needs it. Raises Refused
@@ -174,27 +106,9 @@ class ServiceMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            "services": self.services,
-            "own_services": self.own_services,
-            "processes": self.processes,
-            "own_processes": self.own_processes,
             "service_named": self.named,
             "service_log": self.log,
         }
-
-
-async def no_rows() -> HostRows:
-    return HostRows([], [])
-
-
-def _process_params(params: Any) -> tuple[str, int]:
-    by = mapping(params).get("by")
-    return ("mem" if by == "mem" else "cpu"), limit_of(params, 20, most=PROCESSES_MAX)
-
-
-def _selected_nodes(params: Any) -> frozenset[str] | None:
-    nodes = mapping(params).get("nodes")
-    return frozenset(map(str, nodes[:NODES_MAX])) if isinstance(nodes, list) else None
 
 
 def make_host_services(

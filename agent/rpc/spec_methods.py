@@ -10,6 +10,8 @@ from typing import Any
 
 from agent.core.chain.admin.admin_rules import SPECS_KEPT
 from agent.core.chain.admin.admin_state import Spec
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.specs import ListedSpec
 from agent.core.node_context import NodeContext
 from agent.core.spec.diff import changes_text
 from agent.core.spec.parser import read_spec
@@ -33,25 +35,26 @@ class SpecMethods:
         self._changes: dict[tuple[str, str], str] = {}
         """Summary of the changes between two specs, by their hashes."""
 
-    async def specs(self, link: Link, params: Any) -> Any:
-        """Returns `{"specs": [{id, at_ms, by, in_force, undone, sha256, changes}], wall_ms}`: the specs that were applied
-        to this mesh, newest first. `changes` is None where it isn't known."""
+    async def specs(self, query: Query) -> Listing:
+        """Returns the specs that were applied to this mesh, newest first, and this node's time as `wall_ms`."""
         state = self._chains.admin.state()
         changes = await self._compare(state.specs)
         in_force = self._chains.spec_record and self._chains.spec_record.op_id
-        rows = [
-            {
-                "id": spec.op_id,
-                "at_ms": spec.at_ms,
-                "by": spec.by,
-                "in_force": spec.op_id == in_force,
-                "undone": spec.undone,
-                "sha256": spec.sha256,
-                "changes": changes.get(spec.op_id),
-            }
+        found = Listing.of(
+            ListedSpec(
+                id=spec.op_id,
+                at_ms=spec.at_ms,
+                by=spec.by,
+                in_force=spec.op_id == in_force,
+                changes=changes.get(spec.op_id),
+                undone=spec.undone,
+                mesh=self._context.mesh,
+                sha256=spec.sha256,
+            )
             for spec in reversed(state.specs)
-        ]
-        return {"specs": rows, "wall_ms": wall_ms()}
+        )
+        found.more["wall_ms"] = wall_ms()
+        return found
 
     async def spec_text(self, link: Link, params: Any) -> Any:
         """Returns `{content}`: the bytes of the spec `id` as they were applied. Refused `unknown`, or `not_held` while its

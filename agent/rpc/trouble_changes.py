@@ -8,10 +8,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.listing import Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import MESH
 from agent.process.event_log import wall_ms
-from agent.rpc.change_methods import BY_OPERATOR, ChangeMethods, identity, is_change
+from agent.rpc.change_methods import BY_OPERATOR, ChangeMethods, identity
 from agent.rpc.fanout import Fanout, rows_of
 from agent.rpc.member_rows import Row
 from agent.rpc.node_trouble import NodeTrouble
@@ -23,6 +25,8 @@ from discovery.swim import Swim
 BEFORE_MS = 3_600_000
 ELSEWHERE_MS = 7 * 24 * 3_600_000
 """Time before the trouble in which another host may have had the same change."""
+NEAREST = 200
+"""Number of changes on a page."""
 COMPARED_MAX = 20
 """Number of changes that are compared with those of other hosts."""
 COMPARE_TIMEOUT_S = 1.0
@@ -93,14 +97,11 @@ class TroubleChanges:
 
     async def _before(self, node: str, began_ms: int) -> list[Row]:
         """Returns the changes of a node's host in the hour before a time, nearest first."""
-        since_ms, selected = began_ms - BEFORE_MS, frozenset([node])
-        if node == id_text(self._context.id):
-            rows = await self._changes.own_rows(since_ms, of_host=True)
-        else:
-            rows = await self._changes.departed_rows(since_ms, node)
-        rows = [*rows, *self._changes.spec_rows(since_ms, selected)]
+        query = Query(nodes=(node,), since_ms=max(0, began_ms - BEFORE_MS))
+        read = self._changes.known_rows if node == id_text(self._context.id) else self._changes.departed_rows
+        rows = [*await read(query, lambda change: change.at_ms <= began_ms), *self._changes.spec_rows(query)]
         found = sorted((row for row in rows if row["at_ms"] <= began_ms), key=lambda row: -row["at_ms"])
-        return await self._compared(found, began_ms)
+        return await self._compared(found[:NEAREST], began_ms)
 
     async def _compared(self, rows: Iterable[Row], began_ms: int) -> list[Row]:
         """Returns the changes with `before_ms`, the time from each to the trouble, and the nodes on other hosts that had the
@@ -108,15 +109,15 @@ class TroubleChanges:
         changes = list(rows)
         host = self._swim.local.record.host
         others = [member for member in self._fanout.live_members() if member.record.host != host]
-        same = [list(identity(row)) for row in changes if row["kind"] not in BY_OPERATOR][:COMPARED_MAX]
-        request = {"since_ms": began_ms - ELSEWHERE_MS, "same": same}
+        same = [identity(row) for row in changes if row["kind"] not in BY_OPERATOR][:COMPARED_MAX]
+        request = Query(since_ms=max(0, began_ms - ELSEWHERE_MS), same=tuple(same))
         well: dict[tuple[Any, ...], set[str]] = {}
         ill: dict[tuple[Any, ...], set[str]] = {}
         answers = await self._changes.call(others if same else (), request, COMPARE_TIMEOUT_S)
         for member, answer in answers.given:
             hosts = well if answer.get("well") is True else ill
             for row in rows_of(answer):
-                if is_change(row) and row["node_id"] == id_text(member.id):
+                if CHANGES.parse_one(row) and row["node_id"] == id_text(member.id):
                     hosts.setdefault(identity(row), set()).add(member.record.name)
         return [
             {

@@ -17,6 +17,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.failures import FAILURES
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.node_files import HoldingsWatch, action_times, within_rate_limit
 from tests.fleet.test_chains import artifact_row, send_op
@@ -206,7 +208,7 @@ def test_drain_moves_fifty_artifacts_with_none_under_held_and_the_rates_kept(
     wait_for(
         lambda: all(
             row["held"] == 2 and "a" not in row["holders"]
-            for row in fleet.ask(nodes[1], lambda client: client.chains())["rows"]
+            for row in fleet.ask(nodes[1], lambda client: client.fetch(CHAINS)).rows
             if row["name"] in counted
         ),
         "two of the others hold each",
@@ -232,7 +234,7 @@ def test_drain_moves_fifty_artifacts_with_none_under_held_and_the_rates_kept(
         ),
         "it is drained, and says so",
     )
-    failed = [row for row in fleet.ask(a, lambda client: client.failures())["rows"] if row["node"] == "a"]
+    failed = [row for row in fleet.ask(a, lambda client: client.fetch(FAILURES)).rows if row["node"] == "a"]
     assert not failed, failed
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.failures import FAILURES
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError
@@ -239,7 +240,11 @@ def test_history_of_a_dead_node_is_read_from_a_holder(fleet: Fleet) -> None:
     )
     c_id = fleet.entry(c).id
     times = [
-        {row["at_ms"] for row in fleet.ask(a, lambda client: client.failures())["rows"] if row["node"] == "c"}
+        {
+            row["at_ms"]
+            for row in fleet.ask(a, lambda client: client.fetch(FAILURES)).rows
+            if row["node"] == "c"
+        }
         for _ in range(2)
     ]
     assert times[0] <= times[1], "a failure keeps its time"
@@ -253,7 +258,9 @@ def test_history_of_a_dead_node_is_read_from_a_holder(fleet: Fleet) -> None:
         assert own[0]["reason"] in {failure["reason"] for failure in page["recent_failures"]}
         assert [daemon["name"] for daemon in page["daemons"]] == ["job"]
         rows = [
-            row for row in fleet.ask(witness, lambda client: client.failures())["rows"] if row["node"] == "c"
+            row
+            for row in fleet.ask(witness, lambda client: client.fetch(FAILURES)).rows
+            if row["node"] == "c"
         ]
         assert rows and {row["from_replica"] for row in rows} <= {"a", "b"}
         past = {row["node"]: row for row in recent_loads(fleet, witness)}

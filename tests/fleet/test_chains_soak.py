@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 from agent.core.chain.record import Failed, Gated
+from agent.core.lists.daemons import DAEMONS
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.daemons.orphans import end_orphans
 from agent.process.home import Home
@@ -139,7 +140,7 @@ def test_two_thousand_ops_under_twenty_kills_lose_no_answer_and_run_no_command_t
     assert apply_spec_bytes(fleet, a, spec.encode())["result"] == "done"
 
     def running() -> bool:
-        rows = fleet.ask(b, lambda client: client.daemons())["rows"]
+        rows = fleet.ask(b, lambda client: client.fetch(DAEMONS)).rows
         return [row["state"] for row in rows if row["node"] == "b"] == ["running"]
 
     def started() -> int:

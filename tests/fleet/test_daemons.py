@@ -18,6 +18,8 @@ import pytest
 
 from agent.core.chain.journal.journal import Journal
 from agent.core.chain.record import Dispatched
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
 from agent.process.home import make_identity, read_identity
 from agent.process.process_id import stat_of
 from tests.fleet.harness import Agent, Fleet, wait_for
@@ -89,7 +91,7 @@ def apply_spec(fleet: Fleet, tmp_path: Path, spec: str, via: str = "one") -> dic
 
 
 def daemon_rows(fleet: Fleet, via: str = "one") -> Found:
-    rows = fleet.ask(fleet.agents[via], lambda client: client.daemons())["rows"]
+    rows = fleet.ask(fleet.agents[via], lambda client: client.fetch(DAEMONS)).rows
     return {(row["node"], row["name"]): row for row in rows}
 
 
@@ -265,7 +267,7 @@ def test_incident_on_two_nodes_is_shown_and_its_recording_replays_the_same_actio
     seen = node_row(fleet, "one", "two")
     assert seen["state"] == "degraded" and "crasher" in seen["reason"], "a crash loop degrades its node"
     assert fleet.qd("logs", "one/crasher", "--via", "two").stdout.count("about to fail") == 5
-    failures = fleet.ask(two, lambda client: client.failures())["rows"]
+    failures = fleet.ask(two, lambda client: client.fetch(FAILURES)).rows
     assert sum(f["node"] == "one" and f["target"] == "crasher" for f in failures) >= 5
     assert send_op(fleet, one, "restart_daemons")["result"] == "done"
     again = wait_for_states(fleet, "two", one_crasher="crash_looping", **states)["one", "crasher"]

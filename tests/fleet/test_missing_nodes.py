@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.daemons import DAEMONS
 from agent.core.views.fleet import Fleet as Everybody
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tui.client.all_nodes import all_nodes, watch
@@ -190,7 +191,7 @@ def test_daemon_stopped_on_a_forgotten_node_is_placed_elsewhere(fleet: Fleet) ->
     assert fleet.qd("apply", str(spec), "--yes", "--via", "a").returncode == 0
 
     def where() -> list[str]:
-        told = fleet.ask(a, lambda client: client.daemons())["rows"]
+        told = fleet.ask(a, lambda client: client.fetch(DAEMONS)).rows
         return [row["node"] for row in told if row["state"] == "running"]
 
     (first,) = wait_for(where, "web runs")

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.daemons import DAEMONS
 from agent.daemons.orphans import end_orphans
 from tests.fleet.harness import Fleet, wait_for
 
@@ -26,7 +27,7 @@ def apply_spec(fleet: Fleet, seconds: int) -> None:
 
 
 def running_daemons(fleet: Fleet, via: str) -> dict[str, dict[str, Any]]:
-    rows = fleet.ask(fleet.agents[via], lambda client: client.daemons())["rows"]
+    rows = fleet.ask(fleet.agents[via], lambda client: client.fetch(DAEMONS)).rows
     return {row["name"]: row for row in rows if row["state"] == "running"}
 
 

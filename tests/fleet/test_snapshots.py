@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.daemons import DAEMONS
 from agent.daemons.orphans import end_orphans
 from agent.process.process_id import stat_of
 from tests.fleet.harness import Fleet, wait_for
@@ -62,7 +63,7 @@ def place(fleet: Fleet, name: str, *without: str) -> dict[str, Any]:
 
     def look() -> dict[str, Any] | None:
         via = next(agent for agent in fleet.agents.values() if agent.running and agent.name not in without)
-        rows = fleet.ask(via, lambda client: client.daemons())["rows"]
+        rows = fleet.ask(via, lambda client: client.fetch(DAEMONS)).rows
         found = [row for row in rows if row["name"] == name and row["state"] not in (None, "stopped")]
         is_settled = len(found) == 1 and found[0]["state"] == "running" and found[0]["node"] not in without
         return found[0] if is_settled else None

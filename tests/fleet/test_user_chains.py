@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.failures import FAILURES
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_chains import apply_spec_bytes, audit_rows, send_op
 from tests.fleet.test_ops import stranger_key
@@ -130,5 +131,5 @@ def test_chain_of_a_drained_holder_moves_once_its_minute_of_settling_is_over(fle
     )
     assert all([found["text"] for found in chain_tail(fleet, node)] == ["one"] for node in nodes)
     assert not [
-        r for r in fleet.ask(drained, lambda client: client.failures())["rows"] if r["target"] == "log"
+        r for r in fleet.ask(drained, lambda client: client.fetch(FAILURES)).rows if r["target"] == "log"
     ]

@@ -249,15 +249,15 @@ class CannedAgent:
 
     async def _daemons(self, link: Link, params: Any) -> Any:
         rows = [*self.daemons, *(self.absent if params.get("all") is True else [])]
-        return {"rows": rows, "silent": self.silent, "answered_by": self.name}
+        yield {"rows": rows, "silent": self.silent, "answered_by": self.name}
 
     async def _unconfirmed(self, link: Link, params: Any) -> Any:
         refused = [{"node": "web-2", "code": "busy", "reason": "too many calls"}]
         return {"rows": [], "silent": ["web-1", "web-2"], "old_builds": ["web-3"], "refused": refused}
 
     async def _failures(self, link: Link, params: Any) -> Any:
-        for failure in self.failures:
-            yield {"rows": [failure], "silent": self.silent, "answered_by": self.name}
+        for rows in [[failure] for failure in self.failures] or [[]]:
+            yield {"rows": rows, "silent": self.silent, "answered_by": self.name}
 
     async def _daemon_log(self, link: Link, params: Any) -> AsyncIterator[Any]:
         if params["daemon"] not in {daemon["name"] for daemon in self.daemons}:

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.listing import Listing, Query
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.cli.common import Scope, document, out, run, say, scoped
-from tui.cli.fleet import tell_silent, with_promised_keys
+from tui.cli.lists import print_list
 from tui.cli.send_op import reason_field, report, send_op
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 
@@ -21,8 +23,6 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
     from tui.ops.sender import Target
 
-KEYS = ("id", "name", "mesh", "node", "subject", "text", "state", "since_ms", "told_at_ms", "by")
-"""Keys of each alert that `qd alerts` always prints, before any others."""
 TEST_S = 80.0
 
 
@@ -40,33 +40,24 @@ def alerts(scope: Scope, name: str | None) -> int:
 
 
 async def _alerts(scope: Scope) -> int:
+    from agent.core.views.alerts import VIEW
     from agent.core.views.locator import Locator
-    from agent.core.views.registry import VIEWS
-    from tui.cli.text_table import view_table
 
     async with await scope.attach() as client:
-        answer = await all_alerts(scope, client)
-    rows = [with_promised_keys(row, KEYS) for row in answer["rows"]]
-    view = VIEWS["alerts"]
-    if scope.json:
-        document(view.select_documents(rows, Locator("alerts")))
-    elif rows:
-        out(view_table(view.text_table(rows, Locator("alerts"))))
-    else:
-        out("no alerts")
-    tell_silent(answer)
-    return OK
+        found = await all_alerts(scope, client)
+    found.rows = [dict(row) for row in VIEW.select_documents(found.rows, Locator("alerts"))]
+    return print_list(scope, ALERTS, found)
 
 
-async def all_alerts(scope: Scope, client: Client) -> dict[str, Any]:
+async def all_alerts(scope: Scope, client: Client) -> Listing:
     """Returns the alerts of all meshes that the agent sees. Other meshes of this home are asked themselves."""
-    answer = await client.alerts(scope.mesh)
+    found = await client.fetch(ALERTS, Query(mesh=scope.mesh))
     if scope.mesh is None and scope.via is None:
-        for other in await _of_home(scope, {client.mesh, *(str(row.get("mesh")) for row in answer["rows"])}):
+        for other in await _of_home(scope, {client.mesh, *(str(row["mesh"]) for row in found.rows)}):
             async with other:
                 with contextlib.suppress(QuarterdeckError):
-                    answer["rows"] += (await other.alerts(other.mesh))["rows"]
-    return answer
+                    found = Listing.join(found, await other.fetch(ALERTS, Query(mesh=other.mesh)))
+    return found
 
 
 async def _of_home(scope: Scope, known: set[str]) -> list[Client]:
@@ -93,7 +84,7 @@ async def _test(scope: Scope, name: str) -> int:
     by = answer.get("node") if isinstance(answer, dict) else None
     if scope.json:
         about = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
-        document([with_promised_keys({**about, "by": by, "failed": errors}, KEYS)])
+        document([ALERTS.complete({**about, "by": by, "failed": errors})])
     elif not errors:
         out(f"{name}: test sent to all contacts by {by}")
     for receiver, why in errors.items():
@@ -124,7 +115,7 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
     async with await scope.attach() as client:
-        rows = (await all_alerts(scope, client))["rows"]
+        rows = (await all_alerts(scope, client)).rows
         chosen: dict[str, list[dict[str, Any]]] = {}
         for text in dict.fromkeys(ids):
             row = _meant(text, rows)
@@ -224,7 +215,7 @@ async def _alert_of(scope: Scope, client: Client, text: str) -> dict[str, Any] |
     """Returns the alert with this id; None if the text is a filter."""
     if not text.isalnum():
         return None
-    rows = (await all_alerts(scope, client))["rows"]
+    rows = (await all_alerts(scope, client)).rows
     return next((dict(row) for row in rows if row.get("id") == text and row.get("state") != "over"), None)
 
 

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.operators import OPERATORS
 from agent.core.unanswered import Unanswered
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.lists import print_list, read_list
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
 
@@ -130,61 +132,7 @@ def operators(ctx: click.Context, scope: Scope) -> None:
       qd operators
     """
     if ctx.invoked_subcommand is None:
-        run(_operators(scope))
-
-
-async def _operators(scope: Scope) -> None:
-    async with await scope.attach() as client:
-        _of_mesh(client, scope.mesh, "operators")
-        rows = [{**row, **_limits(row.get("line"))} for row in await _roster(client)]
-    if scope.json:
-        document(rows)
-    else:
-        out(operators_table(rows))
-
-
-def _limits(line: Any) -> dict[str, Any]:
-    """Returns since when, until when and from where an operator's key counts; None for no limit."""
-    from agent.core.ops.operators_file import parse_operators
-
-    for found in parse_operators(line)[0] if isinstance(line, str) else ():
-        until = None if found.expires_s is None else round(found.expires_s * 1000)
-        return {"expires_at_ms": until, "from": None if found.sources is None else list(found.sources)}
-    return {"expires_at_ms": None, "from": None}
-
-
-def _limits_text(row: dict[str, Any]) -> str:
-    until, sources = row.get("expires_at_ms"), row.get("from")
-    phrases = []
-    if isinstance(until, int):
-        phrases.append(f"{'expired' if until <= time.time() * 1000 else 'until'} {_when(until)}")
-    if sources:
-        phrases.append(f"from {','.join(map(str, sources))}")
-    return ", ".join(phrases)
-
-
-def operators_table(rows: list[dict[str, Any]]) -> str:
-    """Formats the list of operators for people: first current ones, then revoked ones."""
-    from agent.core.views.formatting import UNKNOWN
-    from tui.cli.text_table import table
-
-    if not rows:
-        return "no keys"
-    lines = []
-    for row in rows:
-        gone = row.get("revoked")
-        how = gone if isinstance(gone, dict) else row
-        lines.append(
-            [
-                str(row.get("comment") or UNKNOWN),
-                "revoked" if gone else str(row.get("role") or UNKNOWN),
-                str(row.get("fingerprint") or UNKNOWN),
-                str(how.get("by") or "qd init"),
-                _when(how.get("at_ms")),
-                _limits_text(row),
-            ]
-        )
-    return table(["WHO", "ROLE", "KEY", "BY", "SINCE", "ONLY"], lines)
+        print_list(scope, OPERATORS, run(read_list(scope, OPERATORS)))
 
 
 @operators.command("grant")
@@ -232,7 +180,7 @@ def revoke(scope: Scope, who: str, from_now: bool) -> None:
 async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "operators")
-        rows = [row for row in await _roster(client) if not row.get("revoked")]
+        rows = [row for row in (await client.fetch(OPERATORS)).rows if not row.get("revoked")]
     found = [row for row in rows if who in (row.get("fingerprint"), row.get("comment"))]
     if not found:
         known = ", ".join(sorted(str(row.get("comment")) for row in rows))
@@ -296,11 +244,6 @@ def _grant_line(key: str, role: str) -> str:
             f"operators grant: {what}: the key of {grant.comment} has expired; give it a later expiry-time",
         )
     return line
-
-
-async def _roster(client: Client) -> list[dict[str, Any]]:
-    found = (await client.ask("operators")).get("operators")
-    return [row for row in found if isinstance(row, dict)] if isinstance(found, list) else []
 
 
 def _of_mesh(client: Client, mesh: str | None, what: str) -> None:

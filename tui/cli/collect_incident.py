@@ -9,8 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from agent.core.lists import LISTS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.processes import PROCESSES
 from agent.core.spec.parser import read_spec
-from agent.core.unanswered import Unanswered
 from agent.daemons.log_query import LogQuery
 from agent.process.system.log_levels import level_of
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -36,7 +41,6 @@ SPECS_READ = 10
 """Number of the newest specs whose secrets are removed: a log may still have those of an earlier one."""
 COMMAND_CHANGES = ("command", "copy")
 """Kinds of changes that are signed commands, too."""
-ANSWERS = ("daemons", "failures", "alerts", "services")
 
 
 class IncidentCollector:
@@ -51,19 +55,16 @@ class IncidentCollector:
 
     async def collect(self) -> Incident:
         """Returns everything but secrets. Refused `role` for a key that may not read processes."""
-        client, mesh = self._client, self._mesh
-        # `processes` is refused to a key without the role that an incident needs.
-        processes, frame, *found = await asyncio.gather(
-            client.processes(mesh, limit=PROCESSES_A_NODE),
-            self._first_frame(),
-            *(self._rows(name) for name in ANSWERS),
+        client = self._client
+        frame, found = await asyncio.gather(
+            self._first_frame(), asyncio.gather(*map(self._rows, LISTS.values()))
         )
         remove = remover(await self._secrets())
         rows, now_ms = frame["rows"], int(frame["at_ms"])
-        answers = {**dict(zip(ANSWERS, found, strict=True)), "processes": processes["rows"]}
-        events, changes, commands, loads, pages, logs = await asyncio.gather(
+        answers = dict(zip(LISTS, found, strict=True))
+        changes = answers.pop(CHANGES.name)
+        events, commands, loads, pages, logs = await asyncio.gather(
             self._or_missing("events", fleet_events(client), []),
-            self._or_missing("changes", client.changes(mesh, None, self._from_ms), {"rows": []}),
             self._or_missing("signed commands", client.audit(None), {"rows": []}),
             self._loads(now_ms),
             self._pages(rows),
@@ -74,7 +75,7 @@ class IncidentCollector:
             to_ms=now_ms,
             frame=frame,
             events=self._in_span(events),
-            changes=[row for row in self._in_span(changes["rows"]) if row.get("kind") not in COMMAND_CHANGES],
+            changes=[row for row in self._in_span(changes) if row.get("kind") not in COMMAND_CHANGES],
             commands=self._in_span({"mesh": client.mesh, **row} for row in commands["rows"]),
             logs=[*logs, *reported_logs(pages, {(log.node_id, log.name) for log in logs})],
             loads=loads,
@@ -112,24 +113,24 @@ class IncidentCollector:
         rows = [row for row in rows if self._mesh in (None, row.get("mesh"))]
         return {**frame, "rows": rows, "more": False, "events": []}
 
-    async def _rows(self, method: str) -> list[Row]:
-        more: dict[str, Any] = {"absent": True} if method == "daemons" else {}
-        answer = await self._or_missing(
-            method, getattr(self._client, method)(self._mesh, **more), {"rows": []}
+    async def _rows(self, spec: ListSpec[Any]) -> list[Row]:
+        query = Query(
+            mesh=self._mesh, all=spec is DAEMONS, since_ms=max(0, self._from_ms), limit=PROCESSES_A_NODE
         )
-        missing = Unanswered.read(answer)
-        for line in missing.without(missing.silent).lines():
-            self._missing[f"missing: {line}"] = None
-        for name in sorted(missing.silent):
-            self._missing[f"missing: {name} did not answer"] = None
-        return list(answer["rows"])
+        asked = self._client.fetch(spec, query)
+        # `processes` is refused to a key without the role that an incident needs.
+        found: Listing = await (asked if spec is PROCESSES else self._or_missing(spec.name, asked, Listing()))
+        lines = [f"{name} did not answer" for name in sorted(found.missing.silent)]
+        found.missing.silent.clear()
+        self._missing |= dict.fromkeys(f"missing: {line}" for line in (*lines, *found.lines()))
+        return found.rows
 
     async def _loads(self, now_ms: int) -> list[Row]:
         """Returns the recorded loads of each node, oldest first."""
         found: dict[Any, Row] = {}
         for start_ms in range(self._from_ms, now_ms, WINDOW_MS):
             asked = self._client.past(start_ms, min(start_ms + WINDOW_MS, now_ms), now_ms, self._mesh)
-            for row in (await self._or_missing("loads", asked, {"rows": []}))["rows"]:
+            for row in (await self._or_missing("loads", asked, Listing())).rows:
                 known = found.setdefault(row.get("node_id"), {**row, "samples": []})
                 known["samples"] += row.get("samples") or []
         return list(found.values())

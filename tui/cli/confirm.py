@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import click
 
+from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from discovery.errors import Refused
 from discovery.levels import too_old
@@ -65,10 +66,11 @@ def confirm(scope: Scope, ids: tuple[str, ...]) -> int:
 
 async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
     from tui.cli.mesh_client import attach_in_mesh
-    from tui.ops.confirm import confirm_changes, read_unconfirmed, signed_by
+    from tui.ops.confirm import confirm_changes, signed_by
 
     async with await attach_in_mesh(scope) as client:
-        waiting, missing = await read_unconfirmed(client)
+        found = await client.fetch(UNCONFIRMED)
+        waiting, missing = found.rows, found.missing
         if not scope.more["dry_run"]:
             missing.silent |= {
                 row["name"] for row in await client.nodes(client.mesh) if row["state"] == "dead"

@@ -11,6 +11,9 @@ from typing import Any
 import msgspec
 import psutil
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Query
+from agent.core.lists.operators import OPERATORS
 from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
 from agent.mesh.admission.invitations import ADDRS_MAX, decode_token, encode_token, pack_host
 from agent.process.home import write_private
@@ -134,7 +137,7 @@ class MeshMembership:
         rows: Any = ()
         with contextlib.suppress(QuarterdeckError):
             if (client := await self.find()) is not None:
-                rows = (await client.ask("operators")).get("operators") or ()
+                rows = (await client.fetch(OPERATORS)).rows
         return {str(row.get("fingerprint")) for row in rows if isinstance(row, dict)}
 
     async def grant(self, key: str, role: str) -> str:
@@ -172,7 +175,9 @@ class MeshMembership:
         """Describes what no node will hold any more when the nodes with these ids are gone."""
         if (client := await self.find()) is None:
             return []
-        return lost(await client.nodes(self.mesh), (await client.chains(self.mesh))["rows"], leaving)
+        return lost(
+            await client.nodes(self.mesh), (await client.fetch(CHAINS, Query(mesh=self.mesh))).rows, leaving
+        )
 
     async def drained(self, node: str, leaving: Collection[str], deadline_ms: int) -> str:
         """Drains a node and waits until everything that can move has moved. Returns what is left at the deadline.
@@ -202,7 +207,7 @@ class MeshMembership:
 
     async def _handed_on(self, node: str, leaving: Collection[str]) -> bool:
         client = await self.client()
-        rows, chains = await client.nodes(self.mesh), (await client.chains(self.mesh))["rows"]
+        rows, chains = await client.nodes(self.mesh), (await client.fetch(CHAINS, Query(mesh=self.mesh))).rows
         name = next((str(row["name"]) for row in rows if row["id"] == node), "")
         return handed_on(name, chains, able(rows, leaving))
 

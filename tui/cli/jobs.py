@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import click
 
+from agent.core.lists.jobs import JOBS
 from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, send_op
 
@@ -24,23 +26,7 @@ def jobs(ctx: click.Context, scope: Scope) -> None:
       qd jobs
     """
     if ctx.invoked_subcommand is None:
-        run(_list(scope))
-
-
-async def _list(scope: Scope) -> None:
-    from agent.core.views.locator import Locator
-    from agent.core.views.registry import VIEWS
-    from tui.cli.text_table import view_table
-    from tui.ops.job_client import list_jobs
-
-    async with await attach_in_mesh(scope) as client:
-        rows = await list_jobs(client)
-    if scope.json:
-        document(rows)
-    elif rows:
-        out(view_table(VIEWS["jobs"].text_table(rows, Locator("jobs"))))
-    else:
-        say(f"mesh {client.mesh}: no job was started")
+        print_list(scope, JOBS, run(read_list(scope, JOBS)), empty="no job was started")
 
 
 @jobs.command("show")

@@ -1,12 +1,16 @@
 """Describes the keys of every `--json` answer. The reference is generated from this table, and a test compares it with
-real answers.
+real answers. The keys of lists come from their declarations.
 
 Keys of an inner object are written with a dot. An object without listed keys is described by its own text.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from agent.core.lists import LISTS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.services import SERVICES
 
 MANY = "an array of objects"
 ONE = "an object"
@@ -22,28 +26,15 @@ class Answer(NamedTuple):
     like: str = ""
 
 
-DAEMON = {
-    "name": "its name in the spec",
-    "node": "the node that runs it, or should run it",
-    "node_id": "the id of that node",
-    "mesh": "the mesh of that node",
-    "state": "`starting`, `running`, `stopping`, `stopped`, `backing_off` (waits after a crash), `crash_looping`",
-    "health": "`healthy`, `degraded`, `unhealthy`; null: it has no health check and reports nothing",
-    "reason": "why it is in that state, or not healthy",
-    "status": "what it reports about itself (`STATUS=`)",
-    "saturation": "its load as it reports it, 0 to 1",
-    "restarts": "how often it was restarted after a crash",
-    "until_ms": "time until it is started again after a crash",
-    "pid": "its process id",
-    "age_ms": "time in this state",
-    "intent": "`run` or `stop`: what this node should do with it",
-    "held_back": "why it isn't started although it should run",
-    "resources": "what the spec reserves for it: `cpu` in cores, `memory` in bytes",
-    "errors_per_min": "errors a minute in its log; null: it doesn't run, or its node can't count them",
-    "last_error": "the newest error in its log, if it logs more errors than anything else",
-    "snapshot_from": "the other host whose [snapshot](daemon-protocol.md#snapshots) it was started from",
-    "snapshot_age_ms": "age of that snapshot at the start",
-}
+UNITS = {"share": ", 0 to 1", "time": ", as Unix time in milliseconds", "size": ", in bytes"}
+
+
+def _of_list(spec: ListSpec[Any]) -> Answer:
+    commands = f"`qd {spec.command_name}`" + ("" if spec is SERVICES else f", `qd view {spec.name}`")
+    keys = {key: field.described(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
+    return Answer(commands, MANY, keys)
+
+
 OP = {
     "op_id": "id of the command, also in the audit; null: nothing was sent",
     "target": "name of the node that it was for",
@@ -138,7 +129,7 @@ ANSWERS: dict[str, Answer] = {
                 "the node as in `qd nodes`, with `history`: its last CPU values, in thousandths; and `python`, on which "
                 "its agent runs: `version`, `path`, `bundled` (false: that of the host's system)"
             ),
-            "changes": "changes of its host in the hour before its present trouble began, as in `qd changes`",
+            "changes": "the last 200 changes of its host in the hour before its present trouble began, as in `qd changes`",
             "answered_by": "the node that answered; what only the node itself knows is null if it didn't answer",
             "told_by": "the node that this comes from: itself, or if it is dead the one that has a copy of its log",
             "age_ms": "age of this information",
@@ -204,70 +195,7 @@ ANSWERS: dict[str, Answer] = {
             "reason": "why it can't be reached",
         },
     ),
-    "daemons": Answer("`qd daemons`, `qd view daemons`", MANY, DAEMON),
-    "services": Answer(
-        "`qd services`",
-        MANY,
-        {
-            "node": "the node that reports it",
-            "node_id": "the id of that node",
-            "mesh": "its mesh",
-            "host": "hostname of the machine that it runs on",
-            "boot": "id of that machine's last start, the same for all agents there",
-            "root": "true if that agent runs as root, so that it can act on all services there",
-            "name": "name of the daemon, of the systemd unit (with its suffix), or of the container",
-            "kind": "`daemon`, `unit`, `container`",
-            "state": "`running`, `failed`, `stopped`, `starting`, `stopping`, `restarting`",
-            "reason": "how it ended, or why it is not healthy",
-            "since_ms": "time in this state",
-            "pid": "id of its main process",
-            "cpu": "its share of the host's CPU, 0 to 1",
-            "mem_bytes": "memory of its processes in bytes, without the page cache",
-            "restarts": "how often it was restarted automatically",
-            "enabled": "true if it starts with its host; for a daemon: true if it should run",
-            "health": "health of a daemon or container, as in `qd daemons`",
-            "wanted_as": "the daemon of the spec that adopts this unit or container",
-            "aliases": "with `--all`: other names of a unit",
-        },
-    ),
-    "top": Answer(
-        "`qd top`",
-        MANY,
-        {
-            "node": "the node that reports it",
-            "node_id": "the id of that node",
-            "mesh": "its mesh",
-            "host": "hostname of the machine that it runs on",
-            "boot": "id of that machine's last start",
-            "root": "true if that agent runs as root",
-            "pid": "process id",
-            "user": "the user that it runs as",
-            "cpu": "its share of the host's CPU, 0 to 1",
-            "mem_bytes": "memory that it uses, in bytes, shared memory included",
-            "since_ms": "time since it started",
-            "command": "its command line",
-            "service": "the daemon, unit or container that it belongs to",
-        },
-    ),
-    "failures": Answer(
-        "`qd failures`, `qd view failures`",
-        MANY,
-        {
-            "at_ms": "when, as Unix time in milliseconds",
-            "age_ms": "how long ago",
-            "node": "name of the node",
-            "node_id": "the id of that node",
-            "mesh": "its mesh",
-            "source": "what failed: `action`, `daemon`, `probe`, `unit`, `container` …",
-            "action": "what the node tried to do",
-            "target": "the daemon, chain or node that it was about",
-            "reason": "why",
-            "retry_after_ms": "time until the next try",
-            "until_ms": "time until it is allowed again",
-            "from_replica": "if the node is dead: the node that had a copy of its log",
-            "changed": "the nearest change of the host before it, in words: perhaps the cause",
-        },
-    ),
+    **{spec.command_name: _of_list(spec) for spec in LISTS.values() if spec.command_name},
     "events": Answer(
         "`qd events`, `qd view events`; `qd logs NODE`, one per line",
         MANY,
@@ -285,24 +213,6 @@ ANSWERS: dict[str, Answer] = {
             "reason": "why",
             "op_id": "id of the command that caused it",
             "by": "who gave that command",
-        },
-    ),
-    "chains": Answer(
-        "`qd chains`, `qd view chains`",
-        MANY,
-        {
-            "name": "name of the chain or stored file",
-            "kind": "`chain` or `artifact` (a stored file)",
-            "mesh": "its mesh",
-            "held": "number of nodes that have a complete copy",
-            "desired": "number of copies that there should be",
-            "holders": "their names",
-            "leader": "the node that takes care of the copies",
-            "size": "size in bytes",
-            "hash": "SHA-256 of a stored file",
-            "pulls": "copies that are being made: the node, and how much it has",
-            "stabilising_ms": "time until copies are moved again",
-            "held_back": "why there are too few copies",
         },
     ),
     "audit": Answer(
@@ -324,22 +234,6 @@ ANSWERS: dict[str, Answer] = {
             "position": "its place in the order that all nodes share",
         },
     ),
-    "operators": Answer(
-        "`qd operators`",
-        MANY,
-        {
-            "fingerprint": "fingerprint of the key",
-            "role": "`append`, `observe`, `operate`, `admin`; null: revoked",
-            "comment": "name of the key, such as ops@laptop",
-            "line": "the key as in `authorized_keys`, with its conditions",
-            "from": "addresses from which it may be used; null: all",
-            "expires_at_ms": "when it expires, as Unix time in milliseconds; null: never",
-            "by": "who granted it; null: it was there from the start",
-            "at_ms": "when",
-            "last": "position of its newest record",
-            "revoked": "`by`, `at_ms`, `op_id`, `upto` (the last record that counts)",
-        },
-    ),
     "tail": Answer(
         "`qd tail CHAIN`",
         LINES,
@@ -351,31 +245,6 @@ ANSWERS: dict[str, Answer] = {
             "text": "the record; null: it isn't text",
             "base64": "the record, if it isn't text",
             "verified": "true if the signature is valid",
-        },
-    ),
-    "alerts": Answer(
-        "`qd alerts`, `qd view alerts`",
-        MANY,
-        {
-            "id": "its id, for `qd ack`",
-            "name": "name of the `[[alert]]` in the spec",
-            "mesh": "its mesh",
-            "node": "the node that it is about; null: none",
-            "node_id": "the id of that node",
-            "subject": "what it is about: a node, daemon, mesh or chain",
-            "text": "what is wrong",
-            "state": "`pending` (not lasting long enough yet), `firing`, `acked`, `silenced`, `over`",
-            "since_ms": "time since it started, or since it was over",
-            "told_at_ms": "last notification, as Unix time in milliseconds; null: none yet",
-            "by": "the node that sent the notification",
-            "to": "who is notified: contacts, URLs, a program",
-            "count": "how often it fired recently",
-            "reason": "who could not be notified, and why; or who acknowledged it",
-            "operator": "who has acked or silenced it; null: no operator",
-            "operator_ms": "time since then",
-            "note": "why, in the operator's words",
-            "silence": "the filter of the silence that mutes it; null: none",
-            "until_ms": "end of that silence, as Unix time in milliseconds",
         },
     ),
     "doctor": Answer(
@@ -439,25 +308,6 @@ ANSWERS: dict[str, Answer] = {
             "code": "why it was not checked: `silent`, `gone`, `old_build`, `busy`, `other_mesh` …; null: it was",
         },
     ),
-    "changes": Answer(
-        "`qd changes`",
-        MANY,
-        {
-            "at_ms": "when, by the clock of the node",
-            "node": "the node whose host changed",
-            "node_id": "the id of that node",
-            "mesh": "its mesh",
-            "kind": (
-                "`package`, `boot`, `kernel`, `unit`, `file`, `image`, `clock`, `address`, `disk`, `agent`, `spec`, "
-                "`command` or `copy`"
-            ),
-            "subject": "name of the package, unit or container, path of the file, command …",
-            "from": "the state before; null: it is new",
-            "to": "the state afterwards; null: it is gone",
-            "by": "the operator, for what came through Quarterdeck",
-            "text": "the change in words",
-        },
-    ),
     "incident": Answer(
         "`qd incident`",
         ONE,
@@ -497,22 +347,6 @@ ANSWERS: dict[str, Answer] = {
             "code": "the reason for scripts",
         },
     ),
-    "orders": Answer(
-        "`qd orders`",
-        MANY,
-        {
-            "id": "its id, for `qd orders withdraw ID`",
-            "op": "the command: `cordon`, `uncordon`, `drain`, `maintenance_enter`, `maintenance_exit`, `update`",
-            "node": "the node that it is for",
-            "node_id": "the id of that node",
-            "mesh": "its mesh",
-            "by": "who signed it",
-            "made_at_ms": "when, as Unix time in milliseconds",
-            "until_ms": "until when the node has to be back, as Unix time in milliseconds",
-            "state": "`waiting`, `done`, `lapsed` (too late, or refused), `withdrawn`",
-            "reason": "what the node said, or who withdrew it",
-        },
-    ),
     "search": Answer(
         "`qd search TEXT`",
         MANY,
@@ -525,19 +359,6 @@ ANSWERS: dict[str, Answer] = {
             ),
             "subject": "the service, file or command concerned; of a log its NAME for `qd logs NODE/NAME`; of a spec its id",
             "text": "what was found; of a long text the part around it",
-        },
-    ),
-    "specs": Answer(
-        "`qd specs`",
-        MANY,
-        {
-            "id": "id of the `qd apply` that set it",
-            "at_ms": "when, as Unix time in milliseconds",
-            "by": "who signed it",
-            "in_force": "true for the one that counts now",
-            "changes": "names of what it changed, added and removed; null: not known",
-            "undone": "true if it was applied with `--confirm`, and not confirmed in time",
-            "mesh": "name of the mesh",
         },
     ),
     "specs show": Answer(
@@ -627,28 +448,6 @@ ANSWERS: dict[str, Answer] = {
             "drained": "with `--rolling` and for `qd reboot`: true if the host was drained",
             "rebooted": "likewise: true if it was rebooted",
             "job": "likewise: id of the job",
-        },
-    ),
-    "jobs": Answer(
-        "`qd jobs`, `qd view jobs`",
-        MANY,
-        {
-            "id": "its id",
-            "mesh": "its mesh",
-            "op": "`run`, or `reboot` for a job without a command",
-            "by": "the operator who started it",
-            "state": "`running`, `paused`, `done`, `failed`, `cancelled`",
-            "done": "number of hosts that are done",
-            "total": "number of its hosts",
-            "failed": "number of hosts that failed",
-            "started_at_ms": "when it was started (Unix time)",
-            "until_ms": "time after which it starts no further host (Unix time)",
-            "command": "what each host runs; null: nothing",
-            "reason": "why it is paused or has failed",
-            "no_majority": "true if it is paused because too few nodes can be reached",
-            "hosts": "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, "
-            "`reboot`, `check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, "
-            "`failed`, `began_at_ms`, `took_ms`",
         },
     ),
     "copy": Answer(

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.listing import Query
+from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.common import Scope, json_line, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT
@@ -148,7 +150,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
 async def _place_of(resolver: TargetResolver, program: str) -> str:
     """Returns the first `NODE/NAME` of a program that was named without its node; empty if there is none."""
     with contextlib.suppress(QuarterdeckError):
-        rows = (await (await resolver.first()).services(None, None, True))["rows"]
+        rows = (await (await resolver.first()).fetch(SERVICES, Query(all=True))).rows
         return next((f"{row['node']}/{program}" for row in rows if row.get("name") == program), "")
     return ""
 
@@ -280,8 +282,8 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     found = []
     for client in {id(target.client): target.client for target in targets}.values():
         ids = [target.id for target in targets if target.client is client]
-        answer = await client.services(scope.mesh, ids if words else None, scope.more["all"])
-        for row in answer["rows"]:
+        query = Query(mesh=scope.mesh, nodes=tuple(ids) if words else None, all=scope.more["all"])
+        for row in (await client.fetch(SERVICES, query)).rows:
             if row.get("wanted_as"):
                 continue  # the daemon that adopts it has the same log
             target = by_id.get(str(row.get("node_id")))

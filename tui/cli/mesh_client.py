@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from discovery.errors import Refused
@@ -25,12 +26,13 @@ async def attach_in_mesh(scope: Scope) -> Client:
     return client
 
 
-async def connect_to_mesh(scope: Scope) -> Client:
-    """Returns a client of a node of `--mesh`. If a node of another mesh answers, this connects to one that it sees, as the
-    console does. A session over ssh has no key for that, and stays with its node."""
+async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
+    """Returns a client of a node of `mesh`, by default of `--mesh`. If a node of another mesh answers, this connects to one
+    that it sees, as the console does. A session over ssh has no key for that, and stays with its node."""
     from tui.client import attach
     from tui.client.mesh_clients import MeshClients
 
+    scope = replace(scope, mesh=mesh or scope.mesh)
     if attach.given_client is not None:
         return await attach_in_mesh(scope)
     client = await scope.attach()

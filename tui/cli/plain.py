@@ -17,6 +17,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Query
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, is_terminal, out, say
 from tui.cli.program import COMMANDS, is_locator
@@ -204,7 +207,7 @@ async def _print_state(scope: Scope) -> None:
     from agent.core.views.fleet import Fleet
     from agent.core.views.plain_text import describe_meshes, without_signs
     from agent.core.views.spans import line_text
-    from tui.cli.fleet import daemons_and_trouble
+    from tui.cli.lists import daemons_and_trouble
     from tui.client.all_nodes import all_nodes, watch
     from tui.model.overview import overview
     from tui.model.status_lines import ranked_notices
@@ -217,9 +220,9 @@ async def _print_state(scope: Scope) -> None:
         rows = (await all_nodes(client, scope.mesh))["rows"]
         fleet.fold({**first, "rows": rows}, 0.0)
         with contextlib.suppress(QuarterdeckError):
-            daemons = (await daemons_and_trouble(client, scope.mesh))["rows"]
-            chains = (await client.chains(scope.mesh))["rows"]
-            alerts = (await client.alerts(scope.mesh))["rows"] if fleet.firing else []
+            daemons = (await daemons_and_trouble(client, scope.mesh)).rows
+            chains = (await client.fetch(CHAINS, Query(mesh=scope.mesh))).rows
+            alerts = (await client.fetch(ALERTS, Query(mesh=scope.mesh))).rows if fleet.firing else []
     troubles = overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
-from tui.cli.fleet import with_promised_keys
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
 
@@ -68,7 +67,7 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     rows += [
         {"node": row["target"], "detail": row["reason"], "code": "gone"} for _, _, row in selection.missed
     ]
-    rows = [with_promised_keys(row, KEYS) for row in sorted(rows, key=_trouble_first)]
+    rows = [dict.fromkeys(KEYS) | row for row in sorted(rows, key=_trouble_first)]
     if scope.json:
         document(rows)
     else:

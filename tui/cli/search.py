@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tui.cli.common import Scope, node_names, run, say, scoped
-from tui.cli.services import collect
+from agent.core.lists.listing import Listing
+from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.lists import collect, say_missing
 from tui.cli.time_options import time_option
 from tui.exit_codes import USAGE, Fail
 
@@ -37,20 +38,24 @@ def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -
 
 
 async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int | None) -> int:
-    from agent.rpc.search_hits import HITS_MAX, newest_hits
+    from agent.rpc.search_hits import HITS_MAX
     from tui.model.search_results import SearchResults
 
-    async def ask(client: Client, ids: Sequence[str] | None) -> dict[str, Any]:
-        results = SearchResults()
-        async for part in client.search(text, since_ms, scope.mesh, ids):
-            results.add(part)
-        return results.answer()
+    results = SearchResults()
 
-    found = await collect(scope, nodes, ask)
-    rows = [row for answer in found.answers for row in answer["rows"]]
-    shown = newest_hits(rows)
-    status = found.show(scope, shown, "" if scope.json else _hits_table(shown))
-    if len(shown) < len(rows) or any(answer["more"] for answer in found.answers):
+    async def ask(client: Client, ids: Sequence[str] | None) -> Listing:
+        parts = [part async for part in client.search(text, since_ms, scope.mesh, ids)]
+        for part in parts:
+            results.add(part)
+        return Listing.join(*parts)
+
+    found = await collect(scope, nodes, ask, scope.mesh)
+    if scope.json:
+        document(results.rows)
+    else:
+        out(_hits_table(results.rows))
+    status = say_missing(found, by_name=bool(nodes))
+    if results.more:
         say(f"there are more than these {HITS_MAX:,} hits; --since or a NODE narrows the search")
     return status
 

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.listing import Query
+from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.common import Scope, node_names, run, scoped
 from tui.cli.node_ops import ACTING, OF_A_DAEMON
@@ -119,8 +121,8 @@ async def _daemon(target: Target, name: str) -> Mapping[str, Any] | None:
     from tui.model.service_ref import find_service, is_daemon
 
     if not is_daemon(name):
-        answer = await target.client.services(None, [target.id], True)
-        return find_service(name, answer["rows"])
+        answer = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
+        return find_service(name, answer.rows)
     page = await target.client.node(target.id)
     return find_service(name, page.get("daemons"))
 

@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists import LISTS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.listing import Listing
 from discovery.errors import Refused
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
@@ -209,14 +212,23 @@ def _of_mesh(events: list[dict[str, Any]], mesh: str | None) -> list[dict[str, A
     return events if mesh is None else [event for event in events if event.get("mesh") in (mesh, None)]
 
 
-@click.command()
+class ViewCommand(click.Command):
+    """Ends its help with the names of all views, which are imported only then."""
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        from agent.core.views.registry import VIEWS
+
+        with formatter.section("Views"):
+            formatter.write_text(", ".join(VIEWS))
+
+
+@click.command(cls=ViewCommand)
 @click.argument("locator", nargs=-1, required=True)
 @scoped()
 def view(scope: Scope, locator: tuple[str, ...]) -> None:
     """Print any view of the console as a table, with filters.
 
-    LOCATOR: a view (fleet, map, meshes, daemons, chains, failures, events, audit, logs, alerts, jobs,
-    changes), then any of these filters. A row has to match all of them.
+    LOCATOR: a view, such as fleet, daemons or changes, then any of these filters. A row has to match all of them.
 
     \b
       web             the word is somewhere in the row
@@ -248,9 +260,8 @@ async def show_view(
     scope: Scope, text: str, shown_as: Callable[[ViewSpec, list[dict[str, Any]], Locator, str], str]
 ) -> None:
     """Prints the view that a locator names, for people in the form of `shown_as`."""
-    from agent.core.views.audit import with_names
     from agent.core.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
-    from tui.cli.fleet import daemons_and_trouble, tell_silent
+    from tui.cli.lists import read_list, say_missing
     from tui.model.did_you_mean import suggest_correction
 
     try:
@@ -261,33 +272,14 @@ async def show_view(
             USAGE, f"view {text!r}: {why.text}, at character {why.pos + 1}; see `qd view --help`"
         ) from why
     spec = VIEWS[locator.view or "fleet"]
-    async with await scope.attach() as client:
-        mesh = scope.mesh or locator.mesh
-        silent: dict[str, Any] = {}
-        if spec.source == "rows":
-            found = (await all_nodes(client, mesh, away=spec.name == "fleet"))["rows"]
-        elif spec.source in ("daemons", "failures", "chains", "audit", "alerts", "jobs", "changes"):
-            if mesh is not None:
-                await known_meshes(client, mesh)
-            if spec.source == "daemons" and not scope.json:
-                silent = await daemons_and_trouble(client, mesh)
-            else:
-                silent = await getattr(client, spec.source)(mesh)
-            if not silent.get("rows"):
-                await tell_hidden(client, mesh)
-            found = silent["rows"]
-            if spec.source == "audit":
-                found = with_names(found, {row["id"]: row["name"] for row in await client.nodes()})
-        elif spec.source == "logs":
-            found = await _lines(client, locator)
-        elif spec.source == "meshes":
-            found = await known_meshes(client, mesh)
-        else:
-            await known_meshes(client, mesh)
-            kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-            found = _of_mesh(kept, mesh)
-        me = client.id
-    tell_silent(silent)
+    mesh, me = scope.mesh or locator.mesh, ""
+    if spec.name in LISTS and (spec.name != DAEMONS.name or scope.json):
+        answer = await read_list(scope, LISTS[spec.name], mesh=mesh)
+    else:
+        async with await scope.attach() as client:
+            answer, me = await _read_view(scope, client, locator, mesh), client.id
+    say_missing(answer)
+    found = answer.rows
     shown = spec.select_documents(found, locator)
     if not shown and (hint := suggest_correction(spec, found, locator)):
         say(f"view: {hint}")
@@ -295,6 +287,34 @@ async def show_view(
         document(shown)
     else:
         out(shown_as(spec, found, locator, me))
+
+
+async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
+    """Returns the rows of a view that is not simply a list."""
+    from agent.core.views.audit import with_names
+    from tui.cli.lists import daemons_and_trouble
+
+    if locator.view in ("fleet", "map"):
+        return Listing((await all_nodes(client, mesh, away=locator.view == "fleet"))["rows"])
+    if locator.view == "logs":
+        return Listing(await _lines(client, locator))
+    meshes = await known_meshes(client, mesh)
+    match locator.view:
+        case "meshes":
+            return Listing(meshes)
+        case "events":
+            kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
+            return Listing(_of_mesh(kept, mesh))
+        case "daemons":
+            found = await daemons_and_trouble(client, mesh)
+        case "audit":
+            found = Listing.join(await client.audit(mesh))
+            found.rows = with_names(found.rows, {row["id"]: row["name"] for row in await client.nodes()})
+        case other:
+            raise LookupError(f"no source for the view {other}")
+    if not found.rows:
+        await tell_hidden(client, mesh)
+    return found
 
 
 async def _lines(client: Client, locator: Locator) -> list[dict[str, Any]]:

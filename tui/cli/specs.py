@@ -7,10 +7,12 @@ from typing import Any
 
 import click
 
+from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
 from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
+from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import connect_to_mesh
-from tui.ops.spec_history import AppliedSpec, SpecHistory, read_history
+from tui.ops.spec_history import SpecHistory, read_history
 
 
 @click.group(invoke_without_command=True)
@@ -26,39 +28,7 @@ def specs(ctx: click.Context, scope: Scope) -> None:
       qd specs
     """
     if ctx.invoked_subcommand is None:
-        run(_list(scope))
-
-
-async def _list(scope: Scope) -> None:
-    async with await connect_to_mesh(scope) as client:
-        history = await read_history(client, client.mesh)
-    if scope.json:
-        keys = ("id", "at_ms", "by", "in_force", "changes", "undone")
-        document(
-            [{**{key: getattr(spec, key) for key in keys}, "mesh": history.mesh} for spec in history.specs]
-        )
-    elif history.specs:
-        out(specs_table(history))
-    else:
-        say(f"mesh {history.mesh}: no spec was applied")
-
-
-def specs_table(history: SpecHistory) -> str:
-    """Formats the list for people."""
-    from agent.core.views.formatting import UNKNOWN, date
-    from tui.cli.text_table import table
-
-    return table(
-        ["ID", "AT", "BY", "", "CHANGES"],
-        [
-            [spec.id, date(spec.at_ms), spec.by, _state(spec), spec.changes or UNKNOWN]
-            for spec in history.specs
-        ],
-    )
-
-
-def _state(spec: AppliedSpec) -> str:
-    return "in force" if spec.in_force else "undone" if spec.undone else ""
+        print_list(scope, SPECS, run(read_list(scope, SPECS)), empty="no spec was applied")
 
 
 @specs.command("show")
@@ -153,7 +123,7 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
 _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 
-def describe(history: SpecHistory, spec: AppliedSpec) -> str:
+def describe(history: SpecHistory, spec: ListedSpec) -> str:
     """Describes a spec in a few words."""
     from agent.core.views.formatting import age
 

@@ -25,6 +25,7 @@ with StartupInterrupt():
     import click
     import msgspec
 
+    from agent.core.lists import LISTS
     from discovery.errors import Unreachable
     from tui.cli.common import Scope, replace_unprintable, say, scoped
     from tui.cli.program import COMMANDS, SECTIONS, command_first, is_locator, run_command
@@ -40,24 +41,21 @@ ANSWER_S = 10.0
 NAMES = ("qd", "quarterdeck")
 ASKING = frozenset(
     {
-        *(
-            "nodes",
-            "node",
-            "meshes",
-            "daemons",
-            "services",
-            "top",
-            "logs",
-            "failures",
-            "events",
-            "chains",
-            "audit",
-        ),
-        *("view", "history", "alerts", "tail"),
+        *(spec.command_name for spec in LISTS.values() if spec.command_name),
+        *("nodes", "node", "meshes", "logs", "events", "audit", "view", "history", "tail", "search"),
     }
 )
-ACTING = frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
+ACTING = (
+    frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
+    - ASKING
+)
 """Commands that need nothing but an agent: no file, no home, no other program."""
+ACTING_BELOW = {
+    "jobs": {"pause", "resume", "cancel"},
+    "orders": {"withdraw"},
+    "operators": {"grant", "revoke"},
+}
+"""Subcommands that act, of commands that list."""
 OF_A_HOME = ("--home", "--via", "--attach", "--operator-key", "--export")
 """Options that name files or other agents."""
 
@@ -137,7 +135,8 @@ def run(words: Sequence[str]) -> int:
                 f"qd: {word}: not available over ssh; only this agent can be asked, and no files are read or written"
             )
             return USAGE
-    if command in ACTING and "SSH_AUTH_SOCK" not in os.environ:
+    acts = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(more)
+    if acts and "SSH_AUTH_SOCK" not in os.environ:
         say(f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`")
         return NOT_AUTHORISED
     if command not in ASKING | ACTING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,8 @@ from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
     from agent.core.views.fleet import NodeRow
+    from agent.core.views.table import Column
+    from agent.core.views.view_spec import ViewSpec
 
 Row = Mapping[str, Any]
 
@@ -199,7 +201,9 @@ def event_line(event: Row) -> str:
 
 def meshes_table(rows: Sequence[Row]) -> str:
     """Formats `qd meshes`: the columns of the console's view, trouble first, with what is wrong on the line below."""
-    found, lines = _view("meshes", rows)
+    from agent.core.views.registry import VIEWS
+
+    found, lines = _view(VIEWS["meshes"], rows)
     if not found:
         return "no meshes"
     out = [lines[0]]
@@ -211,60 +215,38 @@ def meshes_table(rows: Sequence[Row]) -> str:
     return "\n".join(out)
 
 
-def daemons_table(rows: Sequence[Row]) -> str:
-    """Formats `qd daemons`: the columns of the console's view, trouble first, with the reason on the line below."""
-    from agent.core.views.daemon_columns import daemon_lead
-    from agent.core.views.spans import line_text
-
-    return _explained("daemons", rows, lambda daemon: line_text(daemon_lead(daemon, UNICODE))) or "no daemons"
-
-
-def chains_table(rows: Sequence[Row]) -> str:
-    """Formats `qd chains`: the columns of the console's view, those with too few copies first, with running transfers
-    on the line below."""
-    from agent.core.views.chains import chain_lead
+def list_table(name: str, rows: Sequence[Row]) -> str:
+    """Formats the rows of a list for its command. Where rows have an explanation, it stands below each, and a sign in
+    front."""
+    from agent.core.views.registry import LIST_VIEWS
     from agent.core.views.spans import line_text
     from agent.core.views.table import CellContext
 
-    return (
-        _explained("chains", rows, lambda chain: line_text(chain_lead(chain, CellContext())))
-        or "no chains or stored files"
-    )
-
-
-def _explained(name: str, rows: Sequence[Row], lead: Callable[[Any], str]) -> str:
-    """Returns the table of a view with a sign in front of each row and the explanation below it."""
-    found, lines = _view(name, rows)
-    out = [f"  {line}" for line in lines[:1]]
+    view = LIST_VIEWS[name]
+    found, lines = _view(view, rows, view.printed)
+    if not found:
+        return view.none
+    if view.detail is None:
+        return "\n".join([*lines, *view.footnotes(found)])
+    out = [f"  {lines[0]}"]
     for item, line in zip(found, lines[1:], strict=True):
-        out.append(f"{lead(item)} {line}")
-        if why := item.detail(0.0):
+        out.append(f"{line_text(view.lead(item, CellContext()))} {line}")
+        if why := view.detail(item, 0.0):
             out.append(f"      {why}")
     return "\n".join(out)
 
 
-def failures_table(rows: Sequence[Row]) -> str:
-    """Formats `qd failures`: the columns of the console's view, newest first, and what changed before each trouble."""
-    found, lines = _view("failures", rows)
-    newest = {(failure.target, failure.node): failure.changed for failure in reversed(found)}
-    lines += [
-        f"possible cause of {target} on {node}: {changed}"
-        for (target, node), changed in newest.items()
-        if changed
-    ]
-    return "\n".join(lines) if found else "no failures"
-
-
-def _view(name: str, rows: Sequence[Row]) -> tuple[list[Any], list[str]]:
-    """Returns the items of a view in its own order, and its table: a line of titles, then a line for each item."""
+def _view(
+    view: ViewSpec, rows: Sequence[Row], printed: Sequence[Column[Any]] = ()
+) -> tuple[list[Any], list[str]]:
+    """Returns the items of a view, and its table: a line of titles, then a line for each item. With `printed` columns the
+    rows keep their order."""
     from agent.core.views.locator import Locator
-    from agent.core.views.registry import VIEWS
 
-    spec = VIEWS[name]
-    found = spec.select_rows(rows, Locator(name))
-    titles, cells = spec.row_texts(found)
-    right = {column.title for column in spec.columns if column.right}
-    heads = [f"{title}>" if title in right else title for title in titles]
+    found = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
+    columns = printed or view.shown_columns(found)
+    titles, cells = view.row_texts(found, columns=columns, wall_ms=time.time() * 1000 if printed else None)
+    heads = [title + ">" * column.right for title, column in zip(titles, columns, strict=True)]
     return found, table(heads, cells).split("\n") if found else []
 
 

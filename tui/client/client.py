@@ -12,14 +12,18 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.list_spec import Row as Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.services import SERVICES
 from agent.core.ops.answers import Challenge
 from agent.core.unanswered import Unanswered
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import if_old
+from discovery.levels import SKIPPED_CHANGES, if_old, supports, too_old
 from discovery.links import Link
 
-Row = dict[str, Any]
 Tell = Callable[[str], None]
 """Prints one line for the person at the terminal, if there is one."""
 
@@ -89,35 +93,28 @@ class Client:
         parts = await self._parts("events", {"limit": limit, "node": node})
         return [event for part in parts for event in _rows(part.get("events"))]
 
-    async def daemons(self, mesh: str | None = None, absent: bool = False) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: every daemon, reported by its own node within a second. `silent`
-        names nodes that didn't answer. `absent` adds rows with `state` None: daemons that should run and run nowhere,
-        and those of dead nodes."""
-        return await self._gathered("daemons", mesh, **({"all": True} if absent else {}))
-
-    async def failures(self, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: the recent failures of all live nodes, and of dead nodes from
-        their replicas."""
-        return await self._gathered("failures", mesh)
-
-    async def alerts(self, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: the alerts of one mesh, or of all meshes that let this agent read
-        them."""
-        return await self._gathered("alerts", mesh)
-
-    async def services(
-        self, mesh: str | None = None, nodes: Sequence[str] | None = None, every: bool = False
-    ) -> dict[str, Any]:
-        """Returns `{"rows","silent","notes","answered_by"}`: services on the hosts of all live nodes, or of the nodes
-        with these ids. Without `every` only trouble, daemons and adopted services. `notes` (`{"node","text"}`) says
-        what a node can't report."""
-        return await self._gathered("services", mesh, all=every, **_only(nodes))
-
-    async def processes(
-        self, mesh: str | None = None, nodes: Sequence[str] | None = None, by: str = "cpu", limit: int = 20
-    ) -> dict[str, Any]:
-        """Returns `{"rows","silent","notes","answered_by"}`: the busiest processes of each host."""
-        return await self._gathered("processes", mesh, by=by, limit=limit, **_only(nodes))
+    async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:
+        """Returns the rows of a list, each with all its keys, and what is missing in it. Refused `unknown_mesh` where
+        this agent can't answer for the mesh."""
+        query = query or Query()
+        if spec.other_meshes is None:
+            self._check_mesh(query.mesh)
+        if query.skip and not supports(self.hello, SKIPPED_CHANGES):
+            raise Refused("old_build", too_old(self.name, to="skip rows"))
+        if spec.single_key:
+            answer = await self.ask(spec.name, query.params())
+            parts = [{"rows": answer.pop(spec.single_key, None), **answer}]
+        else:
+            parts = await self._parts(spec.name, query.params())
+        found = _joined([*parts, {"rows": [], "answered_by": self.name}])
+        own = {"mesh": self.mesh} if spec.other_meshes is None else {}
+        found.rows = [
+            spec.complete({**own, **row})
+            for row in found.rows
+            if query.nodes is None
+            or row.get("node_id") in query.nodes  # 0.3.0 selects nodes in some lists only
+        ]
+        return found
 
     async def service_named(self, node: str, name: str) -> str:
         """Returns the full name of the service that `name` means on a node, as an op needs it. Returns `name` itself
@@ -126,13 +123,6 @@ class Client:
             return str((await self.ask("service_named", {"node": node, "name": name})).get("name") or name)
         except QuarterdeckError:
             return name  # the op itself finds out, and says why
-
-    async def changes(
-        self, mesh: str | None = None, nodes: Sequence[str] | None = None, since_ms: int | None = None
-    ) -> dict[str, Any]:
-        """Returns `{"rows","silent","notes","answered_by"}`: what changed on the hosts of this agent's mesh, or on those of
-        the nodes with these ids, also dead ones; oldest first. Without `since_ms` on the last day."""
-        return await self._gathered("changes", mesh, since_ms=since_ms, **_only(nodes))
 
     async def search(
         self,
@@ -154,9 +144,9 @@ class Client:
             for row in _rows(part.get("rows")):
                 yield row
 
-    async def past(self, from_ms: int, to_ms: int, now_ms: int, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: loads recorded between two times of this agent's clock, which now
-        shows `now_ms`. Loads of dead nodes come from replicas of their chains."""
+    async def past(self, from_ms: int, to_ms: int, now_ms: int, mesh: str | None = None) -> Listing:
+        """Returns the loads recorded between two times of this agent's clock, which now shows `now_ms`. Loads of dead
+        nodes come from replicas of their chains."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms}
         return _joined(await self._parts("past", {**span, "mesh": mesh}))
 
@@ -166,17 +156,6 @@ class Client:
         where nobody has them."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms, "steps": steps}
         return await self.ask("history", {"node": node, **span})
-
-    async def chains(self, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: chains and artifacts of this agent's mesh with their holders.
-        Refused `unknown_mesh` for another mesh."""
-        return _joined([await self._known("chains", mesh, {})]) | {"answered_by": self.name}
-
-    async def jobs(self, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"rows","silent","answered_by"}`: the jobs of this agent's mesh, newest first. Refused `unknown_mesh` for
-        another mesh."""
-        answer = await self._known("jobs", mesh, {})
-        return {"rows": _rows(answer.get("rows")), "silent": [], "answered_by": self.name}
 
     async def audit(
         self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False
@@ -194,11 +173,6 @@ class Client:
                 raise RemoteError(f"audit: {self.name} sent an invalid answer; does it run another version?")
             at = following
         return {"rows": rows, **Unanswered.read(answer).fields(), "answered_by": self.name}
-
-    async def specs(self, mesh: str | None = None) -> dict[str, Any]:
-        """Returns `{"specs","wall_ms"}`: the specs that were applied to this agent's mesh, newest first. Refused
-        `unknown_mesh` for another mesh."""
-        return await self._known("specs", mesh, {})
 
     async def spec_text(self, op_id: str, mesh: str | None = None) -> str:
         """Returns the text of a spec as it was applied."""
@@ -284,10 +258,12 @@ class Client:
         if why.code not in ("unknown", "not_held"):
             return why
         try:
-            answer = await (self.chains() if node is None else self.services(None, [node], True))
+            answer = await (
+                self.fetch(CHAINS) if node is None else self.fetch(SERVICES, Query(nodes=(node,), all=True))
+            )
         except QuarterdeckError:
             return why
-        names = [str(row.get("name") or "") for row in answer["rows"]]
+        names = [str(row.get("name") or "") for row in answer.rows]
         return _suggesting(
             why, name.rpartition(":")[2], [name.removesuffix(".service") for name in names] + names
         )
@@ -326,20 +302,13 @@ class Client:
 
     async def _known(self, method: str, mesh: str | None, params: dict[str, Any]) -> dict[str, Any]:
         """Calls a method that knows this agent's own mesh only. Refused for another mesh."""
+        self._check_mesh(mesh)
+        return await self.ask(method, params)
+
+    def _check_mesh(self, mesh: str | None) -> None:
         if mesh not in (None, self.mesh):
             why = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
             raise Refused("unknown_mesh", why)
-        return await self.ask(method, params)
-
-    async def _gathered(self, method: str, mesh: str | None, **more: Any) -> dict[str, Any]:
-        """Returns what an agent collected from many nodes. A long answer comes in parts."""
-        try:
-            parts = [await self.ask(method, {"mesh": mesh, **more})]
-        except Refused as why:
-            if why.code != "wrong_kind":
-                raise
-            parts = await self._parts(method, {"mesh": mesh, **more})
-        return _joined(parts)
 
     async def _parts(self, method: str, params: dict[str, Any]) -> list[dict[str, Any]]:
         """Returns the parts of a long answer, at least one. Unreachable when they are not complete within
@@ -393,12 +362,9 @@ def _only(nodes: Sequence[str] | None) -> dict[str, Any]:
     return {} if nodes is None else {"nodes": list(nodes)}
 
 
-def _joined(parts: list[dict[str, Any]]) -> dict[str, Any]:
-    """Joins the parts of a long answer."""
-    rows = [row for part in parts for row in _rows(part.get("rows"))]
-    notes = [note for part in parts for note in part.get("notes") or ()]
-    missing = Unanswered.read(*parts).fields()
-    return {**parts[-1], "rows": rows, **missing, **({"notes": notes} if notes else {})}
+def _joined(parts: list[Row]) -> Listing:
+    """Joins the parts of a long answer. RemoteError if one has no rows."""
+    return Listing.join(*({**part, "rows": _rows(part.get("rows"))} for part in parts))
 
 
 def as_map(value: Any) -> dict[str, Any]:

@@ -12,6 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import Listing, Query
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Unreachable
 from discovery.identity import id_text, node_id
@@ -57,6 +61,23 @@ async def ask_meshes(
     if not merged:
         raise next(why for why in found if isinstance(why, BaseException))
     return merged, [mesh for mesh in meshes if mesh not in merged]
+
+
+async def ask_list(app: QuarterdeckApp, client: Any, spec: ListSpec[Any], query: Query) -> Listing:
+    """Returns a list for the mesh of the query, or for all in view. Where other meshes get less of it or nothing, each is
+    asked itself; one that doesn't answer counts as silent."""
+    from agent.core.views.chains import mesh_source
+
+    if spec.other_meshes is None or (spec.asks == "hosts" and app.options.elsewhere is not None):
+        answers, quiet = await ask_meshes(
+            app,
+            client,
+            query.mesh,
+            lambda there, mesh: there.fetch(spec, msgspec.structs.replace(query, mesh=mesh)),
+        )
+        return Listing.join(*answers.values(), {"silent": list(map(mesh_source, quiet))})
+    found: Listing = await client.fetch(spec, query)
+    return found
 
 
 class MeshClients:

@@ -10,6 +10,9 @@ from typing import Any
 import msgspec
 
 from agent.core.chain.journal.load_rollup import LoadSpread, Part
+from agent.core.lists import LISTS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.list_spec import ListSpec
 from agent.mesh.network.call_params import chunked
 from discovery.errors import Refused
 from tui.client.client import Client
@@ -53,18 +56,14 @@ class RecordedLink:
                 return {"meshes": incident.frame.get("meshes") or []}
             case "audit":
                 return {"rows": incident.commands[_offset(asked) :], "next": None}
-            case "changes":
-                return {"rows": _of_nodes(incident.changes, asked), "silent": []}
             case "others_events":
                 return {"events": [], "next": 0}
             case "history":
                 return self._history(asked)
             case "resolve":
                 return self._resolve(str(asked.get("name")))
-            case "chains":
-                return {"rows": [], "silent": []}
-        if method in incident.answers:
-            return self._answer(method, asked)
+        if method in LISTS:
+            return self._list(LISTS[method])
         if method in ("op", "challenge"):
             raise Refused("read_only", READ_ONLY)
         raise Refused("not_held", f"the file has no answer to {method}")
@@ -94,12 +93,8 @@ class RecordedLink:
         elif method in ("daemon_log", "service_log"):
             async for line in self._log(asked, str(asked.get("daemon") or asked.get("name"))):
                 yield line
-        elif method in incident.answers:
-            rows, nodes = incident.answers[method], asked.get("nodes")
-            yield {
-                "rows": [row for row in rows if nodes is None or row.get("node_id") in nodes],
-                "silent": [],
-            }
+        elif method in LISTS:
+            yield self._list(LISTS[method])
         else:
             raise Refused("not_held", f"the file has no answer to {method}")
 
@@ -114,8 +109,11 @@ class RecordedLink:
             await asyncio.sleep(FRAME_INTERVAL_S)
             frame = {**frame, "full": False, "events": []}
 
-    def _answer(self, method: str, asked: Mapping[str, Any]) -> Row:
-        return {"rows": _of_nodes(self._incident.answers[method], asked), "silent": []}
+    def _list(self, spec: ListSpec[Any]) -> Row:
+        rows = self._incident.changes if spec is CHANGES else self._incident.answers.get(spec.name)
+        if rows is None:
+            raise Refused("not_held", f"the file has no {spec.name}: the version that wrote it left them out")
+        return {spec.single_key or "rows": rows}
 
     def _page(self, node: str) -> Row:
         if (page := self._incident.pages.get(node)) is None:
@@ -200,11 +198,6 @@ class RecordedLink:
             "more": len(rows) > HITS_MAX,
             "waiting": 0,
         }
-
-
-def _of_nodes(rows: Iterable[Row], asked: Mapping[str, Any]) -> list[Row]:
-    nodes = asked.get("nodes")
-    return [row for row in rows if nodes is None or row.get("node_id") in nodes]
 
 
 def _offset(asked: Mapping[str, Any]) -> int:

@@ -9,7 +9,7 @@ os.environ.setdefault("ESCDELAY", "25")  # textual reads it once, at import
 
 import asyncio
 import contextlib
-import importlib
+import importlib.util
 import signal
 import threading
 import time
@@ -29,9 +29,7 @@ from textual.screen import Screen
 from textual.timer import Timer
 
 from agent.core.views.audit import Audit
-from agent.core.views.chains import Chains
 from agent.core.views.daemons import Daemons
-from agent.core.views.failures import Failures
 from agent.core.views.fleet import Fleet, FleetChange
 from agent.core.views.glyphs import ASCII_REPLACEMENTS, GLYPH_SETS
 from agent.core.views.locator import Locator, LocatorError
@@ -68,7 +66,7 @@ WRONG_S = 30.0
 CTRL_C_S = 2.0
 SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 LEAVE_LIMIT_S = 5.0
-NARROWED = frozenset({"fleet", "map", "daemons", "chains", "failures", "events", "audit", "alerts"})
+NARROWED = VIEWS.keys() - {"meshes", "logs"}
 """Views that show only the mesh that the console was started with."""
 
 
@@ -110,8 +108,6 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
         self.keymap = Keymap(self.switches, self.options.keys, {v.name: v.about for v in VIEWS.values()})
         self.fleet = Fleet()
         self.daemons = Daemons()
-        self.failures = Failures()
-        self.chains = Chains()
         self.audit = Audit()
         self.session = Session(connect, self.now, self._frame, self.changed)
         self.ops = ConsoleOps(self, send_op, self.options.signer, self.options.read_only)
@@ -338,7 +334,13 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
     def _made(self, name: str) -> ConsoleView:
         """Makes a view, narrowed to the mesh that the console was started with. Imports its module now, so that the console
         can paint before."""
-        view: ConsoleView = importlib.import_module(f"tui.console.screens.{name}").make(self)
+        module = f"tui.console.screens.{name}"
+        if importlib.util.find_spec(module) is None:
+            from tui.console.screens.list_view import ListView
+
+            view: ConsoleView = ListView(self, name)
+        else:
+            view = importlib.import_module(module).make(self)
         self.finding.arranging.dress(view)
         if self.scope and name in NARROWED:
             view.set_locator(self.widest(name))

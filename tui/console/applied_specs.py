@@ -12,9 +12,10 @@ from tui.console.widgets.applied_spec_panels import AppliedSpecList, AppliedSpec
 from tui.console.widgets.panel import Dialog
 
 if TYPE_CHECKING:
+    from agent.core.lists.specs import ListedSpec
     from tui.console.app import QuarterdeckApp
     from tui.console.spec_editor import SpecEditor
-    from tui.ops.spec_history import AppliedSpec, SpecHistory
+    from tui.ops.spec_history import SpecHistory
 
 
 class AppliedSpecs:
@@ -95,7 +96,7 @@ class AppliedSpecs:
             raise LocalError(f"this one is no longer listed, or never was in force ({op_id})")
         await self._open(history, spec, None)
 
-    async def _open(self, history: SpecHistory, spec: AppliedSpec, leave: Callable[[], None] | None) -> None:
+    async def _open(self, history: SpecHistory, spec: ListedSpec, leave: Callable[[], None] | None) -> None:
         """Shows one spec. `leave` is called at Escape."""
         app, before = self._app, history.before(spec)
         old, new = await asyncio.gather(history.text(before), history.text(spec))
@@ -118,10 +119,10 @@ class AppliedSpecs:
             raise LocalError(f"mesh {mesh} had no other spec before this one")
         await self._offer(history, earlier)
 
-    def _restore(self, history: SpecHistory, spec: AppliedSpec) -> None:
+    def _restore(self, history: SpecHistory, spec: ListedSpec) -> None:
         self._begin(self._offer(history, spec))
 
-    async def _offer(self, history: SpecHistory, spec: AppliedSpec) -> None:
+    async def _offer(self, history: SpecHistory, spec: ListedSpec) -> None:
         """Shows what an earlier spec would change now; it is applied when the user confirms."""
         from agent.core.views.formatting import date
 

@@ -9,6 +9,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Query
 from agent.core.ops.job_args import JobRef
 from agent.core.ops.message import VERBS, Ack, Service, Silence
 from agent.core.quantities import DEADLINE_MAX_MS
@@ -277,7 +279,9 @@ class ConsoleOps:
         app = self._app
         with contextlib.suppress(Exception):  # the panel says nothing of chains, then
             client = await client_for(app, app.session.client, mesh)
-            self._held.setdefault(mesh, Chains()).fold(await client.chains(mesh), app.now())
+            self._held.setdefault(mesh, Chains()).fold(
+                await client.fetch(CHAINS, Query(mesh=mesh)), app.now()
+            )
             app.changed()
 
     def _holdings(self) -> list[ChainRow]:

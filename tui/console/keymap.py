@@ -365,7 +365,7 @@ class Keymap:
         switches = [
             Action(
                 f"view_{name}",
-                (key,),
+                (key,) if key else (),
                 title,
                 f"Go to {title}" + (f": {abouts[name]}" if name in abouts else ""),
                 "Move",

@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Query
 from agent.core.views.chains import Chains
 from tui.console.trouble_poll import TroublePoll
 
@@ -67,7 +69,7 @@ class MapPoll:
         await asyncio.gather(*map(one, rows))
         self.pages = {node: page for node, page in self.pages.items() if node in fleet.rows}
         with contextlib.suppress(Exception):
-            self.chains.fold(await client.chains(fleet.mesh), self._app.now())
+            self.chains.fold(await client.fetch(CHAINS, Query(mesh=fleet.mesh)), self._app.now())
         if self._app.now() - self._spec_at >= SPEC_EVERY_S:
             self._spec_at = self._app.now()
             with contextlib.suppress(Exception):  # no spec, or one that this build can't read

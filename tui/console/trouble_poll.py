@@ -12,15 +12,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.services import SERVICES
 from agent.core.views.alerts import Alerts
-from agent.core.views.chains import Chains
+from agent.core.views.chains import Chains, mesh_source
 from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.core.views.fleet import NodeRow
 from agent.core.views.fleet_answers import SILENT_KEPT_S
 from agent.core.views.logs import LogSource, item_text
 from agent.core.views.services import with_services
-from tui.client.mesh_clients import ask_meshes
-from tui.console.chain_poll import ask_chains
+from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
 from tui.model.last_seen import short_text
 
@@ -53,28 +58,27 @@ class ServicePoll:
     def __init__(self, app: QuarterdeckApp, came: Callable[[], None]) -> None:
         self._app = app
         self._came = came
-        self._rows: list[tuple[float, dict[str, Any]]] | None = None
+        self._rows: list[tuple[float, Row]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
         self._request: asyncio.Task[None] | None = None
         self._asked_at = float("-inf")
         self.every = False
         """Load all units and containers, not only those in trouble."""
 
-    async def ask(self, client: Any, mesh: str | None, every_s: float) -> dict[str, Any]:
+    async def ask(self, client: Any, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         if self._request is None and self._app.now() - self._asked_at >= every_s:
             self._request = asyncio.create_task(self._ask(client, mesh))
-        daemons, now = await client.daemons(mesh, absent=True), self._app.now()
+        daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
         return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()])
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
         first, every = self._rows is None, self.every
-        rows, silent = list[dict[str, Any]](), None
+        rows, silent = list[Row](), None
         try:
-            answers, quiet = await self._answers(client, mesh, every)
-            rows = [row for answer in answers for row in answer["rows"]]
-            silent = {name for answer in answers for name in answer["silent"]}
-            silent |= {row.name for row in self._app.fleet.rows.values() if row.mesh in quiet}
+            found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=every))
+            rows, silent = found.rows, set(found.missing.names)
+            silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
             pass
         finally:
@@ -90,20 +94,6 @@ class ServicePoll:
             self._asked_at = float("-inf")
         if first or every is not self.every:
             self._came()
-
-    async def _answers(
-        self, client: Any, mesh: str | None, every: bool
-    ) -> tuple[list[dict[str, Any]], list[str]]:
-        """Returns the services of each mesh, and the names of meshes that didn't answer. A node tells less to a client
-        of another mesh."""
-        if self._app.options.elsewhere is None:
-            return [await client.services(mesh, every=every)], []
-
-        async def of(there: Any, mesh: str) -> dict[str, Any]:
-            return dict(await there.services(mesh, every=every))
-
-        answers, quiet = await ask_meshes(self._app, client, mesh, of)
-        return list(answers.values()), quiet
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
@@ -127,7 +117,7 @@ class TroublePoll:
         self._chain_poll = FleetPoll(app, view, self.chains, self._ask_chains, fresh, CHAINS_EVERY)
         self.alerts = Alerts()
         self._alert_poll = FleetPoll(
-            app, view, self.alerts, lambda client: client.alerts(), fresh, ALERTS_EVERY
+            app, view, self.alerts, lambda client: client.fetch(ALERTS), fresh, ALERTS_EVERY
         )
         self._elder: asyncio.Task[None] | None = None
         self._client: Any = None
@@ -159,7 +149,7 @@ class TroublePoll:
         return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows))
 
     async def _ask_chains(self, client: Any) -> Any:
-        return await ask_chains(self._app, client, None)
+        return await ask_list(self._app, client, CHAINS, Query())
 
     def _on_answer(self) -> None:
         app = self._app

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 
@@ -40,12 +41,10 @@ class UnconfirmedPoll:
             self._task.cancel()
 
     async def _ask(self, client: Any) -> None:
-        from tui.ops.confirm import read_unconfirmed
-
         app = self._app
         self._asked_at = app.now()
         try:
-            rows, _ = await read_unconfirmed(client)
+            rows = (await client.fetch(UNCONFIRMED)).rows
         except Refused:
             rows, self._too_old = [], client
         except QuarterdeckError:

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.listing import Query
 from agent.process.home import make_identity
 from agent.process.home.spawn import agent_environment
 from discovery.errors import LocalError, QuarterdeckError
@@ -227,7 +229,7 @@ class Proof:
             raise Broken(f"qd apply: exit {code}: {output}")
 
         async def runs() -> int | None:
-            rows = (await (await self._client(witness)).daemons(target.mesh))["rows"]
+            rows = (await (await self._client(witness)).fetch(DAEMONS, Query(mesh=target.mesh))).rows
             found = next((r for r in rows if r["name"] == "proof" and r["node_id"] == target.id), None)
             return found["pid"] if found is not None and found["state"] == "running" else None
 

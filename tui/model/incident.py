@@ -57,7 +57,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     pages: dict[str, Row] = {}
     """The page of each node, by id."""
     answers: dict[str, list[Row]] = {}
-    """Rows of `daemons`, `failures`, `alerts`, `services` and `processes`."""
+    """Rows of each list but `changes`, by its name."""
     missing: list[str] = []
     """Sentences about what could not be collected."""
 

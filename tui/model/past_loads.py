@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.lists.listing import Listing
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import ROWS_MAX, SILENT_MAX
 from agent.core.views.safe_text import clean
@@ -91,16 +92,16 @@ class PastLoads:
             del self._windows[next(iter(self._windows))]
 
     def fold(self, question: LoadQuery, answer: object) -> None:
-        """Applies `{"rows","silent"}`. Invalid parts are skipped and never raise."""
+        """Applies a `Listing`. Invalid parts are skipped and never raise."""
         window = self._windows.get(_key(question.to_ms - 1, question.mesh))
         if window is None:
             return
-        given: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
+        given = Listing.join(answer)
         window.answered, window.error = True, ""
-        window.silent = tuple(sorted({clean(n) for n in _list(given, "silent")[:SILENT_MAX]} - {""}))
+        window.silent = tuple(sorted({clean(n) for n in given.missing.names[:SILENT_MAX]} - {""}))
         window.samples, window.holders = {}, {}
-        for row in _list(given, "rows")[:ROWS_MAX]:
-            node = row.get("node_id") if isinstance(row, Mapping) else None
+        for row in given.rows[:ROWS_MAX]:
+            node = row.get("node_id")
             if not isinstance(node, str):
                 continue
             loads = [

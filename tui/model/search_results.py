@@ -29,8 +29,3 @@ class SearchResults:
         self.notes += [note for note in part["notes"] if note not in self.notes]
         self.more = self.more or part["more"] or len(self.rows) < len(rows)
         self.waiting = part["waiting"]
-
-    def answer(self) -> dict[str, Any]:
-        """Returns `{"rows", "silent", "notes", "more"}`."""
-        missing = self.missing.fields(old_is_silent=False)
-        return {"rows": self.rows, **missing, "notes": self.notes, "more": self.more}

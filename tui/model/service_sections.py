@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.lists.listing import Listing
 from agent.core.quantities import size_text
 from agent.core.views import daemon_columns, formatting
 from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
@@ -30,9 +31,8 @@ def _rows(doc: Doc, key: str) -> list[Doc]:
 def host_services(doc: Doc) -> list[DaemonRow]:
     """Returns the units and containers on a node's host, trouble first, without those that are daemons of the
     spec."""
-    return sorted(
-        Daemons.read(with_services({"rows": []}, {"rows": _rows(doc, "services")})["rows"]), key=daemon_key
-    )
+    found = with_services(Listing(), [dict(row) for row in _rows(doc, "services")])
+    return sorted(Daemons.read(found.rows), key=daemon_key)
 
 
 def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:

@@ -26,8 +26,9 @@ def view_tabs(
     """Returns the line, and the columns of each view. `views`: (key, name, title); `here`: the view on screen; `after`: what
     stands behind them.
 
-    Without enough room, views with a letter as their key are left out first. A narrow terminal then shows the keys closer to
-    the names, then shorter names, and at last only the name of the view on screen. No digit is left out.
+    A view without a key is there only while it is shown. Without enough room, views with a letter as their key are left out
+    first. A narrow terminal then shows the keys closer to the names, then shorter names, and at last only the name of the
+    view on screen. No digit is left out.
     """
     line: Line = []
     tabs: list[Tab] = []
@@ -35,6 +36,7 @@ def view_tabs(
     forms: tuple[tuple[int, str, dict[str, str]], ...] = (
         (2, " ", {}), (1, " ", {}), (1, "", {}), (1, "", SHORT), (1, "", none),
     )  # fmt: skip
+    views = [view for view in views if view[0] or view[1] == here]
     main = [view for view in views if view[0].isdigit() or view[1] == here]
     for (gap, blank, shorter), shown in product(forms, (views, main)):
         line, tabs = [(" ", "text")], []
@@ -42,7 +44,7 @@ def view_tabs(
             begin = line_width(line)
             label = title if name == here else shorter.get(name, title)
             line.append((key, "key" if name == here else "soft"))
-            line.append((blank + label, "title" if name == here else "text"))
+            line.append((blank * bool(key) + label, "title" if name == here else "text"))
             tabs.append(Tab(begin, line_width(line), name))
             line.append((" " * gap, "text"))
         line = [*line, *after] if after else line[:-1]

@@ -7,26 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.core.ops.answers import Outcome
-from agent.core.unanswered import Unanswered
-from discovery.errors import Refused, RemoteError
-from discovery.levels import if_old
 from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
 from tui.ops.sender import target_of
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
     from tui.keys.signers import Signer
-
-
-async def read_unconfirmed(client: Client) -> tuple[list[Row], Unanswered]:
-    """Returns the changes in the client's mesh that wait, a row for each node, and the nodes without an answer."""
-    try:
-        answer = await client.ask("unconfirmed")
-    except Refused as why:
-        raise if_old(why, client.name) from why
-    if not isinstance(rows := answer.get("rows"), list):
-        raise RemoteError("the agent sent an invalid answer; does it run another version?")
-    return [row for row in rows if isinstance(row, dict)], Unanswered.read(answer)
 
 
 def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists.jobs import JOBS
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.model.job_plan import has_ended
 from tui.ops.find_by_id import find_id
@@ -27,8 +28,7 @@ Row = dict[str, Any]
 
 async def list_jobs(client: Client) -> list[Row]:
     """Returns the jobs of the agent's mesh, newest first."""
-    rows: list[Row] = (await client.jobs())["rows"]
-    return rows
+    return (await client.fetch(JOBS)).rows
 
 
 def find_job(text: str, rows: Sequence[Row]) -> Row:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from agent.core.lists.listing import Query
+from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import Refused, RemoteError
 from tui.ops.find_by_id import find_id
 
@@ -16,30 +18,16 @@ PREVIOUS = "previous"
 
 
 @dataclass(frozen=True)
-class AppliedSpec:
-    """One spec that was applied. `changes` says in one line what it changed; None if that isn't known."""
-
-    id: str
-    at_ms: int
-    by: str
-    in_force: bool
-    sha256: str
-    changes: str | None
-    undone: bool = False
-    """True if it was applied with --confirm, and nobody confirmed it."""
-
-
-@dataclass(frozen=True)
 class SpecHistory:
     """The specs of a mesh, newest first, and how to read them."""
 
     client: Client
     mesh: str
-    specs: tuple[AppliedSpec, ...]
+    specs: tuple[ListedSpec, ...]
     wall_ms: int
     """The time of the agent that answered."""
 
-    def find(self, text: str) -> AppliedSpec:
+    def find(self, text: str) -> ListedSpec:
         """Returns the spec with this id, or with this beginning or end of it. `previous` is the last spec that differs
         from the one in force. Refused `unknown` or `ambiguous`."""
         if text.lower() == PREVIOUS:
@@ -52,37 +40,21 @@ class SpecHistory:
         specs = {spec.id: spec for spec in self.specs}
         return specs[find_id(text, specs, f"spec in mesh {self.mesh}", "qd specs")]
 
-    def before(self, spec: AppliedSpec, other_text: bool = False) -> AppliedSpec | None:
+    def before(self, spec: ListedSpec, other_text: bool = False) -> ListedSpec | None:
         """Returns the spec that was in force before this one; with `other_text` the last one that differs from it. None if
         none is listed."""
         older = self.specs[self.specs.index(spec) + 1 :]
         return next((each for each in older if not other_text or each.sha256 != spec.sha256), None)
 
-    async def text(self, spec: AppliedSpec | None) -> str:
+    async def text(self, spec: ListedSpec | None) -> str:
         """Returns the text as it was applied, with its comments; empty for None."""
         return "" if spec is None else await self.client.spec_text(spec.id, self.mesh)
 
 
 async def read_history(client: Client, mesh: str) -> SpecHistory:
     """Returns the specs that were applied to `mesh`, as the node of `client` has them."""
-    answer = await client.specs(mesh)
-    try:
-        specs = tuple(_applied(row) for row in answer["specs"])
-        return SpecHistory(client, mesh, specs, int(answer["wall_ms"]))
-    except (KeyError, TypeError, ValueError) as why:
-        raise RemoteError(
-            f"specs: {client.name} sent an invalid answer; does it run another version?"
-        ) from why
-
-
-def _applied(row: Any) -> AppliedSpec:
-    changes = row["changes"]
-    return AppliedSpec(
-        id=str(row["id"]),
-        at_ms=int(row["at_ms"]),
-        by=str(row["by"]),
-        in_force=row["in_force"] is True,
-        sha256=str(row["sha256"]),
-        changes=None if changes is None else str(changes),
-        undone=row.get("undone") is True,
-    )
+    found = await client.fetch(SPECS, Query(mesh=mesh))
+    specs, wall_ms = tuple(SPECS.parse(found.rows)), found.more.get("wall_ms")
+    if len(specs) < len(found.rows) or not isinstance(wall_ms, int):
+        raise RemoteError(f"specs: {client.name} sent an invalid answer; does it run another version?")
+    return SpecHistory(client, mesh, specs, wall_ms)

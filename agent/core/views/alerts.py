@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.lists.alerts import ALERTS
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.core.views.glyphs import UNICODE, Glyphs
-from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width
+from agent.core.views.list_view import Fields, States, list_view
+from agent.core.views.safe_text import clean, elide, shorten, shorten_reason, width
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell
+from agent.core.views.table import CellContext, text_column
 
-STATES = ("firing", "acked", "silenced", "pending", "over")
-"""States of an alert, trouble first."""
-STATE_ROLES = {
-    "firing": "dead",
-    "acked": "degraded",
-    "silenced": "leaving",
-    "pending": "joining",
-    "over": "alive",
-}
-"""Colour role of each alert state: the node state with the same meaning."""
+STATES = States(
+    {"firing": "dead", "acked": "degraded", "silenced": "leaving", "pending": "joining", "over": "alive"},
+    counted=("firing", "acked", "silenced", "pending"),
+)
+RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].words)}
 
 
 class AlertRow(ReportedRow):
@@ -36,10 +31,9 @@ class AlertRow(ReportedRow):
         self.subject = clean(data.get("subject"))
         self.state = clean(data.get("state"))
         self.reason = clean(data.get("text"))
-        given = data.get("to")
-        self.to = ", ".join(clean(to) for to in given) if isinstance(given, list) else ""
+        self.to = self.text("to")
         self.id = clean(data.get("id")) or f"{self.mesh}/{self.name}/{self.subject}"
-        self.rank = STATES.index(self.state) if self.state in STATES else len(STATES)
+        self.rank = RANKS.get(self.state, len(RANKS))
 
     def age_ms(self, now: float) -> float | None:
         """Milliseconds for which the alert has fired, or has been over."""
@@ -122,88 +116,39 @@ class Alerts(FleetAnswers[AlertRow]):
     def __init__(self) -> None:
         super().__init__(AlertRow)
 
-    def counts(self, mesh: str | None = None) -> Counter[str]:
-        """Number of alerts by state, of one mesh or of all."""
-        return Counter(row.state for row in self.rows.values() if mesh in (None, row.mesh))
-
-
-def counts_line(found: Counter[str]) -> Line:
-    """Returns `3 firing 1 acked`, in colour."""
-    out: Line = []
-    for state in STATES[:-1]:
-        if found.get(state):
-            out += [(f"{found[state]} {state}", STATE_ROLES[state]), ("  ", "text")]
-    return out[:-1]
-
-
-def alert_key(alert: AlertRow) -> tuple[int, float, str]:
-    """Sort key of the default order: firing first, the newest of each state on top."""
-    return alert.rank, alert.figure("since_ms") or 0.0, alert.id
-
-
-def alert_lead(alert: AlertRow, glyphs: Glyphs = UNICODE) -> Line:
-    """Sign before an alert."""
-    return [(glyphs.state(STATE_ROLES.get(alert.state, "leaving")), STATE_ROLES.get(alert.state, "text"))]
-
-
-def _state(alert: AlertRow, context: CellContext, cells: int) -> Line:
-    return [(pad(alert.state or formatting.UNKNOWN, 8), STATE_ROLES.get(alert.state, "text"))]
-
 
 def _notified(alert: AlertRow, context: CellContext, cells: int) -> Line:
     text = alert.notified_text(context)
     return [(elide(text, cells, context.glyphs.ellipsis), "text")] if text else [(formatting.UNKNOWN, "soft")]
 
 
-def _age(alert: AlertRow, context: CellContext, cells: int) -> Line:
-    return [(formatting.age(alert.age_ms(context.now)), "text")]
-
-
-ALERTS: tuple[Column[AlertRow], ...] = (
-    Column("state", "STATE", "word", (8,), 0, _state, lambda a, now: a.state or None,
-        "firing, acked (acknowledged), silenced, pending or over",
+field = Fields(ALERTS)
+VIEW = list_view(
+    ALERTS,
+    field("state", "", (8,), 0, cell=STATES.cell),
+    field("since_ms", "FOR", priority=1),
+    field("name", "ALERT", (10, 40), 1, role="name", grows=(3,)),
+    field("subject", "", (14, 40), 3),
+    field.mesh(),
+    text_column(
+        "operator", "TAKEN BY", (8, 40), 1, AlertRow.operator_text, "who has acked or silenced it, until when, and why",
+        cut=shorten, needs="taken", grows=(2,),
     ),
-    Column("since", "FOR", "duration", (4,), 1, _age, lambda a, now: a.age_ms(now),
-        "time since it began, or since it was over", right=True,
+    field("id", "", (8,), 5, value=lambda alert, now: alert.id),
+    text_column(
+        "told", "NOTIFIED", (12, 40), 4, AlertRow.notified_text, "who was notified, and when last",
+        cell=_notified, ideal=lambda a, s: width(a.notified_text(s)), grows=(5,),
     ),
-    Column(
-        "name", "ALERT", "text", (10, 40), 1, text_cell(lambda a: a.name, "name"), lambda a, now: a.name or None,
-        "its name in the spec", ideal=lambda a, s: width(a.name), grows=(3,),
-    ),
-    Column(
-        "subject", "SUBJECT", "text", (14, 40), 3, text_cell(lambda a: a.subject), lambda a, now: a.subject or None,
-        "the node, service or mesh that it is about", ideal=lambda a, s: width(a.subject), grows=(3,),
-    ),
-    Column(
-        "mesh", "MESH", "word", (5, 16), 6, text_cell(lambda a: a.mesh), lambda a, now: a.mesh or None,
-        "the mesh it is in", needs="meshes", ideal=lambda a, s: width(a.mesh),
-    ),
-    Column(
-        "operator", "TAKEN BY", "text", (8, 40), 1, text_cell(AlertRow.operator_text, cut=shorten),
-        lambda a, now: a.operator_text() or None, "who has acked or silenced it, until when, and why", needs="taken",
-        ideal=lambda a, s: width(a.operator_text()), grows=(2,),
-    ),
-    Column("id", "ID", "word", (8,), 5, text_cell(lambda a: a.id), lambda a, now: a.id or None, "its id, for `qd ack`"),
-    Column(
-        "told", "NOTIFIED", "text", (12, 40), 4, _notified, lambda a, now: a.notified_text() or None,
-        "who was notified, and when last", ideal=lambda a, s: width(a.notified_text(s)), grows=(5,),
-    ),
-    Column(
-        "text", "TEXT", "text", (14, 400), 0, text_cell(lambda a: a.reason, cut=shorten_reason),
-        lambda a, now: a.reason or None, "the reason", ideal=lambda a, s: width(a.reason), grows=(2,),
+    field("text", "", (14, 400), 0, cut=shorten_reason, grows=(2,)),
+    hidden=(field.hidden("to"),),
+    key="0",
+    model=Alerts,
+    order=lambda alert: (alert.rank, alert.figure("since_ms") or 0.0, alert.id),
+    lead=STATES.lead,
+    summary=STATES.summary,
+    every_s=2,
+    empty=(
+        "no alerts now or in the last day",
+        "`[[alert]]` in a spec defines an alert and its contacts;   `qd apply` applies it",
     ),
 )  # fmt: skip
-
-
-ALERTS_HIDDEN: tuple[Column[AlertRow], ...] = (
-    hidden("node", "text", "the node that it is about", lambda a, now: clean(a.data.get("node")) or None),
-    hidden("by", "text", "the node that sent the notification", lambda a, now: a.by or None),
-    hidden("to", "text", "the contacts of the alert", lambda a, now: a.to or None),
-    hidden("reason", "text", "contacts that could not be notified, and why", lambda a, now: a.note or None),
-)
-
-
-def alert_facts(rows: list[AlertRow]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    found = {"meshes"} if len({alert.mesh for alert in rows}) > 1 else set()
-    return frozenset(found | ({"taken"} if any(alert.operator for alert in rows) else set()))

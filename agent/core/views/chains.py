@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
+from agent.core.lists.chains import CHAINS
 from agent.core.views import formatting
-from agent.core.views.fleet_answers import FleetAnswers
+from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number
+from agent.core.views.list_view import Fields, list_view
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import clean, shorten, width
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell
+from agent.core.views.table import CellContext, hidden, text_cell, text_column
 
 ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
 """Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""
@@ -20,7 +22,6 @@ FORECAST_FRESH_S = 15.0
 """Seconds for which an answer is fresh enough for a forecast."""
 NAMES_MAX = 64
 """Number of holders and pulls that are read from a row."""
-Cell = Callable[["ChainRow", CellContext, int], Line]
 
 
 class Pull:
@@ -38,20 +39,15 @@ class Pull:
         return f"{self.node} {'begins' if self.share is None else formatting.share(self.share)}"
 
 
-class ChainRow:
+class ChainRow(ReportedRow):
     """Shows one chain or artifact, with counts by the answering node. `settles` counts on by the viewer's clock."""
 
-    __slots__ = (
-        *("data", "desired", "held", "holders", "id", "kind", "leader", "mesh", "name", "node", "pulls"),
-        *("rank", "received", "search"),
-    )
+    __slots__ = ("desired", "held", "holders", "kind", "leader", "name", "pulls", "rank")
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
-        self.data = data
-        self.received = now
+        super().__init__(data, now)
         self.name = clean(data.get("name"))
         self.kind = clean(data.get("kind"))
-        self.mesh = clean(data.get("mesh"))
         self.leader = clean(data.get("leader"))
         self.node = mesh_source(self.mesh)
         holders = data.get("holders")
@@ -63,7 +59,7 @@ class ChainRow:
         self.id = f"{self.mesh}/{self.kind}/{self.name}"
         self.rank = self._rank()
         words = [self.name, self.kind, self.mesh, *self.holders, *(pull.node for pull in self.pulls)]
-        self.search = " ".join([*words, clean(data.get("hash"))]).lower()
+        self._search = " ".join([*words, self.text("hash")]).lower()
 
     def _rank(self) -> float:
         """Returns the sort rank: chains without any holder first, then those with one, those with too few, and running
@@ -154,7 +150,7 @@ class ChainRow:
     def size(self) -> float | None:
         return number(self.data.get("size"))
 
-    def holders_locator(self) -> Locator | None:
+    def opens(self) -> Locator | None:
         """Returns a locator for the fleet view that shows the holders; None if there is no holder."""
         if not self.holders:
             return None
@@ -185,23 +181,12 @@ class Chains(FleetAnswers[ChainRow]):
             else []
         )
 
-    def summary(self) -> Line:
-        """Returns the number of chains that lack replicas, and of those with copies under way; empty if there
-        are none."""
-        lacking = sum(chain.missing > 0 for chain in self.rows.values())
-        moving = sum(bool(chain.pulls) for chain in self.rows.values())
-        out: Line = [(f"{lacking} short of copies  ", "hot")] if lacking else []
-        return [*out, (f"{moving} on the way", "text")] if moving else out
 
-
-def chain_key(chain: ChainRow) -> tuple[float, bool, str, str, str]:
-    """Sort key of the default order: missing replicas first, users' chains before the mesh's own, then by name."""
-    return chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh
-
-
-def chain_height(chain: ChainRow) -> int:
-    """Number of lines of a row: two if it has a detail."""
-    return 2 if chain.detail(chain.received) else 1
+def _summary(chains: list[ChainRow]) -> Line:
+    """Returns the number of chains that lack replicas, and of those with copies under way."""
+    lacking, moving = sum(chain.missing > 0 for chain in chains), sum(bool(chain.pulls) for chain in chains)
+    out: Line = [(f"{lacking} short of copies  ", "hot")] if lacking else []
+    return [*out, (f"{moving} on the way", "text")] if moving else out
 
 
 def chain_lead(chain: ChainRow, context: CellContext) -> Line:
@@ -219,10 +204,6 @@ def _held(chain: ChainRow, context: CellContext, cells: int) -> Line:
     return [(chain.held_text, "hot" if chain.missing else "text")]
 
 
-def _size(chain: ChainRow, context: CellContext, cells: int) -> Line:
-    return [(formatting.size(chain.size), "soft" if chain.size is None else "text")]
-
-
 def _settles(chain: ChainRow, context: CellContext, cells: int) -> Line:
     left = chain.left_ms(context.now)
     return [] if left is None else [(formatting.countdown(left), "hot")]
@@ -237,52 +218,43 @@ def _held_by(chain: ChainRow) -> str:
     return ", ".join(name.removeprefix(f"{chain.mesh}.") for name in chain.holders)
 
 
-CHAINS: tuple[Column[ChainRow], ...] = (
-    Column(
-        "name", "NAME", "text", (12, 40), 0, text_cell(lambda c: c.name, "name"), lambda c, now: c.name,
-        "its name", ideal=lambda c, s: width(c.name), grows=(3,),
+def _led_by(chain: ChainRow) -> str:
+    return chain.leader.removeprefix(f"{chain.mesh}.")
+
+
+field = Fields(CHAINS)
+VIEW = list_view(
+    CHAINS,
+    field("name", "", (12, 40), 0, role="name", grows=(3,)),
+    field("kind", "", (8,)),
+    field("held", "", (5,), 0, cell=_held, about="number of copies: existing / wanted"),
+    field("size", priority=5),
+    field("leader", "", (14, 40), 3, cell=text_cell(_led_by), ideal=lambda c, s: width(_led_by(c)), grows=(6,)),
+    field("stabilising_ms", "SETTLES", key="settles", cell=_settles, value=ChainRow.left_ms, needs="settles"),
+    text_column(
+        "coming", "COMING", (16, 60), 1, ChainRow.pulls_text, "copies being made, with their progress",
+        cell=_coming, needs="coming", grows=(5,),
     ),
-    Column("kind", "KIND", "word", (8,), 2, text_cell(lambda c: c.kind), lambda c, now: c.kind or None, "chain or artifact"),
-    Column(
-        "held", "HELD", "number", (5,), 0, _held, lambda c, now: c.held,
-        "number of copies: existing / wanted", right=True,
+    field.mesh(7),
+    field(
+        "holders", "", (16, 400), 4,
+        cell=text_cell(_held_by, cut=shorten), ideal=lambda c, s: width(_held_by(c)), grows=(6,),
     ),
-    Column("size", "SIZE", "number", (10,), 5, _size, lambda c, now: c.size, "its size, in bytes", right=True),
-    Column(
-        "leader", "LEADER", "text", (14, 40), 3, text_cell(lambda c: c.leader.removeprefix(f"{c.mesh}.")),
-        lambda c, now: c.leader or None, "the node that manages its copies",
-        ideal=lambda c, s: width(c.leader.removeprefix(f"{c.mesh}.")), grows=(6,),
+    hidden=(
+        hidden("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
+        hidden("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
     ),
-    Column(
-        "settles", "SETTLES", "duration", (7,), 2, _settles, lambda c, now: c.left_ms(now),
-        "time until its copies may be moved again", needs="settles", right=True,
-    ),
-    Column(
-        "coming", "COMING", "text", (16, 60), 1, _coming, lambda c, now: c.pulls_text() or None,
-        "copies being made, with their progress", needs="coming", ideal=lambda c, s: width(c.pulls_text()), grows=(5,),
-    ),
-    Column(
-        "mesh", "MESH", "word", (5, 16), 7, text_cell(lambda c: c.mesh), lambda c, now: c.mesh or None,
-        "the mesh", needs="meshes", ideal=lambda c, s: width(c.mesh),
-    ),
-    Column(
-        "holders", "HOLDERS", "text", (16, 400), 4, text_cell(_held_by, cut=shorten),
-        lambda c, now: ", ".join(c.holders) or None, "live nodes that have a copy",
-        ideal=lambda c, s: width(_held_by(c)), grows=(6,),
+    key="5",
+    model=Chains,
+    order=lambda chain: (chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh),
+    detail=ChainRow.detail,
+    lead=chain_lead,
+    summary=_summary,
+    noun=("chain or file", "chains and files"),
+    none="no chains or stored files",
+    every_s=2,
+    empty=(
+        "this mesh stores no chains or files",
+        "`qd put FILE` stores a file,  `[[chain]]` in a spec for `qd apply` creates a chain",
     ),
 )  # fmt: skip
-
-
-CHAINS_HIDDEN: tuple[Column[ChainRow], ...] = (
-    hidden("desired", "number", "number of copies wanted", lambda c, now: c.desired),
-    hidden("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
-    hidden("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
-    hidden("hash", "word", "the hash of a stored file", lambda c, now: clean(c.data.get("hash")) or None),
-)
-
-
-def chain_facts(rows: list[ChainRow]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    facts = {"meshes"} if len({chain.mesh for chain in rows}) > 1 else set()
-    facts |= {"settles"} if any(c.left_ms(c.received) is not None for c in rows) else set()
-    return frozenset(facts | ({"coming"} if any(chain.pulls for chain in rows) else set()))

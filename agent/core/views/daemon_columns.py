@@ -1,19 +1,20 @@
-"""Defines the columns of the daemons view."""
+"""Defines the daemons view and its columns."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from agent.core.lists.daemons import DAEMONS, HEALTHS
+from agent.core.lists.services import KINDS, SERVICES
 from agent.core.quantities import size_text
 from agent.core.views import formatting
-from agent.core.views.daemons import STATE_ROLES, DaemonRow, saturation
+from agent.core.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
 from agent.core.views.fleet_columns import load_role
 from agent.core.views.glyphs import Glyphs
-from agent.core.views.safe_text import elide, shorten_reason, width
+from agent.core.views.list_view import Fields, list_view
+from agent.core.views.safe_text import elide, shorten_reason
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell
-
-Cell = Callable[[DaemonRow, CellContext, int], Line]
+from agent.core.views.table import CellContext, hidden, text_column
 
 
 def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
@@ -25,16 +26,8 @@ def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
     return [("!" if daemon.wanted is not None else glyphs.daemon(daemon.state), daemon.role)]
 
 
-def _name(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    return [(elide(daemon.name, cells, context.glyphs.ellipsis), "name")]
-
-
 def _state(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     return [(elide(daemon.word, cells, context.glyphs.ellipsis), STATE_ROLES.get(daemon.state, daemon.role))]
-
-
-def _age(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    return [(formatting.age(daemon.age_ms(context.now)), "text")]
 
 
 def _health(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
@@ -76,80 +69,11 @@ def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     return [(formatting.UNKNOWN if value is None else size_text(int(value)), "text")]
 
 
-def _pid(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.figure("pid")
-    return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "soft" if value is None else "text")]
-
-
 def _note(daemon: DaemonRow) -> str:
     return daemon.status or ("" if daemon.detail(daemon.received) else daemon.reason)
 
 
-DAEMONS: tuple[Column[DaemonRow], ...] = (
-    Column(
-        "name", "SERVICE", "text", (10, 24, 32), 0, _name, lambda d, now: d.name,
-        "the name of the daemon, unit or container", ideal=lambda d, s: width(d.name), grows=(1, 3),
-    ),
-    Column("state", "STATE", "word", (13,), 0, _state, lambda d, now: d.state or None,
-        "running, starting, stopping, stopped, backing_off, crash_looping; units and containers also failed, restarting; "
-        "`0 of 1` if no node can run it; sorts the worst first",
-        weight=lambda d: d.rank,
-    ),
-    Column("age", "FOR", "duration", (4,), 3, _age, lambda d, now: d.age_ms(now),
-        "how long it has been in its state", right=True,
-    ),
-    Column("health", "HEALTH", "word", (9,), 2, _health, lambda d, now: d.health or None,
-        "healthy, degraded or unhealthy, by its own report or its health check",
-    ),
-    Column("next", "RETRY IN", "duration", (8,), 1, _next, lambda d, now: d.left_ms(now),
-        "time until it is started again after a crash; longer in a crash loop", needs="next",
-    ),
-    Column("restarts", "RESTARTS", "number", (8,), 4, _restarts, lambda d, now: d.figure("restarts"),
-        "restarts after crashes", right=True,
-    ),
-    Column("errors", "ERR/MIN", "number", (7,), 3, _errors, lambda d, now: d.figure("errors_per_min"),
-        "errors a minute in its log; unknown for units, containers and older agents", right=True, needs="errors",
-    ),
-    Column("cpu", "CPU", "share", (4,), 2, _cpu, lambda d, now: d.figure("cpu"),
-        "CPU that it uses, as a share of its host", right=True, needs="usage",
-    ),
-    Column("mem", "MEM", "number", (5,), 3, _memory, lambda d, now: d.figure("mem_bytes"),
-        "memory that it uses, in bytes", right=True, needs="usage",
-    ),
-    Column("saturation", "LOAD", "share", (4,), 4, _full, lambda d, now: saturation(d),
-        "how busy it is, by its own report", right=True, needs="saturation",
-    ),
-    Column(
-        "node", "NODE", "text", (8, 16, 40), 1, text_cell(lambda d: d.node), lambda d, now: d.node or None,
-        "the node that runs it", ideal=lambda d, s: width(d.node), grows=(1, 3),
-    ),
-    Column(
-        "mesh", "MESH", "word", (5, 16), 6, text_cell(lambda d: d.mesh), lambda d, now: d.mesh or None,
-        "the mesh it is in", needs="meshes", ideal=lambda d, s: width(d.mesh),
-    ),
-    Column("pid", "PID", "number", (7,), 7, _pid, lambda d, now: d.figure("pid"), "its process id", right=True),
-    Column(
-        "status", "STATUS", "text", (12, 200), 5, text_cell(_note, cut=shorten_reason), lambda d, now: _note(d) or None,
-        "its last status message, or the reason for its state", ideal=lambda d, s: width(_note(d)),
-        needs="status",
-    ),
-)  # fmt: skip
-
-
-DAEMONS_HIDDEN: tuple[Column[DaemonRow], ...] = (
-    hidden("daemon", "text", "the name of the daemon, unit or container", lambda d, now: d.name),
-    hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
-    hidden("id", "word", "the id of its node", lambda d, now: d.node_id or None),
-    hidden("reason", "text", "why it is in its state", lambda d, now: d.reason or None),
-    hidden("held_back", "text", "what keeps it from running", lambda d, now: d.held_back or None),
-    hidden(
-        "intent", "word", "run or stop: what its spec or a command asks for", lambda d, now: d.intent or None
-    ),
-    hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.rank <= 3),
-)
-
-
-def daemon_facts(rows: list[DaemonRow]) -> frozenset[str]:
+def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
     """Returns the optional columns that have content."""
     facts = {"meshes"} if len({daemon.mesh for daemon in rows}) > 1 else set()
     tests: dict[str, Callable[[DaemonRow], object]] = {
@@ -160,3 +84,45 @@ def daemon_facts(rows: list[DaemonRow]) -> frozenset[str]:
         "usage": lambda daemon: daemon.figure("cpu") is not None,
     }
     return frozenset(facts | {fact for fact, test in tests.items() if any(map(test, rows))})
+
+
+field, of_service = Fields(DAEMONS), Fields(SERVICES)
+VIEW = list_view(
+    DAEMONS,
+    of_service("name", "SERVICE", (10, 24, 32), 0, role="name", grows=(1, 3)),
+    field(
+        "state", "", (13,), 0, cell=_state, weight=lambda d: d.rank,
+        about="running, starting, stopping, stopped, backing_off, crash_looping; units and containers also failed, "
+        "restarting; `0 of 1` if no node can run it; sorts the worst first",
+    ),
+    field("age_ms", "FOR", priority=3),
+    field("health", "", (9,), cell=_health),
+    field("until_ms", "RETRY IN", (8,), 1, key="next", cell=_next, value=DaemonRow.left_ms, needs="next", right=False),
+    field("restarts", priority=4, cell=_restarts),
+    field("errors_per_min", "ERR/MIN", priority=3, key="errors", cell=_errors, needs="errors"),
+    of_service("cpu", cell=_cpu, needs="usage"),
+    of_service("mem_bytes", "", (5,), 3, cell=_memory, needs="usage"),
+    field("saturation", "LOAD", priority=4, cell=_full, value=lambda d, now: saturation(d), needs="saturation"),
+    field("node", "", (8, 16, 40), 1, grows=(1, 3)),
+    field.mesh(),
+    field("pid", priority=7),
+    text_column(
+        "status", "STATUS", (12, 200), 5, _note, "its last status message, or the reason for its state",
+        cut=shorten_reason, needs="status",
+    ),
+    hidden=(
+        of_service.hidden("name", "daemon"),
+        hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
+        hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.rank <= 3),
+    ),
+    key="4",
+    title="Services",
+    values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
+    model=Daemons,
+    order=daemon_key,
+    facts=_facts,
+    detail=DaemonRow.detail,
+    lead=lambda daemon, context: daemon_lead(daemon, context.glyphs),
+    noun=("service", "services"),
+    every_s=1,
+)  # fmt: skip

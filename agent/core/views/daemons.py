@@ -263,11 +263,6 @@ def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
     return daemon.rank, daemon.name, daemon.node, daemon.node_id
 
 
-def daemon_height(daemon: DaemonRow) -> int:
-    """Number of lines of a row: two if it has a detail."""
-    return 2 if daemon.detail(daemon.received) else 1
-
-
 class Daemons(FleetAnswers[DaemonRow]):
     """Holds the daemons of the last answer, and those of single nodes from their own pages."""
 

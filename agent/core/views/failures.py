@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+from agent.core.lists.failures import FAILURES
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number
-from agent.core.views.safe_text import clean, shorten_reason, width
+from agent.core.views.list_view import Fields, list_view
+from agent.core.views.safe_text import clean, shorten_reason
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell, time_column
-
-Cell = Callable[["FailureRow", CellContext, int], Line]
+from agent.core.views.table import CellContext, Column, text_column, time_column
 
 
 class FailureRow(ReportedRow):
@@ -94,64 +94,8 @@ def drop_old_rests(failures: Iterable[FailureRow]) -> None:
         failure.is_superseded = newest[failure.node_id, failure.node, failure.target] is not failure
 
 
-def _age(failure: FailureRow, context: CellContext, cells: int) -> Line:
-    return [(formatting.age(failure.age_ms(context.now)), "text")]
-
-
 def _then(failure: FailureRow, context: CellContext, cells: int) -> Line:
     return [(failure.retry_text(context.now), "hot")] if failure.retry_text(context.now) else []
-
-
-FAILURES: tuple[Column[FailureRow], ...] = (
-    time_column(lambda f: f.at_ms, 4, "when, by the clock of its node"),
-    Column("age", "AGE", "duration", (4,), 1, _age, lambda f, now: f.age_ms(now), "how long ago", right=True),
-    Column(
-        "node", "NODE", "text", (14, 40), 1, text_cell(lambda f: f.node, "name"), lambda f, now: f.node or None,
-        "the node where it failed", ideal=lambda f, s: width(f.node), grows=(3,),
-    ),
-    Column(
-        "mesh", "MESH", "word", (5, 16), 6, text_cell(lambda f: f.mesh), lambda f, now: f.mesh or None,
-        "the mesh it is in", needs="meshes", ideal=lambda f, s: width(f.mesh),
-    ),
-    Column(
-        "source", "SOURCE", "word", (8, 16), 5, text_cell(lambda f: f.source), lambda f, now: f.source or None,
-        "the part of the agent that reported it", ideal=lambda f, s: width(f.source),
-    ),
-    Column(
-        "action", "ACTION", "word", (10, 30), 3, text_cell(lambda f: f.action), lambda f, now: f.action or None,
-        "what the node tried to do", needs="action", ideal=lambda f, s: width(f.action), grows=(3,),
-    ),
-    Column(
-        "target", "TARGET", "text", (8, 32), 1, text_cell(lambda f: f.target), lambda f, now: f.target or None,
-        "the service, file or node concerned", ideal=lambda f, s: width(f.target), grows=(1,),
-    ),
-    Column(
-        "next", "NEXT", "duration", (10,), 1, _then, lambda f, now: f.left_ms(now),
-        "time until the next attempt", needs="next",
-    ),
-    Column(
-        "reason", "REASON", "text", (14, 40, 400), 0, text_cell(lambda f: f.reason_text, cut=shorten_reason),
-        lambda f, now: f.reason_text or None,
-        "the reason, and the node whose copy reported it", ideal=lambda f, s: width(f.reason_text), grows=(2, 3),
-    ),
-)  # fmt: skip
-
-
-FAILURES_HIDDEN: tuple[Column[FailureRow], ...] = (
-    hidden("id", "word", "the id of its node", lambda f, now: f.node_id or None),
-    hidden("from_replica", "text", "the node whose copy reported it", lambda f, now: f.from_replica or None),
-    hidden("changed", "text", "the nearest change of the host before it", lambda f, now: f.changed or None),
-    hidden(
-        "retry", "duration", "the pause before the next attempt", lambda f, now: f.figure("retry_after_ms")
-    ),
-)
-
-
-def failure_facts(rows: list[FailureRow]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    facts = {"meshes"} if len({failure.mesh for failure in rows}) > 1 else set()
-    facts |= {"action"} if any(failure.action for failure in rows) else set()
-    return frozenset(facts | ({"next"} if any(f.retry_text(f.received) for f in rows) else set()))
 
 
 def failure_lead(failure: FailureRow, context: CellContext) -> Line:
@@ -163,3 +107,36 @@ def failure_lead(failure: FailureRow, context: CellContext) -> Line:
         if failure.from_replica
         else [(context.glyphs.bullet, "text")]
     )
+
+
+def _possible_causes(failures: list[FailureRow]) -> list[str]:
+    """Returns what changed before the newest failure of each service."""
+    newest = {(failure.target, failure.node): failure.changed for failure in reversed(failures)}
+    return [f"possible cause of {target} on {node}: {why}" for (target, node), why in newest.items() if why]
+
+
+field = Fields(FAILURES)
+VIEW = list_view(
+    FAILURES,
+    time_column(lambda f: f.at_ms, 4, FAILURES.fields["at_ms"].about),
+    field("age_ms", priority=1),
+    field("node", "", (14, 40), 1, role="name", grows=(3,)),
+    field.mesh(),
+    field("source", "", (8, 16), 5, grows=()),
+    field("action", "", (10, 30), 3, needs="action"),
+    field("target", "", (8, 32), 1),
+    Column(
+        "next", "NEXT", "duration", (10,), 1, _then, FailureRow.left_ms, "time until the next attempt", needs="next",
+    ),
+    text_column(
+        "reason", "REASON", (14, 40, 400), 0, lambda f: f.reason_text,
+        "the reason, and the node whose copy reported it", cut=shorten_reason, grows=(2, 3),
+    ),
+    hidden=(field.hidden("retry_after_ms", "retry"),),
+    key="6",
+    model=Failures,
+    order=lambda f: f.key,
+    lead=failure_lead,
+    footnotes=_possible_causes,
+    every_s=1,
+)  # fmt: skip

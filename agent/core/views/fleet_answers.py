@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
-from agent.core.unanswered import Unanswered
+from agent.core.lists.listing import Listing
 from agent.core.views import formatting
+from agent.core.views.locator import Locator
 from agent.core.views.safe_text import clean, elide
 from agent.core.views.spans import Line, line_width
 
 ROWS_MAX = 20_000
-"""Number of rows that are read from one answer."""
+"""Number of rows of one answer that the console shows."""
 SILENT_MAX = 1_000
 PERIOD_S = 2.0
 """Seconds between two answers. The fleet is asked once a second, and nodes get one second to answer."""
@@ -44,6 +45,15 @@ class ReportedRow:
     def figure(self, key: str) -> float | None:
         """Returns a number of the row; None if it is unknown or invalid."""
         return formatting.number(self.data.get(key))
+
+    def text(self, key: str) -> str:
+        """Returns a field as clean text, an array of words with commas; empty if it is unknown."""
+        value = self.data.get(key)
+        return ", ".join(map(clean, value)) if isinstance(value, list | tuple) else clean(value)
+
+    def opens(self) -> Locator | None:
+        """Returns the locator that Enter opens, unless that is the page of its node."""
+        return None
 
     def age_ms(self, now: float) -> float | None:
         """Milliseconds since it began or happened."""
@@ -84,7 +94,10 @@ class FleetAnswers(Generic[T]):
         """Number of answers that changed anything."""
         self.silent: tuple[str, ...] = ()
         """Names of the nodes that were missing in the last answer."""
-        self._missing = Unanswered()
+        self._gaps = Listing()
+        """What the last answer lacks."""
+        self._most: int | None = ROWS_MAX
+        self._left_out = 0
         self.answered_by = ""
         """Name of the node that gathered the answer."""
         self.answered_at: float | None = None
@@ -93,11 +106,12 @@ class FleetAnswers(Generic[T]):
         """Reason why the latest request failed; empty if it didn't."""
 
     def fold(self, answer: object, now: float) -> None:
-        """Applies `{"rows","silent","answered_by"}`. Invalid parts are skipped and never raise."""
-        given: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
+        """Applies a `Listing`, or an answer as it travels. Invalid parts are skipped and never raise."""
+        given = Listing.join(answer)
         found: dict[str, T] = {}
-        for data in _list(given, "rows")[:ROWS_MAX]:
-            made = self._make(data, now) if isinstance(data, Mapping) else None
+        self._left_out = max(0, len(given.rows) - (self._most or len(given.rows)))
+        for data in given.rows[self._left_out :]:
+            made = self._make(data, now)
             if made is None:
                 continue
             name, again = made.id, 1
@@ -105,15 +119,15 @@ class FleetAnswers(Generic[T]):
                 again += 1
                 made.id = f"{name}~{again}"
             found[made.id] = made
-        self._missing = Unanswered.read(given)
-        self.silent = tuple(sorted({clean(name) for name in self._missing.names[:SILENT_MAX]} - {""}))
+        self._gaps = Listing(missing=given.missing, notes=given.notes)
+        self.silent = tuple(sorted({clean(name) for name in given.missing.names[:SILENT_MAX]} - {""}))
         quiet = set(self.silent) - {row.node for row in found.values()}
         for old in self.rows.values():
             if old.node in quiet and old.id not in found and now - old.received <= SILENT_KEPT_S:
                 found[old.id] = old
         self.rows = found
         self.version += 1
-        self.answered_by = clean(given.get("answered_by"))
+        self.answered_by = clean(given.answered_by)
         self.answered_at, self.error = now, ""
 
     @classmethod
@@ -121,8 +135,13 @@ class FleetAnswers(Generic[T]):
         """Returns rows from documents that are read once, as commands print them."""
         model: Any = cls
         made: FleetAnswers[T] = model()
-        made.fold({"rows": list(documents)}, now)
-        return list(made.rows.values())
+        return made.read_once(documents, now)
+
+    def read_once(self, documents: Iterable[object], now: float) -> list[T]:
+        """Returns the rows of these documents, however many they are."""
+        self._most = None
+        self.fold({"rows": list(documents)}, now)
+        return list(self.rows.values())
 
     def failed(self, why: str) -> None:
         """Notes that a request failed. The rows stay, and age."""
@@ -149,7 +168,7 @@ class FleetAnswers(Generic[T]):
             by = f"from {self.answered_by}, " if self.answered_by else ""
             return _first([[(f"{by}{age}", "soft")], [(age, "soft")]], cells)
         count = len(self.silent)
-        word = "missing" if self._missing.old or self._missing.refused else "silent"
+        word = "missing" if self._gaps.missing.old or self._gaps.missing.refused else "silent"
         wordings = []
         for named in range(min(4, count), 0, -1):
             more = f" +{count - named}" if count > named else ""
@@ -158,18 +177,16 @@ class FleetAnswers(Generic[T]):
         wordings.append(f"{count} {word}")
         return _first([[(text, "hot"), (f", {age}", "soft")] for text in wordings], cells)
 
-    def silent_text(self) -> str:
-        """Returns a sentence that names the missing nodes, and why; empty if all answered."""
-        return (
-            clean(f"{'; '.join(self._missing.lines())}: their data is old or missing") if self.silent else ""
-        )
+    def missing_text(self) -> str:
+        """Returns a sentence about all that the last answer lacks; empty if it is whole."""
+        lines = Listing(notes=self._gaps.notes).lines()
+        if self.silent:
+            lines.insert(0, f"{'; '.join(self._gaps.missing.lines())}: their data is old or missing")
+        if self._left_out:
+            lines.append(f"{self._left_out:,} more rows are not shown; `qd view` lists all")
+        return clean("; ".join(lines))
 
 
 def _first(lines: list[Line], cells: int) -> Line:
     """Returns the first line that fits; empty if none does."""
     return next((line for line in lines if line_width(line) <= cells), [])
-
-
-def _list(given: Mapping[str, Any], key: str) -> list[Any]:
-    found = given.get(key)
-    return found if isinstance(found, list) else []

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.lists.jobs import JOBS
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number
-from agent.core.views.glyphs import UNICODE, Glyphs
+from agent.core.views.list_view import Fields, States, list_view
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import clean, shorten, width
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell
+from agent.core.views.table import CellContext, text_cell, text_column
 
 Row = Mapping[str, Any]
-STATES = ("running", "paused", "failed", "done", "cancelled")
-STATE_ROLES = {
-    "running": "updating",
-    "paused": "degraded",
-    "failed": "dead",
-    "done": "alive",
-    "cancelled": "leaving",
-}
-"""Colour role of each state of a job: the node state with the same meaning."""
+STATES = States(
+    {"running": "updating", "paused": "degraded", "failed": "dead", "done": "alive", "cancelled": "leaving"},
+    counted=("running", "paused", "failed"),
+)
 STAGES = {
     "begin": "begins",
     "drain": "draining",
@@ -87,7 +82,7 @@ class JobRow(ReportedRow):
         """Returns why the job does not go on, else what is being done."""
         return self.reason or self.at_work
 
-    def hosts_locator(self) -> Locator:
+    def opens(self) -> Locator:
         """Returns a locator for the fleet view that shows the hosts of the job."""
         names = (clean(host.get("node")) for host in self.hosts)
         return Locator("fleet", (Term("compare", "\0".join(names), "name"),))
@@ -110,42 +105,6 @@ class JobRow(ReportedRow):
         return [self.id, self.state, self.by, self.command, *nodes]
 
 
-class Jobs(FleetAnswers[JobRow]):
-    """Holds the jobs of the last answer."""
-
-    def __init__(self) -> None:
-        super().__init__(JobRow)
-
-
-def job_key(job: JobRow) -> tuple[float, str]:
-    """Sort key of the default order: newest first."""
-    return -(job.figure("started_at_ms") or 0.0), job.id
-
-
-def job_facts(rows: list[JobRow]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    return frozenset({"failed"} if any(job.figure("failed") for job in rows) else set())
-
-
-def job_lead(job: JobRow, glyphs: Glyphs = UNICODE) -> Line:
-    """Sign before a job."""
-    role = STATE_ROLES.get(job.state, "text")
-    return [(glyphs.state(STATE_ROLES.get(job.state, "leaving")), role)]
-
-
-def counts_line(found: Counter[str]) -> Line:
-    """Returns `1 running 1 failed`, in colour."""
-    out: Line = []
-    for state in STATES[:3]:
-        if found.get(state):
-            out += [(f"{found[state]} {state}", STATE_ROLES[state]), ("  ", "text")]
-    return out[:-1]
-
-
-def _state(job: JobRow, context: CellContext, cells: int) -> Line:
-    return [(job.state or formatting.UNKNOWN, STATE_ROLES.get(job.state, "text"))]
-
-
 def _started(job: JobRow, context: CellContext, cells: int) -> Line:
     return [(formatting.date(job.figure("started_at_ms"), year=False), "text")]
 
@@ -155,45 +114,34 @@ def _failed(job: JobRow, context: CellContext, cells: int) -> Line:
     return [(f"{failed:.0f}", "dead")] if failed else []
 
 
-JOBS: tuple[Column[JobRow], ...] = (
-    Column("state", "STATE", "word", (9,), 0, _state, lambda j, now: j.state or None,
-        "running, paused, failed, done or cancelled",
+field = Fields(JOBS)
+VIEW = list_view(
+    JOBS,
+    field("state", "", (9,), 0, cell=STATES.cell),
+    field("done", "", (5, 9), 0, cell=text_cell(lambda j: j.progress), ideal=lambda j, s: width(j.progress)),
+    field("failed", "", (6,), 1, cell=_failed, needs="failed"),
+    field("started_at_ms", "", (14,), cell=_started),
+    field("by", "", (8, 32), 3, grows=()),
+    text_column(
+        "command", "COMMAND", (10, 60), 1, lambda j: j.command, "the command that each host runs, or reboot",
+        role="name", cut=shorten, grows=(1,),
     ),
-    Column("done", "DONE", "number", (5, 9), 0, text_cell(lambda j: j.progress), lambda j, now: j.figure("done"),
-        "hosts that are done, of all hosts", ideal=lambda j, s: width(j.progress), right=True,
+    field("id", "", (26,), 4),
+    text_column(
+        "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
+        cut=shorten, grows=(2,),
     ),
-    Column("failed", "FAILED", "number", (6,), 1, _failed, lambda j, now: j.figure("failed"),
-        "hosts that failed", needs="failed", right=True,
-    ),
-    Column("started", "STARTED", "number", (14,), 2, _started, lambda j, now: j.figure("started_at_ms"),
-        "when it was started",
-    ),
-    Column(
-        "by", "BY", "text", (8, 32), 3, text_cell(lambda j: j.by), lambda j, now: j.by or None,
-        "who started it", ideal=lambda j, s: width(j.by),
-    ),
-    Column(
-        "command", "COMMAND", "text", (10, 60), 1, text_cell(lambda j: j.command, "name", cut=shorten),
-        lambda j, now: j.command or None, "the command that each host runs, or reboot",
-        ideal=lambda j, s: width(j.command), grows=(1,),
-    ),
-    Column("id", "ID", "word", (26,), 4, text_cell(lambda j: j.id), lambda j, now: j.id or None, "its id"),
-    Column(
-        "note", "", "text", (14, 400), 1, text_cell(lambda j: j.note, cut=shorten), lambda j, now: j.note or None,
-        "why it is paused or has failed, or what its hosts do", ideal=lambda j, s: width(j.note), grows=(2,),
+    key="J",
+    model=lambda: FleetAnswers(JobRow),
+    order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),
+    lead=STATES.lead,
+    summary=STATES.summary,
+    every_s=1,
+    empty=(
+        "no job was started in this mesh",
+        "`qd reboot HOST…` reboots hosts one after the other; `qd run --rolling` also runs a command on each",
     ),
 )  # fmt: skip
-JOBS_HIDDEN: tuple[Column[JobRow], ...] = (
-    hidden("total", "number", "number of its hosts", lambda j, now: j.figure("total")),
-    hidden(
-        "no_majority",
-        "flag",
-        "it is paused because too few nodes can be reached",
-        lambda j, now: j.data.get("no_majority") is True,
-    ),
-    hidden("op", "word", "run or reboot", lambda j, now: clean(j.data.get("op")) or None),
-    hidden("mesh", "word", "the mesh it is in", lambda j, now: j.mesh or None),
-)
 
 
 def hosts_lines(job: Row) -> list[list[str]]:

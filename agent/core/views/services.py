@@ -1,17 +1,19 @@
-"""Formats services and processes of hosts as text tables, and adds them to the rows of daemons."""
+"""Defines the table of `qd services`, and adds services to the rows of daemons."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing
+from agent.core.lists.services import KINDS, SERVICES, STATES
 from agent.core.views import formatting
-from agent.core.views.formatting import number
-from agent.core.views.safe_text import clean, shorten
+from agent.core.views.list_view import Fields, ListRow, list_view, or_blank
+from agent.core.views.safe_text import clean
+from agent.core.views.table import text_cell, text_column
 
-Row = Mapping[str, Any]
-STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
-"""States of a service, trouble first."""
 SIGNS = {
     "failed": "✕",
     "restarting": "↻",
@@ -20,8 +22,6 @@ SIGNS = {
     "running": "●",
     "stopped": "–",
 }
-KINDS = ("daemon", "unit", "container")
-COMMAND_CELLS = 80
 
 
 def service_key(row: Row) -> tuple[int, int, str, str]:
@@ -32,9 +32,9 @@ def service_key(row: Row) -> tuple[int, int, str, str]:
     return rank, place, clean(row.get("name")), clean(row.get("node"))
 
 
-def with_services(daemons: Mapping[str, Any], services: Iterable[Any]) -> dict[str, Any]:
+def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
     """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host."""
-    distinct = once_per_host([row for row in services if isinstance(row, Mapping)])
+    distinct = once_per_host(services)
     usage: dict[tuple[Any, Any], Row] = {}
     for row in distinct:
         if row.get("kind") == "daemon":
@@ -42,9 +42,7 @@ def with_services(daemons: Mapping[str, Any], services: Iterable[Any]) -> dict[s
         elif row.get("wanted_as"):
             usage[clean(row.get("node_id")), clean(row.get("wanted_as"))] = row
     rows = []
-    for row in daemons.get("rows") or ():
-        if not isinstance(row, Mapping):
-            continue
+    for row in daemons.rows:
         found = usage.get((clean(row.get("node_id")), clean(row.get("name"))), {})
         rows.append({**row, "cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")} if found else row)
     rows += [
@@ -52,7 +50,7 @@ def with_services(daemons: Mapping[str, Any], services: Iterable[Any]) -> dict[s
         for row in distinct
         if row.get("kind") in ("unit", "container") and not row.get("wanted_as")
     ]
-    return {**daemons, "rows": rows}
+    return replace(daemons, rows=rows)
 
 
 def once_per_host(rows: Sequence[Row]) -> list[Row]:
@@ -80,53 +78,38 @@ def adopted_daemons(rows: Sequence[Row]) -> set[tuple[str, str]]:
     return {(clean(row.get("node")), clean(row.get("wanted_as"))) for row in rows if row.get("wanted_as")}
 
 
-def services_lines(rows: Sequence[Row]) -> list[list[str]]:
-    """Returns the titles, then a list of texts for each service."""
+def distinct_services(rows: Sequence[Row]) -> list[Row]:
+    """Returns each service once: not for each agent of its host, nor as a daemon and as the unit that this adopts."""
     rows = once_per_host(rows)
     twice = adopted_daemons(rows)
-    lines = [["SERVICE", "STATE", "FOR>", "KIND", "NODE", "CPU>", "MEM>", "RESTARTS>", "WHY"]]
-    for row in sorted(rows, key=service_key):
-        name, node, state = clean(row.get("name")), clean(row.get("node")), clean(row.get("state"))
-        if row.get("kind") == "daemon" and (node, name) in twice:
-            continue
-        restarts = number(row.get("restarts"))
-        lines.append(
-            [
-                name,
-                f"{SIGNS.get(state, '?')} {state or formatting.UNKNOWN}",
-                formatting.age(number(row.get("since_ms"))),
-                clean(row.get("kind")),
-                node,
-                formatting.share(number(row.get("cpu"))),
-                formatting.size(number(row.get("mem_bytes"))),
-                formatting.UNKNOWN if restarts is None else f"{restarts:.0f}",
-                _why(row),
-            ]
-        )
-    return lines
+    return [
+        row
+        for row in rows
+        if row.get("kind") != "daemon" or (clean(row.get("node")), clean(row.get("name"))) not in twice
+    ]
 
 
-def _why(row: Row) -> str:
-    wanted = clean(row.get("wanted_as"))
-    phrases = [clean(row.get("reason")), f"wanted as {wanted}" if wanted else ""]
-    return "; ".join(part for part in phrases if part)
+def _state(row: ListRow) -> str:
+    return f"{SIGNS.get(row.text('state'), '?')} {row.text('state') or formatting.UNKNOWN}"
 
 
-def processes_lines(rows: Sequence[Row]) -> list[list[str]]:
-    """Returns the titles, then a list of texts for each process."""
-    lines = [["CPU>", "MEM>", "PID>", "USER", "FOR>", "NODE", "SERVICE", "COMMAND"]]
-    for row in rows:
-        pid = number(row.get("pid"))
-        lines.append(
-            [
-                formatting.share(number(row.get("cpu"))),
-                formatting.size(number(row.get("mem_bytes"))),
-                formatting.UNKNOWN if pid is None else f"{pid:.0f}",
-                clean(row.get("user")),
-                formatting.age(number(row.get("since_ms"))),
-                clean(row.get("node")),
-                clean(row.get("service")) or formatting.UNKNOWN,
-                shorten(clean(row.get("command")), COMMAND_CELLS),
-            ]
-        )
-    return lines
+def _why(row: ListRow) -> str:
+    wanted = row.text("wanted_as")
+    return "; ".join(filter(None, (row.reason, f"wanted as {wanted}" if wanted else "")))
+
+
+field = Fields(SERVICES)
+VIEW = list_view(
+    SERVICES,
+    printed=(
+        *(
+            field("name", "SERVICE"),
+            field("state", cell=text_cell(_state)),
+            field("since_ms", "FOR"),
+            field("kind"),
+        ),
+        *(field("node"), field("cpu"), field("mem_bytes"), field("restarts")),
+        or_blank(text_column("why", "WHY", (3, 400), 0, _why, "its reason")),
+    ),
+)
+"""Only the command uses it: the console shows services in the daemons view."""

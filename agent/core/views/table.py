@@ -147,6 +147,26 @@ def text_cell(
     return cell
 
 
+def text_column(
+    key: str,
+    title: str,
+    widths: tuple[int, ...],
+    priority: int,
+    of: Callable[[T], str],
+    about: str,
+    *,
+    role: str = "text",
+    cut: Callable[[str, int, str], str] = elide,
+    **more: Any,
+) -> Column[T]:
+    """Returns a column that shows, filters and sorts by one text. `more` are fields of `Column`."""
+    made = Column(
+        key, title, "text", widths, priority, text_cell(of, role, cut), lambda item, now: of(item) or None, about,
+        ideal=(lambda item, context: width(of(item))) if len(widths) > 1 else None,
+    )  # fmt: skip
+    return replace(made, **more)
+
+
 def time_column(
     at_ms: Callable[[T], float | None], priority: int, about: str, role: str = "text"
 ) -> Column[T]:

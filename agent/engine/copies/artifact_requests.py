@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.reconciler.inputs import LocalReplicaIntent
 from agent.engine.copies.artifact_copies import ArtifactCopies
 from agent.engine.copies.blob_fetch import LinkSource
@@ -95,7 +96,6 @@ class ArtifactRequests:
             "fetch": self.fetch,
             "fetch_list": self.fetch_list,
             "fetch_suspect": self.fetch_suspect,
-            "chains": self.chains,
             "pulls": self.pulls,
         }
 
@@ -284,8 +284,8 @@ class ArtifactRequests:
 
     # --- list of holders
 
-    async def chains(self, link: Link, params: Any) -> Any:
-        """→ `{"rows": […]}` for `qd chains`. `holders` lists live holders, `held` counts those that are not draining.
+    async def chains(self) -> list[Row]:
+        """Returns rows for `qd chains`. `holders` lists live holders, `held` counts those that are not draining.
 
         Every live member is asked for its `pulls`, for one second at most.
         """
@@ -296,16 +296,14 @@ class ArtifactRequests:
         status = {self._context.node_id: self._own_status()}
         for node, found in zip(others, await asyncio.gather(*map(self._request_status, others)), strict=True):
             status[node] = found
-        return {"rows": [self._row(key, members, status) for key in self._known_keys()]}
+        return [self._row(key, members, status) for key in self._known_keys()]
 
     def _known_keys(self) -> list[Key]:
         known = set(self._context.holdings.sorted_keys())
         known |= {("artifact", entry.name) for entry in self._artifacts.store.entries()}
         return sorted(known, key=lambda key: (key[1], key[0]))
 
-    def _row(
-        self, key: Key, members: Mapping[int, HolderCandidate], status: Mapping[int, CopyStatus]
-    ) -> dict[str, Any]:
+    def _row(self, key: Key, members: Mapping[int, HolderCandidate], status: Mapping[int, CopyStatus]) -> Row:
         kind, name = key
         item = self._context.holdings.current(key)
         entry = self._artifacts.store.entry(name) if kind == "artifact" else None

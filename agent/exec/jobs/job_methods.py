@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.core.lists.listing import Listing, Query
 from agent.core.ops.message import is_op_id
 from agent.exec.jobs.job_manager import JobManager
 from agent.mesh.network.call_params import text_of
@@ -15,20 +16,16 @@ from discovery.links import Handler, Link
 
 
 class JobMethods:
-    """Methods `jobs`, `job_output` and `job_begin`."""
+    """The list `jobs`, and the methods `job_output` and `job_begin`."""
 
     def __init__(self, jobs: JobManager, forwarder: Forwarder, name_of: Callable[[int], str]) -> None:
         self._jobs = jobs
         self._forwarder = forwarder
         self._name_of = name_of
 
-    async def jobs(self, link: Link, params: Any) -> Any:
-        """Returns `{"rows"}`: the jobs of this mesh, newest first."""
-        return {"rows": self.rows()}
-
-    def rows(self) -> list[dict[str, Any]]:
-        """Returns the same rows, for alerts."""
-        return self._jobs.rows(self._name_of)
+    async def jobs(self, query: Query) -> Listing:
+        """Returns the jobs of this mesh, newest first."""
+        return Listing(self._jobs.rows(self._name_of))
 
     async def begin(self, link: Link, params: Any) -> Any:
         """Has this host begin its work in the job `job`. Refused as by `JobManager.begin_round`."""
@@ -58,7 +55,6 @@ class JobMethods:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            "jobs": self.jobs,
             "job_begin": self.begin,
             "job_output": self.output,
         }

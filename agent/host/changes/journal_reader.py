@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -21,18 +22,21 @@ UPDATE_MS = 600_000
 
 
 class JournalChanges:
-    """Collects the changes in the records of one journal, which are added in their order."""
+    """Collects the changes in the records of one journal, which are added in their order. It keeps the newest `most` of
+    those that are `wanted`."""
 
-    def __init__(self, since_ms: int) -> None:
-        self._since_ms = since_ms
-        self._found: list[Change] = []
+    def __init__(
+        self, since_ms: int, wanted: Callable[[Change], bool] = lambda change: True, most: int | None = None
+    ) -> None:
+        self._wanted: Callable[[Change], bool] = lambda change: change.at_ms >= since_ms and wanted(change)
+        self._found = deque[Change](maxlen=most)
         self._commands: dict[str, Change] = {}
 
     def add(self, record: Record) -> None:
         """Adds the changes in one record."""
         body = record.body or {}
         if record.kind == CHANGES_KIND:
-            self._found += changes_in(body)
+            self._found += filter(self._wanted, changes_in(body))
         elif record.kind == COMMAND_KIND:
             if (change := _command(record.emitted_at_ms, body)) is not None:
                 self._commands[str(body.get("op_id"))] = change
@@ -47,10 +51,8 @@ class JournalChanges:
         """Returns the changes since the wanted time, oldest first."""
         updates = [change for change in self._commands.values() if change.subject == "update"]
         found = [_with_operator(change, updates) for change in self._found]
-        return sorted(
-            (change for change in (*found, *self._commands.values()) if change.at_ms >= self._since_ms),
-            key=lambda change: change.at_ms,
-        )
+        found += filter(self._wanted, self._commands.values())
+        return sorted(found, key=lambda change: change.at_ms)[-(self._found.maxlen or len(found)) :]
 
 
 def _command(at_ms: int, body: Mapping[str, Any]) -> Change | None:

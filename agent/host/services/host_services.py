@@ -41,7 +41,6 @@ from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
 from discovery.errors import Refused
 
-ROWS_MAX = 2000
 Row = dict[str, Any]
 
 
@@ -104,7 +103,7 @@ class HostServices:
             for row in (*units, *containers)
         ]
         found = [*daemons, *adopted]
-        shown = sort_services(found if every else short_list(found))[:ROWS_MAX]
+        shown = sort_services(found if every else short_list(found))
         owners = ProcessOwners(scan, ids, daemons)
         rows = [{**self._node_fields, **msgspec.to_builtins(owners.with_usage(row))} for row in shown]
         for row in rows:

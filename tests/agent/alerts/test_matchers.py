@@ -60,7 +60,7 @@ def test_alert_is_read_with_its_durations() -> None:
         ({"to": '["slack://a/b/c"]'}, "only json://, xml://, form:// URLs are allowed in a spec"),
         ({"to": '["../secrets"]'}, "is not a contact"),
         ({"when": '"fleet stat:dead"'}, 'no column "stat"'),
-        ({"when": '"events"'}, "shows the past, not the current state"),
+        ({"when": '"events"'}, "alerts can't use the view events"),
         ({"for": '"soon"'}, "`for`: not a duration"),
         ({"again": "0"}, "`again`: less than a second"),
         ({"run": '["bin/page"]'}, "is relative"),

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from agent.core.chain.replication.rendezvous import node_chain
+from agent.core.lists.listing import Query
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import ChangeMethods
@@ -30,10 +31,10 @@ def test_changes_of_a_departed_node_come_from_every_copy_of_its_journal(tmp_path
             await theirs.append(chain, CHANGES_KIND, body, at_ms=now_ms - 2000)
             await copied(theirs, mine, chain)
             methods = make_methods(mine)
-            here = await methods.known_rows(0, frozenset([GONE]))
+            here = await methods.known_rows(Query(since_ms=0, nodes=(GONE,)))
             newer = {**here[0], "at_ms": now_ms - 1000, "subject": "/etc/new"}
             methods.answer = {"rows": [*here, newer]}
-            return here, await methods.departed_rows(0, GONE)
+            return here, await methods.departed_rows(Query(since_ms=0, nodes=(GONE,)), lambda change: True)
 
     here, found = asyncio.run(read())
     assert [row["subject"] for row in here] == ["/etc/old"], "the caller may know of the death earlier"
@@ -45,7 +46,7 @@ class Methods(ChangeMethods):
 
     answer: dict[str, Any]
 
-    async def call(self, members: Any, request: dict[str, Any], timeout_s: float = 1.0) -> Any:
+    async def call(self, members: Any, query: Query, timeout_s: float = 1.0) -> Any:
         return Answers([(member, self.answer) for member in members])
 
 
@@ -55,6 +56,7 @@ def make_methods(store: Any) -> Methods:
         cast(Any, context),
         cast(Any, SimpleNamespace(members={OTHER.id: SimpleNamespace(present=True)})),
         cast(Any, SimpleNamespace(live_members=lambda: [SimpleNamespace(id=3)])),
+        cast(Any, None),
         cast(Any, SimpleNamespace(store=store)),
         name_of=id_text,
         host_services=cast(Any, None),

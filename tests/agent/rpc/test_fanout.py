@@ -10,10 +10,13 @@ from typing import Any, cast
 import pytest
 
 import agent.rpc.fanout
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.listing import Query, Report
+from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.unanswered import Unanswered
-from agent.exec.confirm_methods import ConfirmMethods
 from agent.rpc.fanout import Fanout
 from agent.rpc.fleet_methods import FleetMethods
+from agent.rpc.lists import Lists
 from agent.rpc.reach_methods import ReachMethods
 from discovery.errors import Refused, Unreachable
 from tests.agent.rpc.fanouts import FanoutOver
@@ -36,6 +39,10 @@ async def call(member: Any, method: str, request: Any, timeout_s: float) -> Any:
         case "busy":
             raise Refused("busy", "too many calls")
     return ANSWERS[member.record.name], "direct"
+
+
+async def no_report(query: Query) -> Report:
+    return Report([])
 
 
 async def ready() -> None:
@@ -69,7 +76,7 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     ]
 
 
-def test_reach_and_unconfirmed_tell_busy_from_old_and_silent() -> None:
+def test_reach_and_lists_tell_busy_from_old_and_silent() -> None:
     members = [
         SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute"))
         for at, name in enumerate(("away", "busy", "old"), 1)
@@ -82,8 +89,10 @@ def test_reach_and_unconfirmed_tell_busy_from_old_and_silent() -> None:
         frames = ReachMethods(me, fanout, lambda login: "ops").reach(link, {"endpoint": "127.0.0.1:1"})
         codes = {row["node"]: row["code"] async for frame in frames for row in frame["rows"]}
         assert codes == {"away": "silent", "busy": "busy", "old": "old_build"}
-        waiting = await ConfirmMethods(me, fanout, []).unconfirmed(link, {})
-        assert (waiting["silent"], waiting["old_builds"]) == (["away", "busy"], ["old"])
+        lists = Lists(me, fanout)
+        lists.serve(UNCONFIRMED, no_report)
+        missing = (await lists.gather(UNCONFIRMED, Query())).missing
+        assert (missing.silent, set(missing.refused), missing.old) == ({"away"}, {"busy"}, {"old"})
 
     asyncio.run(run())
 
@@ -99,7 +108,9 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
         return {"rows": []} | ({} if member.record.name == "released" else {"dead": [failure]}), "direct"
 
     members = {
-        at: SimpleNamespace(present=True, id=at, record=SimpleNamespace(name=name, mesh="lab"))
+        at: SimpleNamespace(
+            present=True, id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute")
+        )
         for at, name in enumerate(("released", "now"))
     }
     following = SimpleNamespace(reading=contextlib.nullcontext, ready=ready)
@@ -110,9 +121,13 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
 
     async def run() -> list[Any]:
         swim, reach = SimpleNamespace(members=members), SimpleNamespace(call=call)
+        me: Any = SimpleNamespace(mesh="lab", name="me", id=9, settings=SimpleNamespace(kind="compute"))
+        fanout = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
+        lists = Lists(me, fanout)
         everybody = FleetMethods(
-            cast(Any, SimpleNamespace(mesh="lab", name="me", id=1)),
-            Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach)),
+            me,
+            fanout,
+            lists,
             local_node=cast(Any, SimpleNamespace(failures=list)),
             missing_daemons=cast(Any, None),
             past_loads=cast(Any, None),
@@ -120,7 +135,8 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
             failed_services=cast(Any, SimpleNamespace(rows=no_rows)),
             changes=no_rows,
         )
-        return [row async for part in everybody.failures(cast(Any, None), {}) for row in part["rows"]]
+        lists.serve(FAILURES, everybody.own_failures, everybody.failures)
+        return (await lists.gather(FAILURES, Query())).rows
 
     rows = asyncio.run(run())
     assert [row["at_ms"] for row in rows] == [1], "each failure is told once"

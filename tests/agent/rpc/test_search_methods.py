@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from agent.core.lists.listing import Listing, Query
 from agent.core.unanswered import Unanswered
 from agent.daemons.log_query import LogQuery
 from agent.rpc.search_hits import HITS_MAX, KEPT_OF_EACH_KIND, TEXT_CHARS, Hits, newest_hits
@@ -109,10 +110,10 @@ def search(
             "service_logs": request["service_logs"],
         }
 
-    async def alerts(link: Any, params: Any) -> Any:
-        yield {"rows": [alert or ALERT]}
+    async def alerts(query: Query) -> Listing:
+        return Listing([alert or ALERT])
 
-    async def changes(since_ms: int, nodes: None) -> list[dict[str, Any]]:
+    async def changes(query: Query, wanted: Any) -> list[dict[str, Any]]:
         row = {
             "at_ms": 1,
             "kind": "package",

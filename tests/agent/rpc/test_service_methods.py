@@ -26,7 +26,7 @@ def test_output_of_failed_commands_is_for_admins(
     )
     near: Any = SimpleNamespace(is_remote=lambda params: False)
     nobody: Any = None
-    methods: Any = ServiceMethods(me, nobody, nobody, near, nobody, nobody).methods()
+    methods: Any = ServiceMethods(me, nobody, near, nobody, nobody).methods()
     link = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
 
     async def main() -> None:

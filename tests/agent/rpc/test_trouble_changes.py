@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from agent.core.lists.listing import Query
 from agent.process.event_log import wall_ms
 from agent.rpc.fanout import Answers
 from agent.rpc.trouble_changes import TroubleChanges
@@ -39,14 +40,12 @@ def page_of(
     async def began_ms() -> int | None:
         return None if began_ago_ms is None else wall_ms() - began_ago_ms
 
-    async def departed_rows(since_ms: int, node: str) -> list[dict[str, Any]]:
-        rows = [change(9, 10 * MINUTE_MS), change(9, 5 * MINUTE_MS, "3"), change(9, 1)]
-        return [each for each in rows if each["at_ms"] >= since_ms]
+    async def known_rows(query: Query, wanted: Any) -> list[dict[str, Any]]:
+        node = int(query.nodes[0], 16)
+        rows = [change(node, 10 * MINUTE_MS), change(node, 5 * MINUTE_MS, "3"), change(node, 1)]
+        return [each for each in rows if each["at_ms"] >= query.since_ms]
 
-    async def own_rows(since_ms: int, *, of_host: bool) -> list[dict[str, Any]]:
-        return [change(ME, 10 * MINUTE_MS), change(ME, 5 * MINUTE_MS, "3"), change(ME, 1)]
-
-    async def call(members: Any, request: dict[str, Any], timeout_s: float) -> Answers:
+    async def call(members: Any, request: Query, timeout_s: float) -> Answers:
         calls.append(request)
         return Answers([(m, {"rows": [change(m.id, 99 * MINUTE_MS)], "well": m.id == WELL}) for m in members])
 
@@ -57,7 +56,7 @@ def page_of(
         return SimpleNamespace(id=node, record=SimpleNamespace(name=f"web-{node}", host=host))
 
     changes = SimpleNamespace(
-        own_rows=own_rows, departed_rows=departed_rows, call=call, spec_rows=lambda since, nodes: []
+        known_rows=known_rows, departed_rows=known_rows, call=call, spec_rows=lambda query: []
     )
     fanout = SimpleNamespace(live_members=lambda: [member(WELL, b"b"), member(ILL, b"c"), member(4, b"a")])
     made = TroubleChanges(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tui.cli.text_table import failures_table
+from tui.cli.text_table import list_table
 
 
 def test_each_trouble_has_the_nearest_change_once_below_the_table() -> None:
@@ -20,5 +20,5 @@ def test_each_trouble_has_the_nearest_change_once_below_the_table() -> None:
         {**row, "at_ms": 2, "changed": hint},
         {**row, "target": "other"},
     ]
-    lines = failures_table(rows).split("\n")
+    lines = list_table("failures", rows).split("\n")
     assert lines[4:] == [f"possible cause of greet.service on web-1: {hint}"]

@@ -205,7 +205,7 @@ def test_view_of_daemons_tells_people_of_failed_units_too(home: Home, qd: Qd) ->
     nginx = {"kind": "unit", "name": "nginx.service", "node": "alpha.b.1", "node_id": "1", "state": "failed"}
 
     async def services(link: Any, params: Any) -> Any:
-        return {"rows": [nginx], "silent": ["beta.b.2"], "answered_by": "alpha.b.1"}
+        yield {"rows": [nginx], "silent": ["beta.b.2"], "answered_by": "alpha.b.1"}
 
     agent = CannedAgent(home, "alpha.b.1")
     agent.more_methods = {"services": services}

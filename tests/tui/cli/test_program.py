@@ -165,7 +165,7 @@ def test_every_filter_in_the_help_of_view_works() -> None:
     for line in lines:
         parse_typed(f"fleet {line.split()[0]}")
     for name in VIEWS:
-        assert name in command.help
+        assert name in command.get_help(click.Context(command))
 
 
 def test_commands_but_the_console_never_import_textual(home: Home) -> None:

@@ -78,7 +78,7 @@ def hosts(home: Home) -> Iterator[list[dict[str, Any]]]:
 
     async def services(link: Any, params: Any) -> Any:
         shown = [row for row in rows if params.get("all") or row["state"] == "failed"]
-        return {"rows": shown, "silent": [], "answered_by": NODE}
+        yield {"rows": shown, "silent": [], "answered_by": NODE}
 
     agent = CannedAgent(home, NODE)
     agent.more_methods = {"services": services}
@@ -123,7 +123,7 @@ def test_log_of_an_adopted_service_is_printed_once(home: Home, qd: Qd) -> None:
     ]
 
     async def services(link: Any, params: Any) -> Any:
-        return {"rows": rows, "silent": [], "answered_by": NODE}
+        yield {"rows": rows, "silent": [], "answered_by": NODE}
 
     async def service_log(link: Any, params: Any) -> Any:
         yield {"at_ms": 1, "line": "ready"}

@@ -44,7 +44,12 @@ def test_node_of_another_host_gets_its_new_key_there(home: Home, qd: Qd) -> None
 
 def test_unknown_service_chain_or_artifact_gets_similar_name_as_suggestion(home: Home, qd: Qd) -> None:
     async def services(link: Any, params: Any) -> Any:
-        return {"rows": [{"name": "postgres", "kind": "daemon"}, {"name": "nginx.service"}]}
+        yield {
+            "rows": [
+                {"node_id": agent.id, "name": "postgres", "kind": "daemon"},
+                {"node_id": agent.id, "name": "nginx.service"},
+            ]
+        }
 
     async def chains(link: Any, params: Any) -> Any:
         return {"rows": [{"name": "orders", "kind": "chain"}, {"name": "app.tar", "kind": "artifact"}]}

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from agent.core.lists.daemons import DAEMONS
 from agent.process.home import Home, make_identity
 from discovery.errors import LocalError, Refused
 from tui.client import incident_file
@@ -181,11 +182,13 @@ def test_recorded_agent_answers_as_an_agent_does() -> None:
             == ["change", "control.received", "log", "node.changed"]
             == [event["kind"] for event in frame["events"]]
         )
-        assert (await client.audit())["rows"] == INCIDENT.commands and (await client.daemons())["rows"] == []
+        assert (await client.audit())["rows"] == INCIDENT.commands and (
+            await client.fetch(DAEMONS)
+        ).rows == []
         assert [line["line"] async for line in client.daemon_log(NODE["id"], "db", 10)] == [
             INCIDENT.logs[0].lines[0]["line"]
         ]
-        (past,) = (await client.past(AT_MS - 60, AT_MS, AT_MS))["rows"]
+        (past,) = (await client.past(AT_MS - 60, AT_MS, AT_MS)).rows
         assert past["samples"] == INCIDENT.loads[0]["samples"]
         course = (await client.history(NODE["id"], 0, 1, 1, 4))["course"]
         assert 970 in course["cpu"]

@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
 
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import Listing, Query
 from agent.daemons.log_query import LogQuery, select_lines
 from discovery.errors import Refused, Unreachable
 
@@ -493,6 +495,8 @@ class FakeClient:
         self.past_rows: list[dict[str, Any]] | Exception | None = None
         self.chain_rows: list[dict[str, Any]] | Exception | None = None
         self.audit_rows: list[dict[str, Any]] | Exception | None = None
+        self.lists: dict[str, Any] = {}
+        """Rows of further lists by name, or a function that returns them for a query."""
         self.others: list[dict[str, Any]] = []
         """Events that only other nodes know. If empty, the agent is of an older version that can't ask for them."""
         self.own_events: list[dict[str, Any]] = []
@@ -548,13 +552,21 @@ class FakeClient:
     async def last(self, name: str) -> dict[str, Any]:
         raise Refused("gone", f"{name}: nobody keeps anything of it")
 
-    async def daemons(self, mesh: str | None = None, absent: bool = False) -> dict[str, Any]:
-        self.polled.append("daemons")
-        return self._told(daemons() if self.daemon_rows is None else self.daemon_rows, mesh)
-
-    async def failures(self, mesh: str | None = None) -> dict[str, Any]:
-        self.polled.append("failures")
-        return self._told(failures() if self.failure_rows is None else self.failure_rows, mesh)
+    async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:
+        """Answers with the rows in `lists`, or else with the invented ones."""
+        query = query or Query()
+        lists = {
+            "daemons": daemons() if self.daemon_rows is None else self.daemon_rows,
+            "failures": failures() if self.failure_rows is None else self.failure_rows,
+            "chains": chains() if self.chain_rows is None else self.chain_rows,
+            **self.lists,
+        }
+        if (rows := lists.get(spec.name)) is None:
+            raise Refused("unknown_method", spec.name)
+        self.polled.append(spec.name)
+        return Listing.join(
+            self._told(rows(query) if callable(rows) else rows, query.mesh), {"wall_ms": WALL_MS}
+        )
 
     async def events(self, limit: int, node: str | None = None) -> list[dict[str, Any]]:
         self.polled.append(f"events {limit}")
@@ -564,10 +576,6 @@ class FakeClient:
         self.polled.append(f"past {from_ms} {to_ms}")
         rows = past_loads() if self.past_rows is None else self.past_rows
         return self._told(rows, mesh)
-
-    async def chains(self, mesh: str | None = None) -> dict[str, Any]:
-        self.polled.append("chains")
-        return self._told(chains() if self.chain_rows is None else self.chain_rows, mesh)
 
     async def audit(self, mesh: str | None = None, offset: int = 0) -> dict[str, Any]:
         self.polled.append(f"audit {offset}")

@@ -25,9 +25,9 @@ ROWS = [
 class AlertingClient(FakeClient):
     """A fake agent whose mesh has these alerts."""
 
-    async def alerts(self, mesh: str | None = None) -> dict[str, Any]:
-        rows = [{"mesh": "alpha", "node": row["subject"], **row} for row in ROWS]
-        return {"rows": rows, "silent": [], "answered_by": "alpha.console.31aa90"}
+    def __init__(self, *frames: dict[str, Any]) -> None:
+        super().__init__(*frames)
+        self.lists["alerts"] = [{"mesh": "alpha", "node": row["subject"], **row} for row in ROWS]
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])

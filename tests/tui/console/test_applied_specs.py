@@ -17,10 +17,11 @@ TEXTS = {"03": BAD, "02": BAD, "01": OLD}
 def serve_history(here: Console) -> list[dict[str, Any]]:
     """Makes the fake agent hold these specs. Returns the list of those that it will be asked to apply."""
 
-    async def specs(mesh: str | None = None) -> dict[str, Any]:
-        rows = [
+    def specs(query: object) -> list[dict[str, Any]]:
+        return [
             {
                 "id": name,
+                "mesh": "alpha",
                 "at_ms": WALL_MS - 60_000 * (3 - int(name)),
                 "by": {"01": "ops1"}.get(name, "ops2"),
                 "in_force": name == "03",
@@ -29,13 +30,12 @@ def serve_history(here: Console) -> list[dict[str, Any]]:
             }
             for name, text in TEXTS.items()
         ]
-        return {"specs": rows, "wall_ms": WALL_MS}
 
     async def spec_text(name: str, mesh: str | None = None) -> str:
         return TEXTS[name]
 
     taken = serve_spec(here, BAD)
-    here.client.specs, here.client.spec_text = specs, spec_text  # type: ignore[attr-defined]
+    here.client.lists["specs"], here.client.spec_text = specs, spec_text  # type: ignore[attr-defined]
     return taken
 
 
@@ -72,7 +72,9 @@ def test_enter_on_an_apply_shows_what_it_changed_and_escape_returns_to_the_list(
             await here.press("escape")
             await here.shows("Specs of mesh alpha")
             await here.press("escape", ":", "=specs", "enter")
-            await here.shows("Specs of mesh alpha")
+            await here.shows("3 specs", "in force")
+            await here.press("down", "enter")
+            await here.shows(" by ops2 ─", "changed web")
 
     asyncio.run(main())
 

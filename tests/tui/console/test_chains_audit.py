@@ -233,7 +233,7 @@ def test_agent_without_chains_or_audit_is_to_be_updated() -> None:
             await here.press("f5")
             await here.shows("no command is recorded in alpha", "qd audit --export DIR")
             await here.press("5", "f5")
-            await here.shows("alpha stores no chains or files", "qd put FILE")
+            await here.shows("this mesh stores no chains or files", "qd put FILE")
 
     asyncio.run(main())
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.changes import CHANGES
 from agent.core.views.changes import ChangeRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, first_frame
@@ -23,8 +24,9 @@ ROWS = [
 class ChangedClient(FakeClient):
     """A fake agent whose hosts changed."""
 
-    async def changes(self, mesh: str | None = None) -> dict[str, Any]:
-        return {"rows": [{"mesh": "alpha", **row} for row in ROWS], "silent": [], "answered_by": "web-1"}
+    def __init__(self, *frames: dict[str, Any]) -> None:
+        super().__init__(*frames)
+        self.lists["changes"] = [{"mesh": "alpha", **row} for row in ROWS]
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
@@ -42,5 +44,5 @@ def test_changes_are_listed_newest_first(size: tuple[int, int]) -> None:
 
 
 def test_paragraph_names_the_operator() -> None:
-    said = ChangeRow(ROWS[1], 0.0).paragraph(0.0)
+    said = ChangeRow(CHANGES, ROWS[1], 0.0).paragraph(0.0)
     assert said.startswith("restart web; on web-2; by ops1; ")

@@ -30,7 +30,7 @@ from agent.core.views.registry import VIEWS, parse_locator
 from agent.core.views.spans import line_text
 from agent.process.system.log_levels import level_of
 from tests.tui.console.fake_client import daemon, daemons, failure, failures, log_of, row
-from tui.cli.text_table import daemons_table
+from tui.cli.text_table import list_table
 from tui.model import node_sections
 from tui.model.blast import forecast
 from tui.model.replica_sections import held_chains
@@ -114,12 +114,12 @@ def test_rows_of_a_silent_node_age_and_are_dropped_after_a_minute() -> None:
     assert len(kept) == 2 and all(book.is_stale(d, 10.0 + STALE_S + 1) for d in kept)
     assert not any(book.is_stale(d, 10.0 + STALE_S + 1) for d in book.rows.values() if d.node != quiet)
     assert (
-        line_text(book.status_line(20.0, 60)) == f"1 silent: {quiet}, 3s old" and quiet in book.silent_text()
+        line_text(book.status_line(20.0, 60)) == f"1 silent: {quiet}, 3s old" and quiet in book.missing_text()
     )
     book.fold({"rows": rest, "silent": [quiet]}, 11.0 + SILENT_KEPT_S)
     assert quiet not in {d.node for d in book.rows.values()}
     book.fold({"rows": rest, "silent": []}, 12.0 + SILENT_KEPT_S)
-    assert book.silent_text() == ""
+    assert book.missing_text() == ""
 
 
 def test_rows_of_a_node_that_answers_without_them_go_at_once() -> None:
@@ -437,7 +437,7 @@ def test_daemons_that_run_nowhere_come_first_and_those_of_a_dead_node_stay_grey(
         {"name": "redis", "node": None, "mesh": "m", "state": None, "wanted": 1, "placed": 0,
          "reason": "no node can run it: w1 is dead"},
     ]  # fmt: skip
-    lines = [line.split() for line in daemons_table(rows).splitlines()]
+    lines = [line.split() for line in list_table("daemons", rows).splitlines()]
     assert lines[1][1:5] == ["redis", "0", "of", "1"]
     assert lines[2] == ["no", "node", "can", "run", "it:", "w1", "is", "dead"]
     assert lines[3][1:4] == ["web", "was", "running"] and lines[5][1:3] == ["web", "running"]

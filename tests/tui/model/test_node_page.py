@@ -251,17 +251,14 @@ PROCESS = {"pid": 4711, "user": "www", "cpu": 0.97, "mem_bytes": 5_000_000, "sin
 
 
 def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -> None:
-    async def services(mesh: Any = None, nodes: Any = None, every: bool = False) -> dict[str, Any]:
-        return {"rows": [{**unit("nginx.service", "running"), "node": NAME, "node_id": f"{NUMBER:016x}"}]}
-
-    async def processes(mesh: Any = None, nodes: Any = None, **_: Any) -> dict[str, Any]:
-        of = {"node": NAME, "node_id": f"{NUMBER:016x}", "mesh": "alpha", "service": "nginx.service"}
-        return {"rows": [{**PROCESS, **of, "command": "nginx: worker"}]}
+    of = {"node": NAME, "node_id": f"{NUMBER:016x}", "mesh": "alpha"}
+    services = [{**unit("nginx.service", "running"), **of}]
+    processes = [{**PROCESS, **of, "service": "nginx.service", "command": "nginx: worker"}]
 
     async def main() -> None:
         async with console(size=(100, 40)) as here:
             here.client.doc = {**DOC, "node": {}}
-            here.client.services, here.client.processes = services, processes  # type: ignore[attr-defined]
+            here.client.lists = {"services": services, "processes": processes}
             await here.press("down", "enter")
             await here.shows("crasher", "nginx.service", "4711")
             await here.press("c")

@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
-from agent.core.views.services import services_lines, with_services
+from agent.core.lists.listing import Listing, Query
+from agent.core.views.services import distinct_services, with_services
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
+from tui.cli.text_table import list_table
 from tui.model.service_ref import find_service, forecast_services, parse_service_ref, service_effect
 
 
@@ -93,26 +95,26 @@ def test_units_are_listed_once_per_host_and_give_their_usage_to_adopting_daemons
         unit("pg.service", "failed", 2),
         unit("web", "running", kind="daemon", cpu=0.5),
     ]
-    rows = with_services({"rows": [web], "silent": []}, services)["rows"]
+    rows = with_services(Listing([web]), services).rows
     assert [(row["name"], row["node"]) for row in rows] == [
         ("web", "web-1"),
         ("pg.service", "web-1"),
         ("pg.service", "web-2"),
     ]
-    assert with_services({"rows": [web]}, [])["rows"] == [web]
+    assert with_services(Listing([web]), []).rows == [web]
 
 
 def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_shown_on_demand() -> None:
     asked: list[bool] = []
 
-    async def services(mesh: str | None = None, nodes: Any = None, every: bool = False) -> dict[str, Any]:
-        asked.append(every)
+    def services(query: Query) -> list[dict[str, Any]]:
+        asked.append(query.all)
         rows = [unit("nginx.service", "failed", reason="exit status 1: unknown directive")]
-        return {"rows": [*rows, *([unit("cron.service", "running")] if every else [])], "silent": []}
+        return [*rows, *([unit("cron.service", "running")] if query.all else [])]
 
     async def main() -> None:
         async with console(size=(120, 40)) as here:
-            here.client.services = services  # type: ignore[attr-defined]
+            here.client.lists["services"] = services
             await here.press("4")
             await here.shows("nginx.service", "exit status 1: unknown directive")
             assert "cron.service" not in here.text
@@ -133,6 +135,6 @@ def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_show
 def test_invalid_rows_of_one_host_leave_the_others() -> None:
     odd = {"kind": "unit", "name": ["x"], "node_id": {}, "wanted_as": [1], "boot": {}, "host": []}
     unit = {"kind": "unit", "name": "nginx", "node_id": "1", "node": "web", "state": "failed"}
-    joined = with_services({"rows": [{"name": "d", "node_id": []}, "no row"]}, [odd, unit, 7])
-    assert [row["name"] for row in joined["rows"]][-1] == "nginx"
-    assert services_lines([odd, unit])
+    joined = with_services(Listing([{"name": "d", "node_id": []}]), [odd, unit])
+    assert [row["name"] for row in joined.rows][-1] == "nginx"
+    assert "nginx" in list_table("services", distinct_services([odd, unit]))

@@ -14,24 +14,21 @@ from agent.core.views.spans import Line
 from tui.client.mesh_clients import ask_meshes
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
-from tui.console.screens.fleet_answers import FleetAnswersView
+from tui.console.screens.list_view import ListView
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
 
-class AuditView(FleetAnswersView):
+class AuditView(ListView):
     """The table of ops."""
 
-    view = "audit"
-    noun = ("command", "commands")
-    beats = 3
-    lead = staticmethod(audit.audit_lead)
-    facts = staticmethod(audit.audit_facts)
-
     def __init__(self, app: QuarterdeckApp) -> None:
-        super().__init__(app)
+        super().__init__(app, "audit")
         self._records: dict[str, AuditHistory] = {}
+
+    def new_model(self) -> audit.Audit:
+        return self.app.audit
 
     async def ask(self, client: Any) -> dict[str, Any]:
         """Loads the newest records of every mesh and joins them to the ones that are there; loads all if there is a

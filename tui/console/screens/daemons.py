@@ -5,16 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from agent.core.views import daemon_columns
-from agent.core.views.daemons import DaemonRow
+from agent.core.views.daemons import DaemonRow, Daemons
 from agent.core.views.locator import Locator
 from agent.core.views.logs import sources_locator
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext
 from agent.rpc.search_hits import Hit
 from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
-from tui.console.screens.fleet_answers import FleetAnswersView
+from tui.console.screens.list_view import ListView
 from tui.console.trouble_poll import ServicePoll
 
 if TYPE_CHECKING:
@@ -25,25 +24,15 @@ SERVICES_EVERY_S = 3.0
 """Units and containers cost a node more to list than its daemons."""
 
 
-class DaemonsView(FleetAnswersView):
+class DaemonsView(ListView):
     """The table of daemons and other services on the hosts."""
 
-    view = "daemons"
-    noun = ("service", "services")
-    sort_columns = ("state", "name", "health", "restarts", "saturation", "node", "age")
-    facts = staticmethod(daemon_columns.daemon_facts)
-
-    @staticmethod
-    def lead(item: DaemonRow, context: CellContext) -> Line:
-        return daemon_columns.daemon_lead(item, context.glyphs)
-
-    @staticmethod
-    def detail(item: DaemonRow, context: CellContext) -> str:
-        return item.detail(context.now)
-
     def __init__(self, app: QuarterdeckApp) -> None:
-        super().__init__(app)
+        super().__init__(app, "daemons")
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
+
+    def new_model(self) -> Daemons:
+        return self.app.daemons
 
     async def ask(self, client: Any) -> Any:
         """Returns the daemons at once, with the services that were last reported."""

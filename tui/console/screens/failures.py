@@ -10,20 +10,14 @@ from agent.core.views.spans import Line
 from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
-from tui.console.screens.fleet_answers import FleetAnswersView
+from tui.console.screens.list_view import ListView
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
 
 
-class FailuresView(FleetAnswersView):
+class FailuresView(ListView):
     """The table of failures."""
-
-    view = "failures"
-    noun = ("failure", "failures")
-    sort_columns = ("node", "source", "action", "target", "age")
-    lead = staticmethod(failures.failure_lead)
-    facts = staticmethod(failures.failure_facts)
 
     def daemon_targets(self) -> list[DaemonRow]:
         """Returns the daemons that the selected failures concern."""
@@ -65,4 +59,4 @@ class FailuresView(FleetAnswersView):
 
 def make(app: QuarterdeckApp) -> ConsoleView:
     """Makes the view."""
-    return FailuresView(app)
+    return FailuresView(app, "failures")

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.processes import PROCESSES
+from agent.core.lists.services import SERVICES
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.locator import Locator
@@ -29,7 +32,7 @@ ASK_EVERY_S = 2.0
 LOOK_EVERY_S = 3.0
 COURSE_EVERY_S = 30.0
 """Loads are recorded once a minute."""
-PROCESSES = 10
+PROCESSES_SHOWN = 10
 MOST_CELLS = 180
 SPANS = (("hour", 1), ("6 hours", 6), ("day", 24), ("week", 7 * 24), ("30 days", 30 * 24), ("year", 366 * 24))
 """Periods for the graphs of loads, with their hours."""
@@ -182,16 +185,16 @@ class NodeView(ConsoleView):
             with contextlib.suppress(QuarterdeckError):
                 client = await client_for(self.app, client, row.mesh)
         found = await asyncio.gather(
-            client.services(None, [node], every=self.everything),
-            client.processes(None, [node], limit=PROCESSES),
+            client.fetch(SERVICES, Query(nodes=(node,), all=self.everything)),
+            client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
             return_exceptions=True,
         )
         if node == self._node:
             keys = ("services", "processes")
             self._host_rows = {
-                key: answer["rows"]
+                key: answer.rows
                 for key, answer in zip(keys, found, strict=True)
-                if isinstance(answer, dict)
+                if isinstance(answer, Listing)
             }
             self.sheet.remake()
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 WIDE = 140
 """Terminal width from which the pane is shown."""
 PANE = 52
-NAMES = ("name", "line", "node", "target", "mesh")
+NAMES = ("name", "comment", "line", "node", "target", "id", "mesh")
 """Columns that name a row; the first that the view has is used."""
 
 

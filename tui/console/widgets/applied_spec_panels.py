@@ -13,7 +13,7 @@ from tui.console.widgets.spec_panels import Key, key_lines
 from tui.model.spec_change import changed_lines, text_lines
 
 if TYPE_CHECKING:
-    from tui.ops.spec_history import AppliedSpec
+    from agent.core.lists.specs import ListedSpec
 
 OPERATOR_CELLS = 20
 PAGE_ROWS = 10
@@ -25,7 +25,7 @@ class AppliedSpecList(Dialog):
     wish = 110
 
     def __init__(
-        self, title: str, specs: Sequence[AppliedSpec], at: int, chosen: Callable[[int], None]
+        self, title: str, specs: Sequence[ListedSpec], at: int, chosen: Callable[[int], None]
     ) -> None:
         self.title = title
         self._specs = specs
@@ -69,7 +69,7 @@ class AppliedSpecPanel(Dialog):
     def __init__(
         self,
         mesh: str,
-        spec: AppliedSpec,
+        spec: ListedSpec,
         old: str,
         new: str,
         keys: Sequence[Key],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.views.daemon_columns import DAEMONS
+from agent.core.views.daemon_columns import VIEW
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.table import CellContext, layout
 
@@ -10,5 +10,5 @@ from agent.core.views.table import CellContext, layout
 def test_names_of_service_and_node_are_whole_at_80_columns() -> None:
     row = DaemonRow({"name": "postgresql@15-ha.service", "kind": "unit", "node": "database-zone-12"}, 0.0)
     context = CellContext(facts=frozenset({"next", "usage", "errors"}))
-    widths = {placed.column.key: placed.width for placed in layout(DAEMONS, 80, context, [row])}
+    widths = {placed.column.key: placed.width for placed in layout(VIEW.columns, 80, context, [row])}
     assert (widths["name"], widths["node"]) == (len(row.name), len(row.node))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.views.registry import _SOURCE_MODELS, VIEWS
+from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import shorten_reason
 from agent.core.views.table import CellContext, layout
 from tests.tui.console import fake_client as fake
@@ -32,7 +32,7 @@ MOST_IMPORTANT: dict[str, tuple[list[dict[str, Any]], set[str]]] = {
 def test_most_important_columns_stay_at_any_width(view: str) -> None:
     documents, columns = MOST_IMPORTANT[view]
     spec = VIEWS[view]
-    rows = _SOURCE_MODELS[spec.source].items(documents, 0.0)
+    rows = spec.items(documents, 0.0)
     facts = frozenset(column.needs for column in spec.columns)
     for cells in range(40, 200):
         placed = {p.column.key: p for p in layout(spec.columns, cells, CellContext(facts=facts), rows)}
@@ -43,7 +43,7 @@ def test_most_important_columns_stay_at_any_width(view: str) -> None:
 
 def test_reason_of_an_alert_has_most_of_a_narrow_screen() -> None:
     spec = VIEWS["alerts"]
-    rows = _SOURCE_MODELS[spec.source].items([ALERT], 0.0)
+    rows = spec.items([ALERT], 0.0)
     placed = {p.column.key: p.width for p in layout(spec.columns, 79, CellContext(wall_ms=1e12), rows)}
     assert placed["text"] == len(ALERT["text"])
 

@@ -173,11 +173,23 @@ class DataNode:
             host_key=self.identity,
             authorise=self.world.authorise,
             methods=Guard(self.id, "station").protect(
-                {**self.data.methods(), "hello": self.hello, "challenge": self.challenge}
+                {
+                    **self.data.methods(),
+                    "hello": self.hello,
+                    "challenge": self.challenge,
+                    "chains": self.chains,
+                    "meshes": self.meshes,
+                }
             ),
             on_link=self.adopt,
         )
         self.data.start()
+
+    async def meshes(self, link: Link, params: Any) -> Any:
+        return {"meshes": [{"mesh": "alpha"}]}
+
+    async def chains(self, link: Link, params: Any) -> Any:
+        return {"rows": await self.data.requests.chains()}
 
     async def close(self) -> None:
         self.up = False

@@ -19,7 +19,7 @@ from agent.process.home import Home, RunEntry, read_identity
 from discovery.identity import id_text
 from tests.agent.engine.copies.data_nodes import DataNode, random_bytes, running_nodes, wait_for_holders
 from tests.tui.fake_agent import BUILD, home_with_meshes
-from tui.cli import artifacts, fleet
+from tui.cli import artifacts, lists
 from tui.cli.program import run_command
 
 DATA = random_bytes(3 * 2**20 // 2)
@@ -85,7 +85,7 @@ def mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mesh]:
 
 def qd(command: str, *args: str) -> int:
     return run_command(
-        getattr(fleet if command == "chains" else artifacts, command), list(args), "qd", command
+        getattr(lists if command == "chains" else artifacts, command), list(args), "qd", command
     )
 
 
@@ -149,7 +149,7 @@ def test_interrupted_get_resumes_from_partial_file(
         (("put", "Odd Name"), 2, "Odd Name: not a valid name for a stored file; name it with --name"),
         (("put", "file", "--replicas", "65"), 2, "65 is not in the range 0<=x<=64"),
         (("put", "file", "--name", "admin"), 1, "admin is a chain; give the file another --name"),
-        (("chains", "--mesh", "beta"), 2, "can't answer for beta"),
+        (("chains", "--mesh", "beta"), 2, "mesh beta: not known"),
         (("put", "file", "--mesh", "beta"), 2, "mesh beta: "),
         (("get", "notes", "--mesh", "beta"), 2, "stores nothing of it"),
         (

@@ -1,5 +1,5 @@
-"""Base of views that ask the whole fleet: asks while the view is shown, shows the answer's age, and names nodes that
-didn't answer."""
+"""The view of a list: asks while it is shown, shows the answer's age, and says what is missing. A list that needs more has a
+module of its name here."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
+from agent.core.lists.listing import Query
 from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.fleet_answers import FleetAnswers
+from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.core.views.locator import Locator
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import wrap
 from agent.core.views.spans import Line, fit, justify, line_width
-from agent.core.views.table import CellContext
+from agent.core.views.view_spec import PolledView
+from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
 from tui.console.screens.tables import TableBased
 from tui.console.widgets.lines import Lines
@@ -26,51 +29,34 @@ STANDING_CELLS = 22
 """Width kept for the answer's age and the number of missing nodes on a narrow terminal."""
 
 
-class FleetAnswersView(TableBased):
-    """A table of the rows in `app.<view>`, filled by `client.<view>(mesh)`, with the selected row in full below."""
+class ListView(TableBased):
+    """A table of the rows of a list, with the selected row in full below."""
 
-    noun = ("row", "rows")
-    beats = 1
-    """Seconds between questions."""
-    model: FleetAnswers[Any]
-
-    @staticmethod
-    def lead(item: Any, context: CellContext, /) -> Line:
-        """Returns the sign in front of a row."""
-        return []
-
-    @staticmethod
-    def detail(item: Any, context: CellContext, /) -> str:
-        """Returns the line below a row; empty if there is nothing to say."""
-        return ""
-
-    @staticmethod
-    def facts(rows: list[Any], /) -> frozenset[str]:
-        """Returns the optional columns that have anything to show."""
-        return frozenset()
-
-    def __init__(self, app: QuarterdeckApp) -> None:
+    def __init__(self, app: QuarterdeckApp, name: str) -> None:
+        self.view, spec = name, VIEWS[name]
+        assert isinstance(spec, PolledView)
         super().__init__(app)
-        model = self.model = self.new_model(app)
-        self.table = VIEWS[self.view].new_table()
+        self.spec = spec
+        model = self.model = self.new_model()
+        self.table = spec.new_table()
         self._shown = -1
         """The version of the model that the table holds."""
-        self.poll = FleetPoll(app, self, model, self.ask, self._fresh, self.beats)
+        self.poll = FleetPoll(app, self, model, self.ask, self._fresh, spec.every_s)
         self.grid = TableView(
             self.table,
-            lead=self.lead,
-            detail=self.detail,
-            facts=self.facts,
-            old=lambda item, now: model.is_stale(item, now) or app.blind(),
+            lead=spec.lead,
+            detail=lambda item, context: spec.detail(item, context.now) if spec.detail else "",
+            facts=lambda rows: spec.facts(rows, ""),
+            old=lambda item, now: model.is_stale(item, now - spec.every_s + 1) or app.blind(),
             empty=self._empty,
         )
         self.grid.clock, self.grid.wall_ms = app.now, app.wall_ms
         self.grid.glyphs = app.glyphs
         self.whole = Lines(self._whole, "panel")
 
-    def new_model(self, app: QuarterdeckApp) -> Any:
-        """Returns the store for the answers. Where other views use them too, that is the console's own."""
-        return getattr(app, self.view)
+    def new_model(self) -> FleetAnswers[Any]:
+        """Returns the store for the answers."""
+        return self.spec.model()
 
     def compose(self) -> ComposeResult:
         yield self.grid
@@ -83,8 +69,9 @@ class FleetAnswersView(TableBased):
         self.poll.stop()
 
     async def ask(self, client: Any) -> Any:
-        """Asks the attached agent."""
-        return await getattr(client, self.view)(self._mesh())
+        """Returns the next answer."""
+        assert self.spec.of is not None
+        return await ask_list(self.app, client, self.spec.of, Query(mesh=self._mesh()))
 
     def _mesh(self) -> str | None:
         """Returns the mesh to ask, if only one is shown."""
@@ -134,6 +121,10 @@ class FleetAnswersView(TableBased):
         item = self.table.current
         return None if item is None else self.app.fleet.rows.get(item.node_id)
 
+    def opens(self) -> Locator | None:
+        item = self.table.current
+        return item.opens() if isinstance(item, ReportedRow) else None
+
     def chosen_nodes(self) -> list[NodeRow]:
         if not self.table.marks:
             return super().chosen_nodes()
@@ -143,17 +134,19 @@ class FleetAnswersView(TableBased):
 
     def summary(self) -> Line:
         """Returns a summary of all rows for the title."""
-        return []
+        return self.spec.summary(
+            [row for row in self.model.rows.values() if self._mesh() in (None, row.mesh)]
+        )
 
     def title(self, cells: int) -> Line:
         table = self.table
-        left: Line = [(f" {VIEWS[self.view].title.lower()}", "title")]
+        left: Line = [(f" {self.spec.title.lower()}", "title")]
         if mesh := table.locator.mesh:
             left.append((f" @{mesh}", "accent"))
         if table.locator.terms:
             left.append((f" {table.locator.filter_text()}", "accent"))
         total, shown = len(table.items), len(table.order)
-        noun = self.noun[total != 1]
+        noun = self.spec.noun[total != 1]
         if self.model.answered_at is not None:
             left.append((f"  {total} {noun}" if shown == total else f"  {shown} of {total} {noun}", "text"))
         if table.marks:
@@ -171,10 +164,10 @@ class FleetAnswersView(TableBased):
         return [*fit(left, max(0, cells - line_width(right) - 2)), (" ", "text"), *right, (" ", "text")]
 
     def _whole(self, cells: int) -> list[Line]:
-        """Names nodes that didn't answer; then returns the selected row in full if the table had to shorten it."""
+        """Says what the answer lacks; then returns the selected row in full if the table had to shorten it."""
         if self.app.size.height < 14:
             return []
-        missing = wrap(self.model.silent_text(), cells - 4)[:2] if self.model.silent else []
+        missing = wrap(text, cells - 4)[:2] if (text := self.model.missing_text()) else []
         lines: list[Line] = [
             [(" ! " if not at else "   ", "hot"), (part, "text")] for at, part in enumerate(missing)
         ]
@@ -186,7 +179,13 @@ class FleetAnswersView(TableBased):
 
     def nothing(self) -> list[Line]:
         """Returns why there is nothing to show although every node has answered."""
-        return []
+        return [
+            [
+                ("   ", "text"),
+                *((part, "name" if at % 2 else role) for at, part in enumerate(line.split("`"))),
+            ]
+            for line, role in zip(self.spec.empty or [self.spec.none], ("text", "soft"), strict=False)
+        ]
 
     def _empty(self) -> list[Line]:
         app = self.app
@@ -198,7 +197,7 @@ class FleetAnswersView(TableBased):
         if self.table.items:
             wanted = self.table.locator.filter_text() or f"@{self.table.locator.mesh}"
             return [
-                [(f"   no {self.noun[0]} matches ", "text"), (wanted, "name")],
+                [(f"   no {self.spec.noun[0]} matches ", "text"), (wanted, "name")],
                 [("   Esc", "key"), (" clears the filter", "soft")],
             ]
         return self.nothing()

@@ -1,0 +1,41 @@
+"""Declares each kind of row that agents list, once: its fields, their meaning, and who may see them.
+
+From a `ListSpec` follow the agent's methods and their rights, `--json` and its reference, the command's table, the view,
+the part of an incident file, and the source for alerts. CONTRIBUTING.md shows how to add one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.operators import OPERATORS
+from agent.core.lists.orders import ORDERS
+from agent.core.lists.processes import PROCESSES
+from agent.core.lists.services import SERVICES
+from agent.core.lists.specs import SPECS
+from agent.core.lists.unconfirmed import UNCONFIRMED
+
+LISTS: dict[str, ListSpec[Any]] = {
+    spec.name: spec
+    for spec in (
+        DAEMONS,
+        SERVICES,
+        PROCESSES,
+        CHAINS,
+        FAILURES,
+        ALERTS,
+        JOBS,
+        CHANGES,
+        ORDERS,
+        SPECS,
+        OPERATORS,
+        UNCONFIRMED,
+    )
+}

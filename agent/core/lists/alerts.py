@@ -1,0 +1,37 @@
+"""The list of alerts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+
+STATES = ("firing", "acked", "silenced", "pending", "over")
+"""States of an alert, trouble first."""
+
+
+class ListedAlert(Listed, frozen=True, kw_only=True):
+    id: Annotated[str, Doc("its id, for `qd ack`", kind="word")]
+    name: Annotated[str, Doc("its name in the spec")]
+    mesh: Mesh = None
+    node: Annotated[str | None, Doc("the node that it is about; null: none")] = None
+    subject: Annotated[str | None, Doc("the node, service, mesh or chain that it is about")] = None
+    text: Annotated[str | None, Doc("what is wrong")] = None
+    state: Annotated[str, Doc("a pending one hasn't lasted long enough yet", words=STATES)]
+    since_ms: Annotated[int | None, Doc("time since it began, or since it was over")] = None
+    told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None
+    by: Annotated[str | None, Doc("the node that sent the notification")] = None
+    node_id: NodeId = None
+    to: Annotated[tuple[str, ...], Doc("who is notified: contacts, URLs, a program")] = ()
+    count: Annotated[int | None, Doc("how often it fired recently")] = None
+    reason: Annotated[str | None, Doc("who could not be notified, and why; or who acknowledged it")] = None
+    operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None
+    operator_ms: Annotated[int | None, Doc("time since an operator did that")] = None
+    note: Annotated[str | None, Doc("why, in the operator's words")] = None
+    silence: Annotated[str | None, Doc("the filter of the silence that mutes it; null: none")] = None
+    until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
+
+
+ALERTS = ListSpec(
+    "alerts", ListedAlert, "alerts: what fires, since when, and who was notified", asks="nobody"
+)

@@ -1,0 +1,41 @@
+"""The list of what changed on hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+
+KINDS = (
+    *("package", "boot", "kernel", "unit", "file", "image", "clock", "address", "disk", "agent", "spec"),
+    *("command", "copy"),
+)
+COMMAND = ("kind", "command")
+
+
+class ListedChange(Listed, frozen=True, kw_only=True):
+    at_ms: Annotated[int, Doc("when, by the clock of its node")]
+    node: Annotated[str | None, Doc("the node whose host changed")] = None
+    mesh: Mesh = None
+    kind: Annotated[str, Doc("what changed", words=KINDS)]
+    subject: Annotated[
+        str | None, Doc("the package, unit, container, file or command line", "operate", COMMAND)
+    ]
+    before: Annotated[str | None, Doc("the state before; null: it is new")] = msgspec.field(name="from")
+    to: Annotated[str | None, Doc("the state afterwards; null: it is gone")]
+    by: Annotated[str | None, Doc("the operator, for what came through Quarterdeck")] = None
+    text: Annotated[str | None, Doc("the change in words", "operate", COMMAND)]
+    node_id: NodeId
+
+
+CHANGES = ListSpec(
+    "changes",
+    ListedChange,
+    "what changed on hosts: packages, files, units, images, commands",
+    identity=("node_id", "at_ms", "kind", "subject", "to"),
+    asks="nodes",
+    other_meshes=None,
+    rest="`qd changes {node} --skip {count}` lists earlier ones",
+)

@@ -1,0 +1,42 @@
+"""The list of recent failures of nodes, and of services that are failed now."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+
+UNDO = ("source", "unconfirmed")
+"""A change that could not be undone is named by its command line."""
+
+
+class ListedFailure(Listed, frozen=True, kw_only=True):
+    at_ms: Annotated[int, Doc("when, by the clock of its node")]
+    age_ms: Annotated[int | None, Doc("how long ago")] = None
+    node: Annotated[str | None, Doc("the node where it failed")] = None
+    mesh: Mesh = None
+    source: Annotated[
+        str | None, Doc("what failed: `action`, `daemon`, `probe`, `unit`, `container` …", kind="word")
+    ] = None
+    action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
+    target: Annotated[str | None, Doc("the service, file or node concerned", "operate", UNDO)] = None
+    reason: Annotated[str | None, Doc("why", "operate", UNDO)] = None
+    retry_after_ms: Annotated[int | None, Doc("the pause before the next attempt")] = None
+    from_replica: Annotated[str | None, Doc("if its node is dead: the node whose copy reported it")] = None
+    until_ms: Annotated[int | None, Doc("time until it is allowed again")] = None
+    node_id: NodeId = None
+    changed: Annotated[
+        str | None, Doc("the nearest change of the host before it: perhaps the cause", "operate")
+    ] = None
+
+
+FAILURES = ListSpec(
+    "failures",
+    ListedFailure,
+    "recent failures, including those of dead nodes",
+    identity=("node_id", "at_ms", "source", "action", "target", "reason"),
+    asks="nodes",
+    other_meshes="observe",
+    timeout_s=1.0,
+    for_alerts=True,
+)

@@ -1,0 +1,153 @@
+"""The declaration of a list, and of the fields of its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_args
+
+import msgspec
+
+from agent.core.ops.message import role_suffices
+
+Row = dict[str, Any]
+"""A row as it travels. It may have keys that only a later version knows; they are passed on."""
+FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
+
+
+class Doc(NamedTuple):
+    """Describes a field of a row, in its `Annotated`."""
+
+    about: str
+    role: str = "observe"
+    """Below this role the field is null."""
+    only: tuple[str, str] | None = None
+    """A key and a value, if only rows with these need that role."""
+    kind: FieldKind | None = None
+    """By default it follows from the field's type and the end of its name: `at_ms`, `_ms`, `_bytes`."""
+    words: tuple[str, ...] = ()
+    """All values that it can have in this version."""
+
+
+Node = Annotated[str | None, Doc("the node that reports it")]
+NodeId = Annotated[str | None, Doc("the id of its node", kind="word")]
+Mesh = Annotated[str | None, Doc("its mesh", kind="word")]
+
+
+class Listed(msgspec.Struct, frozen=True, kw_only=True):
+    """Base of all rows. Fields stand in the order of `--json`. One that a released version lacks needs a default."""
+
+    @staticmethod
+    def derived(row: Row) -> Row:
+        """Returns fields that a client computes from the others, so that it has them for agents of every version."""
+        return {}
+
+
+R = TypeVar("R", bound=Listed)
+
+
+class ListField(NamedTuple):
+    """A field with all that its `Doc` leaves to defaults."""
+
+    key: str
+    about: str
+    role: str
+    only: tuple[str, str] | None
+    kind: FieldKind
+    words: tuple[str, ...]
+
+    def described(self, unit: str = "") -> str:
+        """Returns what it means, with its unit or its values, and the role that it needs."""
+        what, semicolon, more = self.about.partition("; ")
+        words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
+        role = f"; null below the role `{self.role}`" if self.role != "observe" else ""
+        role += " if `{}` is `{}`".format(*self.only) if self.only else ""
+        return f"{what}{unit}{words}{semicolon}{more}{role}"
+
+
+@dataclass(frozen=True)
+class ListSpec(Generic[R]):
+    """Declares a list. `name` is that of its method, its view and its command."""
+
+    name: str
+    row: type[R]
+    about: str
+    identity: tuple[str, ...] = ()
+    """Keys whose values tell a row from all others. A row that several nodes report is listed once."""
+    asks: Literal["hosts", "nodes", "nobody"] = "hosts"
+    """Who reports rows of its own: each node but consoles, or each node. `nobody`: one node has the whole list."""
+    role: str = "observe"
+    other_meshes: str | None = "operate"
+    """Role that another mesh needs. None: only the nodes of a mesh answer for it."""
+    timeout_s: float = 6.0
+    """Time for one node's answer."""
+    for_alerts: bool = False
+    """True if `when` of an alert may name it: its rows are states that last, or events that are reported once."""
+    rest: str = ""
+    """Says how to get the rows of a `{node}` beyond the `{count}` that were listed."""
+    command: str | None = None
+    """The command that prints it, if that has another name; empty if none does."""
+    single_key: str = ""
+    """Key of the rows, in lists that released versions serve as one answer and not as a stream."""
+
+    @property
+    def own_method(self) -> str:
+        """The method by which a node reports its own rows."""
+        return f"own_{self.name}"
+
+    @property
+    def command_name(self) -> str:
+        return self.name if self.command is None else self.command
+
+    @cached_property
+    def fields(self) -> dict[str, ListField]:
+        found = (_field(info.encode_name, info.type) for info in msgspec.structs.fields(self.row))
+        return {field.key: field for field in found}
+
+    def parse(self, rows: Iterable[Mapping[str, object]]) -> list[R]:
+        """Returns the valid rows as structs."""
+        return [found for row in rows if (found := self.parse_one(row)) is not None]
+
+    def parse_one(self, row: Mapping[str, object]) -> R | None:
+        """Returns a row as a struct; None if a field has the wrong type, or one without a default is missing."""
+        try:
+            return msgspec.convert(row, self.row)
+        except msgspec.ValidationError:
+            return None
+
+    def complete(self, row: Row) -> Row:
+        """Returns a row with every declared key, first and in their order."""
+        return {**dict.fromkeys(self.fields), **row, **self.row.derived(row)}
+
+    def for_role(self, rows: list[Row], role: str | None) -> list[Row]:
+        """Returns the rows with null in the fields that this role may not see."""
+        for key, field in self.fields.items():
+            if not role_suffices(role, field.role):
+                only = field.only
+                rows = [row if only and row.get(only[0]) != only[1] else row | {key: None} for row in rows]
+        return rows
+
+    def unique(self, rows: Iterable[Row]) -> list[Row]:
+        """Returns the first of all rows with the same identity."""
+        found: dict[object, Row] = {}
+        for at, row in enumerate(rows):
+            found.setdefault(self.id_of(row) or at, row)
+        return list(found.values())
+
+    def id_of(self, row: Mapping[str, object]) -> str:
+        return "/".join(str(row.get(key)) for key in self.identity)
+
+
+def _field(key: str, annotation: object) -> ListField:
+    declared, doc = get_args(annotation)
+    return ListField(key, doc.about, doc.role, doc.only, doc.kind or _kind(key, declared, doc), doc.words)
+
+
+def _kind(key: str, declared: object, doc: Doc) -> FieldKind:
+    types = {declared, *get_args(declared)} if type(None) in get_args(declared) else {declared}
+    if key.endswith(("_ms", "_bytes")):
+        return "time" if key.endswith("at_ms") else "duration" if key.endswith("_ms") else "size"
+    if str in types:
+        return "word" if doc.words else "text"
+    return "flag" if bool in types else "number" if types & {int, float} else "nested"

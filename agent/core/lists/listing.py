@@ -1,0 +1,148 @@
+"""The question for a list, and its answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from agent.core.lists.list_spec import Listed, Row
+from agent.core.unanswered import Unanswered
+from discovery.errors import RemoteError
+
+ROWS_PER_NODE = 2000
+PART_BYTES = 800_000
+"""Size of the rows in one answer. A frame of a link may not exceed 1 MiB."""
+NAMED = 3
+"""At most this many nodes are named that have the same note."""
+CUT, INVALID = "cut", "invalid"
+"""Codes of notes: a node has more rows than it listed; some of its rows could not be read."""
+Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
+
+
+class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Selects rows. Each list takes `mesh` and `nodes`, and ignores those of the others that mean nothing to it."""
+
+    mesh: str | None = None
+    nodes: tuple[Annotated[str, msgspec.Meta(pattern="^[0-9a-fA-F]+$")], ...] | None = None
+    """Ids of the nodes to ask; None for all."""
+    all: bool = False
+    """Also the rows that are left out by default."""
+    since_ms: Count | None = None
+    skip: Count = 0
+    """Number of each node's newest rows to leave out."""
+    limit: Count | None = None
+    by: str | None = None
+    """The figure that decides which rows are within `limit`."""
+    same: tuple[tuple[str, str, str | None], ...] | None = None
+    """Only changes with one of these values of `kind`, `subject` and `to`."""
+
+    @classmethod
+    def of(cls, params: object) -> Query:
+        """Returns the query in the parameters of a call. Raises RemoteError."""
+        try:
+            return msgspec.convert(params or {}, cls)
+        except msgspec.ValidationError as why:
+            raise RemoteError(f"invalid query: {why}") from why
+
+    def params(self) -> Row:
+        params: Row = msgspec.to_builtins(self)
+        return params
+
+
+class Note(msgspec.Struct, frozen=True):
+    """Something that a node could not report."""
+
+    node: str
+    text: str
+    code: str | None = None
+
+
+class Report(NamedTuple):
+    """The rows of one node itself, the most wanted first. The keys that name the node may be left out."""
+
+    rows: Sequence[Listed | Row]
+    notes: Sequence[str] = ()
+    """Sentences about what it could not read."""
+    more: Mapping[str, Any] = {}
+    """Further keys of the answer, which only this list has."""
+
+
+@dataclass
+class Listing:
+    """Rows, and all that is missing in them."""
+
+    rows: list[Row] = field(default_factory=list)
+    missing: Unanswered = field(default_factory=Unanswered)
+    notes: list[Note] = field(default_factory=list)
+    answered_by: str = ""
+    """Name of the node that gathered it; empty if several did."""
+    more: Row = field(default_factory=dict)
+    """Further keys of the answer, which only this list has."""
+
+    @classmethod
+    def of(cls, rows: Iterable[Listed]) -> Listing:
+        return cls([msgspec.to_builtins(row) for row in rows])
+
+    @classmethod
+    def join(cls, *parts: object) -> Listing:
+        """Returns listings, or answers in the form of `parts`, as one. What is invalid in them is skipped."""
+        found = [part if isinstance(part, Listing) else cls._read(part) for part in parts]
+        by = {part.answered_by for part in found} - {""}
+        return cls(
+            [row for part in found for row in part.rows],
+            Unanswered.read(*(part.missing.fields() for part in found)),
+            list(dict.fromkeys(note for part in found for note in part.notes)),
+            by.pop() if len(by) == 1 else "",
+            {key: value for part in found for key, value in part.more.items()},
+        )
+
+    @classmethod
+    def _read(cls, answer: object) -> Listing:
+        given = dict(answer) if isinstance(answer, Mapping) else {}
+        missing, by = Unanswered.read(given), given.pop("answered_by", None)
+        rows, notes = (_maps(given.pop(key, None)) for key in ("rows", "notes"))
+        return cls(
+            rows,
+            missing,
+            [Note(str(note.get("node")), str(note.get("text")), _text(note.get("code"))) for note in notes],
+            _text(by) or "",
+            {key: value for key, value in given.items() if key not in ("silent", "old_builds", "refused")},
+        )
+
+    def parts(self, most: int) -> Iterator[Row]:
+        """Yields the answer as it travels, with at most `most` rows in each part; at least one part."""
+        first = {**self.missing.fields(), "notes": msgspec.to_builtins(self.notes), **self.more}
+        at = 0
+        while first or at < len(self.rows):
+            rows = fitting(self.rows[at : at + most])
+            yield {"rows": rows, "silent": [], "answered_by": self.answered_by, **first}
+            at, first = at + len(rows), {}
+
+    def lines(self) -> list[str]:
+        """Returns a line for people about each thing that is missing."""
+        nodes: dict[str, list[str]] = {}
+        for note in self.notes:
+            nodes.setdefault(note.text, []).append(note.node)
+        lines = self.missing.lines()
+        for text, by in nodes.items():
+            more = f" and {len(by) - NAMED} more" if len(by) > NAMED else ""
+            lines.append(f"{', '.join(by[:NAMED])}{more}: {text}")
+        return lines
+
+
+def fitting(rows: list[Row]) -> list[Row]:
+    """Returns as many of the first rows as fit into one answer."""
+    while len(rows) > 1 and (size := len(msgspec.msgpack.encode(rows))) > PART_BYTES:
+        rows = rows[: max(1, len(rows) * PART_BYTES // size)]
+    return rows
+
+
+def _maps(given: object) -> list[Row]:
+    return [item for item in given if isinstance(item, dict)] if isinstance(given, list) else []
+
+
+def _text(given: object) -> str | None:
+    return given if isinstance(given, str) else None

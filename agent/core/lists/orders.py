@@ -1,0 +1,33 @@
+"""The list of commands for hosts that are or were away."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+
+STATES = ("waiting", "done", "lapsed", "withdrawn")
+
+
+class ListedOrder(Listed, frozen=True, kw_only=True):
+    id: Annotated[str, Doc("its id, for `qd orders withdraw ID`", kind="word")]
+    op: Annotated[str, Doc("the command: `cordon`, `drain`, `maintenance_enter`, `update` …", kind="word")]
+    node: Annotated[str, Doc("the node that it is for")]
+    by: Annotated[str, Doc("who signed it")]
+    made_at_ms: Annotated[int, Doc("when it was given")]
+    until_ms: Annotated[int, Doc("until when the node has to be back", kind="time")]
+    state: Annotated[str, Doc("it lapses if the node is too late, or refuses", words=STATES)]
+    node_id: NodeId = None
+    mesh: Mesh = None
+    reason: Annotated[str | None, Doc("what the node said, or who withdrew it")] = None
+
+
+ORDERS = ListSpec(
+    "orders",
+    ListedOrder,
+    "commands that wait for hosts that are away, and those that were carried out",
+    identity=("id",),
+    asks="nobody",
+    other_meshes=None,
+    single_key="rows",
+)

@@ -1,0 +1,37 @@
+"""The list of the busiest processes on hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from agent.core.lists.services import Boot, Cpu, Host, Root
+
+LIMIT, LIMIT_MAX = 20, 500
+"""Number of processes that a host lists by default, and at most."""
+
+
+class ListedProcess(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    pid: Annotated[int | None, Doc("its process id")]
+    user: Annotated[str | None, Doc("the user that it runs as")] = None
+    cpu: Cpu = None
+    mem_bytes: Annotated[int | None, Doc("memory that it uses, shared memory included")] = None
+    since_ms: Annotated[int | None, Doc("time since it started")] = None
+    command: Annotated[str | None, Doc("its command line")] = None
+    service: Annotated[str | None, Doc("the daemon, unit or container that it belongs to")] = None
+    node_id: NodeId = None
+    mesh: Mesh = None
+    host: Host = None
+    boot: Boot = None
+    root: Root = None
+
+
+PROCESSES = ListSpec(
+    "processes",
+    ListedProcess,
+    "the processes that use the most CPU on each host",
+    identity=("host", "boot", "pid"),
+    role="operate",
+    command="top",
+)

@@ -1,0 +1,33 @@
+"""The list of changes that hosts undo unless somebody confirms them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+
+
+class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
+    node: Annotated[str | None, Doc("the node on which it waits")] = None
+    node_id: NodeId = None
+    mesh: Mesh = None
+    id: Annotated[str, Doc("id of the change, the same on all hosts of one command", kind="word")]
+    op: Annotated[str, Doc("the command", words=("copy", "run", "apply"))]
+    what: Annotated[str | None, Doc("the file, the command line or the spec", "operate")] = None
+    by: Annotated[str | None, Doc("who made the change")] = None
+    fingerprint: Annotated[str | None, Doc("the key that signed it", kind="word")] = None
+    age_ms: Annotated[int | None, Doc("time since it was made")] = None
+    left_ms: Annotated[int | None, Doc("time until it is undone")] = None
+
+
+UNCONFIRMED = ListSpec(
+    "unconfirmed",
+    ListedUnconfirmed,
+    "changes that are undone unless somebody confirms them",
+    identity=("node_id", "id", "op", "what", "age_ms"),
+    asks="nodes",
+    other_meshes=None,
+    timeout_s=1.0,
+    command="",
+    single_key="rows",
+)

@@ -1,0 +1,177 @@
+"""Serves every list: a node's own rows to other nodes, and the rows of all nodes to people."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from agent.core.lists import LISTS
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
+from agent.core.node_context import NodeContext
+from agent.core.rights import require_max_role, role_here, role_of
+from agent.mesh.network.call_params import ROWS_A_FRAME
+from agent.rpc.fanout import Fanout, node_fields, rows_of
+from discovery.errors import Refused
+from discovery.identity import id_text
+from discovery.links import Handler, Link
+from discovery.member import Member
+
+Read = Callable[[Query], Awaitable[Report]]
+Gather = Callable[[Query], Awaitable[Listing]]
+NOTES_PER_NODE = 20
+
+
+@dataclass
+class Reports(Listing):
+    """The rows that nodes reported. `answers` has the whole answer of each, behind the fields that name its node."""
+
+    answers: list[tuple[Mapping[str, str], Row]] = field(default_factory=list)
+
+
+class Lists:
+    """The lists of one node."""
+
+    def __init__(self, context: NodeContext, fanout: Fanout) -> None:
+        self._context = context
+        self._fanout = fanout
+        self._me = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
+        self._readers: dict[str, Read] = {}
+        self._gatherers: dict[str, Gather] = {}
+
+    def serve(self, spec: ListSpec[Any], read: Read | None = None, gather: Gather | None = None) -> None:
+        """Serves a list. `read` returns this node's own rows. `gather` returns the whole list, if that is more than the
+        rows of all nodes."""
+        if read is not None:
+            self._readers[spec.name] = read
+        self._gatherers[spec.name] = gather or partial(self.ask, spec)
+
+    def methods(self) -> dict[str, Handler]:
+        """Returns the methods of all lists. Raises KeyError for a list that nothing serves."""
+        found: dict[str, Handler] = {}
+        for name, spec in LISTS.items():
+            if name not in self._gatherers:
+                raise KeyError(f"nothing serves the list {name}")
+            found[name] = partial(self._answer if spec.single_key else self._stream, spec)
+            if spec.asks != "nobody":
+                found[spec.own_method] = partial(self._answer_own, spec, self._readers[name])
+        return found
+
+    async def gather(self, spec: ListSpec[Any], query: Query) -> Listing:
+        """Returns a whole list, with every field. Refused `unknown_mesh`."""
+        me = self._context
+        if spec.other_meshes is None and query.mesh not in (None, me.mesh):
+            raise Refused(
+                "unknown_mesh", f"{me.name} is a node of mesh {me.mesh} and knows only its {spec.name}"
+            )
+        found = await self._gatherers[spec.name](query)
+        return Listing(spec.unique(found.rows), found.missing, found.notes, me.name, found.more)
+
+    async def ask(
+        self, spec: ListSpec[Any], query: Query, members: Iterable[Member] | None = None
+    ) -> Reports:
+        """Returns the rows of this node and of the others that the query selects. If `members` are given, these are asked
+        instead, get the whole query, and may report about other nodes."""
+        me, request, about_others = self._context, query.params(), members is not None
+
+        def is_asked(node: int, kind: str) -> bool:
+            """A console is asked about its host by name alone: that may have a node of its own."""
+            return (
+                (spec.asks == "nodes" or kind != "console")
+                if query.nodes is None
+                else id_text(node) in query.nodes
+            )
+
+        if members is None:
+            near = spec.other_meshes is None
+            live = self._fanout.live_members() if near else await self._fanout.live_nodes(query.mesh)
+            members = [member for member in live if is_asked(member.id, member.record.kind)]
+            request = msgspec.structs.replace(query, mesh=None, nodes=None).params()
+        is_mine = about_others or (query.mesh in (None, me.mesh) and is_asked(me.id, me.settings.kind))
+        others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, spec.timeout_s))
+        try:
+            own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []
+            answers = await others
+        finally:
+            others.cancel()
+        found = Reports(missing=answers.missing)
+        found.answers = [*own, *((node_fields(member), answer) for member, answer in answers.given)]
+        for node, answer in found.answers:
+            rows = rows_of(answer) if about_others else [{**row, **node} for row in rows_of(answer)]
+            valid = [row for row in rows if spec.parse_one(row) is not None]
+            found.rows += valid
+            found.notes += _notes(spec, query, node["node"], answer, len(rows) - len(valid))
+        return found
+
+    async def _own(self, read: Read, query: Query) -> Row:
+        """Returns this node's answer. `cut` has the number of listed rows for each node that has more."""
+        report = await read(query)
+        rows = [_named(msgspec.to_builtins(row), self._me) for row in report.rows]
+        kept = fitting(rows[:ROWS_PER_NODE])
+        counts = Counter(row["node"] for row in kept)
+        cut = {row["node"]: counts[row["node"]] for row in rows[len(kept) :]}
+        return {"rows": kept, "notes": list(report.notes), CUT: cut, **report.more}
+
+    async def _answer_own(self, spec: ListSpec[Any], read: Read, link: Link, params: Any) -> Row:
+        answer = await self._own(read, Query.of(params))
+        role = role_here(link.login, self._context.settings.max_role)
+        lists = (key for key, value in answer.items() if key != "notes" and isinstance(value, list))
+        return answer | {key: spec.for_role(answer[key], role) for key in lists}
+
+    async def _for_caller(self, spec: ListSpec[Any], link: Link, params: Any) -> Listing:
+        """Returns a list as the caller may see it. This host's own rows are limited by its `max_role`, too."""
+        me, query = self._context, Query.of(params)
+        found = await self.gather(spec, query)
+        found.rows = spec.for_role(found.rows, role_of(link.login))
+        if spec.asks == "nobody":
+            return found
+        own = [row for row in found.rows if row.get("node_id") == self._me["node_id"]]
+        found.rows = [row for row in found.rows if row.get("node_id") != self._me["node_id"]]
+        try:
+            if own:
+                require_max_role(me.name, me.settings.max_role, spec.role)
+            found.rows[:0] = spec.for_role(own, me.settings.max_role)
+        except Refused as why:
+            found.missing.refused[me.name] = why
+        return found
+
+    async def _stream(self, spec: ListSpec[Any], link: Link, params: Any) -> AsyncIterator[Row]:
+        for part in (await self._for_caller(spec, link, params)).parts(ROWS_A_FRAME):
+            yield part
+
+    async def _answer(self, spec: ListSpec[Any], link: Link, params: Any) -> Row:
+        found = await self._for_caller(spec, link, params)
+        if (count := len(fitting(found.rows))) < len(found.rows):
+            found.notes.append(_cut_note(spec, self._context.name, count, 0))
+        answer = next(found.parts(count))
+        return {spec.single_key: answer.pop("rows"), **answer}
+
+
+def _named(row: Row, me: Mapping[str, str]) -> Row:
+    return row if row.get("node_id") else {**row, **me}
+
+
+def _notes(spec: ListSpec[Any], query: Query, node: str, answer: Row, invalid: int) -> list[Note]:
+    """Returns what is missing in the answer of a node."""
+    texts, cut = answer.get("notes"), {node: ROWS_PER_NODE} if len(answer["rows"]) >= ROWS_PER_NODE else {}
+    with contextlib.suppress(KeyError, msgspec.ValidationError):  # up to 0.3.0 a node cuts without a word
+        cut = msgspec.convert(answer[CUT], dict[str, int])
+    notes = [Note(node, str(text)) for text in texts[:NOTES_PER_NODE]] if isinstance(texts, list) else []
+    notes += [_cut_note(spec, name, count, query.skip) for name, count in cut.items()]
+    return notes + [Note(node, f"{invalid:,} of its rows are invalid, and are left out", INVALID)] * bool(
+        invalid
+    )
+
+
+def _cut_note(spec: ListSpec[Any], node: str, count: int, skipped: int) -> Note:
+    rest = spec.rest.format(node=node, count=skipped + count)
+    return Note(
+        node, f"has more {spec.name} than the {count:,} that are listed" + f"; {rest}" * bool(rest), CUT
+    )

@@ -1,0 +1,216 @@
+"""Asks the right agents for a list, and prints it with what is missing. Also the commands that do nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.services import SERVICES
+from discovery.errors import QuarterdeckError, Refused
+from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
+from tui.cli.time_options import time_option
+from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+    from tui.ops.sender import Target, TargetResolver
+
+Ask = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing]]
+"""Asks one agent about the nodes with these ids, or about all."""
+some_nodes = click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+
+
+async def read_list(scope: Scope, spec: ListSpec[Any], nodes: Sequence[str] = (), **query: Any) -> Listing:
+    """Returns a list for all nodes, or for those that the names and filters in `nodes` select. `query` has fields of
+    `Query`."""
+    wanted = Query(**{"mesh": scope.mesh, **query})
+
+    async def ask(client: Client, ids: tuple[str, ...] | None) -> Listing:
+        return await client.fetch(spec, msgspec.structs.replace(wanted, nodes=ids))
+
+    if spec.other_meshes is not None:
+        return await collect(scope, nodes, ask, wanted.mesh, asks_again=spec.asks == "hosts")
+    if nodes:
+        return await _ask_each(scope, nodes, ask, own_mesh=True)
+    async with await connect_to_mesh(scope, wanted.mesh) as client:
+        return await ask(client, None)
+
+
+async def collect(
+    scope: Scope, nodes: Sequence[str], ask: Ask, mesh: str | None, *, asks_again: bool = True
+) -> Listing:
+    """Asks all nodes, or the selected ones. `asks_again`: nodes of other meshes that gave no answer are asked through an
+    agent of their own mesh."""
+    if nodes:
+        return await _ask_each(scope, nodes, ask)
+    async with await scope.attach() as client:
+        if mesh is not None:
+            await known_meshes(client, mesh)
+        found = await ask(client, None)
+        if not found.rows:
+            await tell_hidden(client, mesh)
+        names = found.missing.names if asks_again else []
+        mesh_of = {row["name"]: row["mesh"] for row in await client.nodes()} if names else {}
+    if elsewhere := [name for name in names if mesh_of.get(name) != client.mesh]:
+        found.missing = found.missing.without(elsewhere)
+        return Listing.join(found, await _ask_each(scope, elsewhere, ask))
+    return found
+
+
+async def _ask_each(scope: Scope, nodes: Sequence[str], ask: Ask, *, own_mesh: bool = False) -> Listing:
+    """Asks about the selected nodes, each through an agent of its own mesh if there is one. `own_mesh`: only such an agent
+    can answer, and it knows of nodes that are gone, too."""
+    from tui.ops.sender import TargetResolver
+
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        targets = {
+            target.id: target for target in await _select(resolver, nodes, scope.mesh, gone_too=own_mesh)
+        }
+        ids: dict[Client, list[str]] = {}
+        for target in targets.values():
+            if own_mesh and target.mesh != target.client.mesh:
+                why = f"only nodes of its mesh {target.mesh} can answer for it; name one with --via"
+                raise Refused("unknown_mesh", f"{target.name}: {why}")
+            ids.setdefault(target.client, []).append(target.id)
+        answers = await asyncio.gather(*(ask(client, tuple(each)) for client, each in ids.items()))
+    gone = [
+        target.name for target in targets.values() if target.state in ("dead", "leaving") and not own_mesh
+    ]
+    return Listing.join(*answers, {"silent": gone})
+
+
+async def _select(
+    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, *, gone_too: bool
+) -> list[Target]:
+    from tui.cli.targets import is_term, select_targets
+    from tui.ops.sender import target_of
+
+    if any(map(is_term, nodes)):
+        command = str(click.get_current_context().info_name)
+        selection = await select_targets(resolver, command, nodes, mesh, acts=False)
+        if selection.elsewhere:
+            say(selection.elsewhere)
+        return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
+    found = []
+    for name in nodes:
+        try:
+            found.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
+        except Refused as why:
+            if why.code != "gone" or not gone_too:
+                raise
+            client, missing = await resolver.missing(name)
+            found.append(target_of(missing, client))
+    return found
+
+
+async def daemons_and_trouble(client: Client, mesh: str | None) -> Listing:
+    """Returns all daemons, and the units and containers that are in trouble, as the console's view shows them. It names
+    the nodes that didn't report their daemons; a node of another mesh may keep its units to itself."""
+    from agent.core.views.services import with_services
+
+    found, services = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), Listing()
+    with contextlib.suppress(QuarterdeckError):  # 0.1.0 knows only daemons
+        services = await client.fetch(SERVICES, Query(mesh=mesh))
+    return with_services(found, services.rows)
+
+
+def print_list(
+    scope: Scope, spec: ListSpec[Any], found: Listing, *, by_name: bool = False, empty: str = ""
+) -> int:
+    """Prints the rows, and on stderr what is missing. If nodes were selected `by_name`, it returns 3 for one without an
+    answer, and 4 for one that denies it. `empty` is a line for stderr in place of an empty table."""
+    from tui.cli.text_table import list_table
+
+    if scope.json:
+        document(found.rows)
+    elif empty and not found.rows:
+        say(empty)
+    else:
+        out(list_table(spec.name, found.rows))
+    return say_missing(found, by_name=by_name)
+
+
+def say_missing(found: Listing, *, by_name: bool = False) -> int:
+    """Says on stderr what a list lacks. Returns the exit status, as `print_list` does."""
+    for line in found.lines():
+        say(line)
+    denied = any(refusal_status(why.code) == NOT_AUTHORISED for why in found.missing.refused.values())
+    return OK if not by_name or not found.missing.names else NOT_AUTHORISED if denied else UNREACHABLE
+
+
+def list_command(spec: ListSpec[Any], about: str = "") -> click.Command:
+    """Returns the command of a list that has no options of its own."""
+    selects = spec.asks != "nobody"
+    about = about or f"List {spec.about}."
+    about += "\n\nNODE: the name of a node, or a filter such as tag.zone=a." * selects
+
+    @scoped()
+    def command(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
+        return print_list(scope, spec, run(read_list(scope, spec, nodes)), by_name=bool(nodes))
+
+    example = f"\n\n\b\nExample:\n  qd {spec.command_name}"
+    return click.command(spec.command_name, help=about + example)(some_nodes(command) if selects else command)
+
+
+failures = list_command(FAILURES, "List recent failures on all nodes, also on dead ones.")
+chains = list_command(
+    CHAINS,
+    "List the chains and stored files of a mesh, and which nodes have copies.\n\n"
+    "A chain is a log that several nodes keep. `qd put` stores files.",
+)
+
+
+@click.command()
+@scoped(
+    "all",
+    all="With --json: include daemons that should run and don't, and those of dead nodes; their `state` is null. The "
+    "table always has them.",
+)
+def daemons(scope: Scope) -> int:
+    """List all daemons: the programs that the spec runs, with their state and health.
+
+    \b
+    Example:
+      qd daemons
+    """
+    return print_list(scope, DAEMONS, run(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json)))
+
+
+@click.command()
+@some_nodes
+@time_option("since", "Only what changed from this time on", "24h")
+@click.option(
+    "--skip",
+    type=click.IntRange(0, 10**6),
+    default=0,
+    metavar="N",
+    envvar="QD_SKIP",
+    help="Leave out the newest N changes of each host. A host lists 2,000 at a time.",
+)
+@scoped()
+def changes(scope: Scope, nodes: tuple[str, ...], since: int | None, skip: int) -> int:
+    """Show what changed on hosts, oldest first: packages, files in /etc, systemd units, and what operators did.
+
+    It also shows new kernels, network addresses, disks, and images of containers. Changes are kept for 30 days.
+
+    NODE: the name of a node, which can be dead, or a filter such as tag.zone=a.
+
+    \b
+    Example:
+      qd changes web-1 --since 2h
+    """
+    found = run(read_list(scope, CHANGES, nodes, since_ms=since and max(0, since), skip=skip))
+    found.rows.sort(key=lambda row: row["at_ms"] or 0)
+    return print_list(scope, CHANGES, found)
