@@ -85,7 +85,7 @@ def test_ssh_command_is_answered_and_no_other_program_runs(gateway: Agent, tmp_p
     assert (status, out) == (2, "") and "not available over ssh" in errors
     for words in ("jobs pause 01K5", "orders withdraw 01K5"):
         status, _, errors = run_over_ssh(gateway, words)
-        assert status != 0 and errors.startswith(f"qd: {words.split()[0]}: ")
+        assert status == 4 and "connect again with `ssh -A`" in errors
     refused = {
         "jobs cancel 01K5": "qd: jobs: ",
         f"touch {mark}": "touch: not available over ssh",
@@ -138,6 +138,8 @@ def test_forwarded_ssh_agent_signs_ops(
     monkeypatch.setitem(gateway.env, "SSH_AUTH_SOCK", ssh_agent)
     status, out, errors = run_over_ssh(gateway, "cordon gw", args=("-A",))
     assert status == 0 and "done" in out, errors
+    status, _, errors = run_over_ssh(gateway, "jobs pause 01K5", args=("-A",))
+    assert status == 2 and "01K5: no such job" in errors
     with Terminal(ssh_command(gateway, "-t", "-A"), gateway.env) as terminal:
         terminal.shows("rw", "gw", "cordoned", timeout_s=40)
         terminal.keys("C")
