@@ -17,6 +17,8 @@ JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = 
 STANDING_IN = 2
 """A node of any kind may hold the lease of its mesh."""
 BOUND_CERTIFICATES = 2
+REDACTION = 4
+"""Before it, a node's hits in a search have logs and command lines, whatever role the searcher has."""
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
 SKIPPED_CHANGES = 4

@@ -30,16 +30,16 @@ def events(answer: Answer) -> Answer:
 
 def audit(answer: Answer) -> Answer:
     """Redacts a page of the audit."""
-    return _each(
-        answer,
-        "rows",
-        lambda row: {**row, "reason": None, "subject": None} if row.get("op") in OPS_WITH_COMMAND else row,
-    )
+    return _each(answer, "rows", audit_row)
+
+
+def audit_row(row: Answer) -> Answer:
+    return {**row, "reason": None, "subject": None} if row.get("op") in OPS_WITH_COMMAND else row
 
 
 def node_page(page: Answer) -> Answer:
     """Redacts the page of a node. Commands are left out of its `changes`, which are only hints at a cause."""
-    for key, redact in (("why", event), ("did", event), ("daemons", _daemon), ("recent_failures", _failure)):
+    for key, redact in (("why", event), ("did", event), ("daemons", _daemon), ("recent_failures", failure)):
         page = _each(page, key, redact)
     if isinstance(changes := page.get("changes"), list):
         page = {**page, "changes": [row for row in changes if row.get("kind") != "command"]}
@@ -52,7 +52,7 @@ def _daemon(row: Answer) -> Answer:
     return {**row, "last_error": None}
 
 
-def _failure(row: Answer) -> Answer:
+def failure(row: Answer) -> Answer:
     """The target of a change that couldn't be undone is its command line, and the reason may quote the undo's."""
     return {**row, "target": None, "reason": None} if row.get("source") == "unconfirmed" else row
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core import redaction
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.lists.listing import Query, Report
 from agent.core.node_context import NodeContext
@@ -59,10 +60,10 @@ class HostSearch:
         """Returns an empty collection of hits of this node."""
         return Hits(query, self._context.name, self._context.mesh)
 
-    async def records(self, query: LogQuery, *, audit: bool, every: bool = False) -> Hits:
+    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, every: bool = False) -> Hits:
         """Searches events, failures, daemons, and with `audit` the signed commands. With `every` also what this node knows
         of others, and the specs of its mesh."""
-        found = self.hits(query)
+        found = Hits(query, self._context.name, self._context.mesh, redacted=redacted)
         await self._search_events(found, every)
         now_ms = wall_ms()
         for row in self._local_node.daemons():
@@ -70,6 +71,7 @@ class HostSearch:
             found.add("daemon", now_ms - (row["age_ms"] or 0), row["name"], text, row["status"])
         failures = await self._failures(Query(all=every))
         for row in msgspec.to_builtins([*failures.rows, *failures.more.get("dead", ())]):
+            row = dict(redaction.failure(row)) if redacted else row
             text = ": ".join(filter(None, (str(row["action"] or "").replace("_", " "), row["reason"])))
             found.add("failure", row["at_ms"], row["target"], text, row["node"], node=row["node"])
         if audit:
@@ -86,7 +88,7 @@ class HostSearch:
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
             if every or (event["id"] == me and event["kind"].startswith(OWN_KINDS)):
-                row = EventRow(event, count)
+                row = EventRow(redaction.event(event) if found.redacted else event, count)
                 subject = row.text("daemon") or row.text("target") or row.node
                 more = (row.node, row.kind, row.text("op_id"))
                 found.add("event", event["at_ms"], subject, row.sentence, *more, node=row.node, mesh=row.mesh)
@@ -192,6 +194,7 @@ class HostSearch:
 
 def _add_command(found: Hits, row: dict[str, Any]) -> None:
     """Adds a signed command. It is about its target, or else about the node that took it."""
+    row = dict(redaction.audit_row(row)) if found.redacted else row
     done = ": ".join(filter(None, (row["result"], row["subject"], row["reason"])))
     node = row["target"] or row["node"]
     text = f"{row['operator']}: {done}" if row["operator"] else done

@@ -24,8 +24,10 @@ ANSWER_BYTES = 800_000
 class Hits:
     """Collects what a query matches. Hits of the same source are added oldest first."""
 
-    def __init__(self, query: LogQuery, node: str, mesh: str) -> None:
+    def __init__(self, query: LogQuery, node: str, mesh: str, *, redacted: bool = False) -> None:
         self.query = query
+        self.redacted = redacted
+        """True if the searcher may not read command lines. They must not match either."""
         self._node, self._mesh = node, mesh
         self.rows: list[Hit] = []
         self.notes: list[str] = []

@@ -10,8 +10,7 @@ import msgspec
 
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
-from agent.core.ops.message import role_suffices
-from agent.core.rights import HOME, MEMBER, OPERATE
+from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role
 from agent.daemons.log_query import LogQuery
 from agent.host.changes.change import Change, text_of
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
@@ -24,6 +23,7 @@ from agent.rpc.member_rows import Row
 from agent.rpc.search_hits import HIT_KEYS, Hit, Hits, newest_hits
 from discovery.errors import RemoteError
 from discovery.identity import id_text
+from discovery.levels import REDACTION, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
 
@@ -56,38 +56,42 @@ class SearchMethods:
         self._logs_of_dead = logs_of_dead
 
     async def own_search(self, link: Link, params: Any) -> Any:
-        """Returns the hits in one part of this node's data: `{"rows", "notes", "more", "boot"}`. Another mesh gets what its
-        role may read elsewhere."""
+        """Returns the hits in one part of this node's data: `{"rows", "notes", "more", "boot"}`. `service_logs` says that
+        the person who searches has the role operate."""
         query, part, login = _query_of(params), mapping(params).get("part"), link.login
+        operates = has_role(login, OPERATE) and mapping(params).get("service_logs") is True
         if part == "records":
-            found = await self._host_search.records(query, audit=login.kind == MEMBER)
+            found = await self._host_search.records(query, audit=login.kind == MEMBER, redacted=not operates)
             if login.kind == MEMBER:
                 await self._add_changes(found)
             return found.answer()
-        if part == "host" and login.kind != MEMBER and not role_suffices(login.role, OPERATE):
+        if part == "host" and not has_role(login, OPERATE):
             return self._host_search.hits(query).answer()
-        return await self._search_logs(part, query, mapping(params).get("service_logs") is True)
+        return await self._search_logs(part, query, operates)
 
-    async def _search_logs(self, part: Any, query: LogQuery, service_logs: bool) -> Answer:
+    async def _search_logs(self, part: Any, query: LogQuery, operates: bool) -> Answer:
+        logs = operates and self._context.settings.max_role != OBSERVE
         if part == "host":
-            found = await self._host_search.host(query, logs=service_logs)
-            return {**found.answer(), "boot": boot_id()}
-        return (await self._host_search.logs(query)).answer()
+            found = await self._host_search.host(query, logs=logs)
+            if operates and not logs:
+                found.notes.append(f'its logs are not searched: it has max_role = "{OBSERVE}"')
+            return {**found.answer(), "boot": boot_id() if logs or not operates else None}
+        return (await self._host_search.logs(query) if logs else self._host_search.hits(query)).answer()
 
     async def search(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the hits of all live nodes, or of the nodes with the ids in `nodes`, as they come: `{"rows", "silent",
         "old_builds", "refused", "notes", "more", "waiting", "answered_by"}`. `waiting` counts the answers to come."""
         query, mesh, nodes = _query_of(params), mapping(params).get("mesh"), mapping(params).get("nodes")
         selected = frozenset(map(str, nodes)) if isinstance(nodes, list) else None
-        service_logs = link.login.kind == HOME or role_suffices(link.login.role, OPERATE)
+        operates = has_role(link.login, OPERATE)
         members = await self._fanout.live_nodes(mesh)
         me, merged = self._context, _MergedHits()
         searches = [self._shared(link, query, mesh, selected)]
         if mesh in (None, me.mesh) and (selected is None or id_text(me.id) in selected):
-            searches += [self._own(part, query, service_logs) for part in ("logs", "host")]
-        if mesh in (None, me.mesh) and self._logs_of_dead is not None:
+            searches += [self._own(part, query, operates) for part in ("logs", "host")]
+        if mesh in (None, me.mesh) and self._logs_of_dead is not None and operates:
             searches.append(self._dead(self._logs_of_dead, query, selected))
-        asked = {"text": query.text, "since_ms": query.since_ms, "service_logs": service_logs}
+        asked = {"text": query.text, "since_ms": query.since_ms, "service_logs": operates}
         tasks = [asyncio.create_task(search) for search in searches]
         try:
             await asyncio.wait(tasks, timeout=HEAD_START_S)
@@ -117,7 +121,9 @@ class SearchMethods:
     ) -> Answer:
         """Returns the hits in this node's records and in those that a mesh shares, as far as they are about the selected
         nodes."""
-        found = await self._host_search.records(query, audit=True, every=True)
+        found = await self._host_search.records(
+            query, audit=True, redacted=not has_role(link.login, OPERATE), every=True
+        )
         await self._add_changes(found)
         for row in (await self._alerts(Query(mesh=mesh))).rows:
             _add_alert(found, row)
@@ -133,6 +139,8 @@ class SearchMethods:
         """Adds the changes of this host, and of those whose nodes are gone."""
 
         def matches(change: Change) -> bool:
+            if found.redacted and change.kind == "command":
+                return False
             return found.query.matches(change.at_ms, f"{text_of(change)}\n{change.kind}\n{change.by or ''}")
 
         for row in await self._changes(Query(since_ms=max(0, found.query.since_ms or 0)), matches):
@@ -153,8 +161,8 @@ class SearchMethods:
         found.rows = [row for row in found.rows if names is None or row["node"] in names]
         return found.answer()
 
-    async def _own(self, part: str, query: LogQuery, service_logs: bool) -> Answer:
-        answer = await self._search_logs(part, query, service_logs)
+    async def _own(self, part: str, query: LogQuery, operates: bool) -> Answer:
+        answer = await self._search_logs(part, query, operates)
         return _named(answer, self._context.name, self._context.mesh)
 
     async def _ask(self, member: Member, request: dict[str, Any]) -> Answer:
@@ -162,7 +170,10 @@ class SearchMethods:
         found = await self._fanout.ask([member], "own_search", request, PART_TIMEOUTS_S[request["part"]])
         if not found.given:
             return found.missing.fields(old_is_silent=False)
-        return _named(found.given[0][1], member.record.name, member.record.mesh)
+        answer = _named(found.given[0][1], member.record.name, member.record.mesh)
+        if not request["service_logs"] and not supports(member.record, REDACTION):
+            answer["rows"] = [row for row in answer["rows"] if row["where"] not in ("log", "audit", "change")]
+        return answer
 
     def methods(self) -> dict[str, Handler]:
         """Returns the handlers of both methods."""

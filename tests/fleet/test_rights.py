@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,8 @@ def qd(fleet: Fleet, line: str, *more: str, home: Path | None = None) -> subproc
         ("logs operate/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),
         ("cordon observe", "observe"),
         ("logs observe/everywhere", "admin"),
+        ("top observe", "admin"),
+        ("top observe", "observe"),
         ("reach ADDR observe", "admin"),
         ("reach ADDR observe", "observe"),
     ],
@@ -114,7 +117,7 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
     assert mesh.qd("confirm", json.loads(waiting.stdout)[0]["confirm_id"], "--yes").returncode == 0
     mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKWAITING")
     login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
-    for line in ("audit", "events", "node admin"):
+    for line in ("audit", "events", "node admin", "changes", "jobs", "search MARK", "confirm --dry-run"):
         assert "MARK" in qd(mesh, line, "--json", "--via", "admin").stdout, line
         done = qd(mesh, line, "--json", *login, home=tmp_path / "home")
         shown = done.stdout.replace("MARK$(echo LOG)", "")  # the spec
@@ -128,6 +131,24 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
         done = qd(mesh, line, *login, home=tmp_path / "home")
         assert done.returncode == 4 and f"needs role {role}" in done.stderr, done.stderr
         assert role == "operate" or "operate" not in done.stderr
+
+
+def test_following_a_job_ends_when_the_key_is_revoked(mesh: Fleet, tmp_path: Path) -> None:
+    needs.need("ssh-keygen")
+    key, go = tmp_path / "key", tmp_path / "go"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "second", "-f", key], check=True)
+    assert mesh.qd("operators", "grant", f"{key}.pub", "--role", "admin", "--via", "admin").returncode == 0
+    login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
+    words = ("run", *login, "--rolling", "admin", "--", "sh", "-c", f"until test -e {go}; do sleep 0.1; done")
+    with ThreadPoolExecutor() as pool:
+        following = pool.submit(mesh.qd, *words, home=tmp_path / "home")
+        try:
+            mesh.agents["admin"].wait("job.run", by="second")
+            assert mesh.qd("operators", "revoke", "second", "--yes", "--via", "admin").returncode == 0
+            done = following.result()
+        finally:
+            go.touch()
+    assert done.returncode == 4 and "revoked" in done.stderr, done.stderr
 
 
 def test_node_of_0_3_0_takes_the_daemons_that_limited_hosts_leave_and_passes_refusals_on(

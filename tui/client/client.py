@@ -214,8 +214,8 @@ class Client:
                 for line in _lines(item):
                     yield line
         except Refused as why:
-            if no_daemon is not None and why.code in ("unknown_method", "role", "login"):
-                why = no_daemon  # who may not know of units hears of daemons
+            if no_daemon is not None and why.code in ("unknown_method", "login"):
+                why = no_daemon  # an agent that knows no units
             raise await self.meant(why, daemon, node) from why
 
     async def tail(

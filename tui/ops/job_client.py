@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.jobs import JOBS
+from agent.core.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.model.job_plan import has_ended
 from tui.ops.find_by_id import find_id
@@ -57,15 +57,13 @@ class JobFollower:
         last: Row | None = None
         heard = time.monotonic()
         while True:
-            with contextlib.suppress(QuarterdeckError, TimeoutError):
-                row = await self._read()
-                if row is not None:
-                    heard = time.monotonic()
-                    if row != last:
-                        last = row
-                        yield row
-                    if has_ended(row):
-                        return
+            if (row := await self._read()) is not None:
+                heard = time.monotonic()
+                if row != last:
+                    last = row
+                    yield row
+                if has_ended(row):
+                    return
             if time.monotonic() - heard > SILENT_S:
                 raise Unreachable(
                     f"job {self._job_id}: no agent answers; the job continues without this command"
@@ -73,7 +71,13 @@ class JobFollower:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _read(self) -> Row | None:
-        rows = await list_jobs(await self._reach())
+        """Returns the job, or None if no agent knows it now. Raises Refused once the key has lost its rights."""
+        try:
+            rows = await list_jobs(await self._reach())
+        except (QuarterdeckError, TimeoutError) as why:
+            if isinstance(why, Refused) and why.code in NOT_AUTHORISED_CODES:
+                raise
+            return None
         return next((row for row in rows if row.get("id") == self._job_id), None)
 
     async def _reach(self) -> Client:

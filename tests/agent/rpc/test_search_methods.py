@@ -70,7 +70,7 @@ class FakeSearch:
         found.add(where, 1, "web", "boom")
         return found
 
-    async def records(self, query: LogQuery, *, audit: bool, every: bool = False) -> Hits:
+    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, every: bool = False) -> Hits:
         return self._one(query, "event")
 
     async def logs(self, query: LogQuery) -> Hits:
@@ -88,7 +88,9 @@ def search(
 ) -> list[dict[str, Any]]:
     """Returns the frames of a search by a person with that role, on a node that sees five others."""
     members = [
-        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab"))
+        SimpleNamespace(
+            id=at, record=SimpleNamespace(name=name, mesh="lab", level=3, back_within_s=0, fresh=True)
+        )
         for at, name in enumerate(("well", "same-host", "old", "silent", "busy"), 1)
     ]
 
@@ -125,7 +127,9 @@ def search(
         return [row]
 
     async def main() -> list[dict[str, Any]]:
-        context: Any = SimpleNamespace(name="me", mesh="lab", id=9)
+        context: Any = SimpleNamespace(
+            name="me", mesh="lab", id=9, settings=SimpleNamespace(max_role="admin")
+        )
         fanout: Any = FanoutOver(members, call)
         methods = SearchMethods(
             context,
@@ -162,19 +166,14 @@ def test_selected_nodes_alone_are_searched_and_the_records_about_them() -> None:
     assert [row["node"] for frame in frames for row in frame["rows"]] == ["gone"]
 
 
-def test_logs_of_services_need_the_role_operate() -> None:
+def test_logs_need_the_role_operate_also_those_that_an_older_node_finds() -> None:
     by_role = {
-        role: {
-            row["where"]
-            for frame in search({"text": "boom"}, role)
-            for row in frame["rows"]
-            if row["node"] == "me"
-        }
+        role: {row["where"] for frame in search({"text": "boom"}, role) for row in frame["rows"]}
         for role in ("observe", "operate")
     }
     assert by_role == {
-        "observe": {"change", "event", "log", "service"},
-        "operate": {"change", "event", "log"},
+        "observe": {"alert", "change", "event", "service"},
+        "operate": {"alert", "change", "event", "log", "service"},
     }
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from agent.mesh.access.guard import Guard
 from agent.rpc.service_methods import ServiceMethods
 from discovery.errors import Refused
 
@@ -21,12 +22,10 @@ from discovery.errors import Refused
 def test_output_of_failed_commands_is_for_admins(
     kind: str, role: str | None, code: str, tmp_path: Path
 ) -> None:
-    me: Any = SimpleNamespace(
-        name="web-1", settings=SimpleNamespace(max_role="admin"), place=SimpleNamespace(path=tmp_path)
-    )
+    me: Any = SimpleNamespace(name="web-1", place=SimpleNamespace(path=tmp_path))
     near: Any = SimpleNamespace(is_remote=lambda params: False)
     nobody: Any = None
-    methods: Any = ServiceMethods(me, nobody, near, nobody, nobody).methods()
+    methods: Any = Guard(1, "web-1").protect(ServiceMethods(me, nobody, near, nobody, nobody).methods())
     link = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
 
     async def main() -> None:
