@@ -17,7 +17,7 @@ from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.core.chain.admin.admin_state import Silence
-from agent.core.spec.alert_rules import parse_when
+from agent.core.spec.alert_rules import with_view
 from agent.core.spec.spec_file import AlertSpec
 from agent.core.views import formatting
 from agent.core.views.alerts import AlertRow
@@ -63,7 +63,7 @@ ALERT_SOURCE = "alert"
 def can_never_fire(alert: AlertSpec) -> str:
     """Returns why this alert's condition can never match. Empty if it may match, or if this build can't parse it."""
     try:
-        locator = parse_when(alert.when)
+        locator = parse_locator(with_view(alert.when))
     except LocatorError:
         return ""
     try:
@@ -79,7 +79,7 @@ class RuleMatcher:
 
     def __init__(self, alert: AlertSpec, mesh: str) -> None:
         """Raises LocatorError if this build can't parse the condition."""
-        locator = parse_when(alert.when)
+        locator = parse_locator(with_view(alert.when))
         self.name = alert.name
         self.view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[self.view].new_table()
@@ -292,12 +292,12 @@ class SilenceMatcher:
         if self.alert_id is not None:
             return
         try:
-            locator = parse_locator(silence.locator)
+            locator = parse_locator(with_view(silence.locator))
         except LocatorError:
             return  # written by a later build, or invalid
         words: tuple[Term, ...] = ()
         with contextlib.suppress(LocatorError):
-            words = parse(silence.locator, VIEWS).terms  # `disk > 90` may also be the name of an alert
+            words = parse(with_view(silence.locator), VIEWS).terms  # `disk > 90` may be an alert's name, too
         bare = Locator(None, locator.terms, mesh=locator.mesh)
         view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[view].new_table()

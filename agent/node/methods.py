@@ -13,10 +13,11 @@ from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
-from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES
+from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.unconfirmed import UNCONFIRMED
@@ -226,18 +227,11 @@ class NodeMethods:
         """Says where the rows of each list come from."""
         serve, fleet, workload = self._lists.serve, self._fleet_methods, self._workload
 
-        async def services(query: Query) -> Report:
-            return Report(*await workload.host_services.services(query.all))
-
-        async def processes(query: Query) -> Report:
-            limit = min(LIMIT if query.limit is None else query.limit, LIMIT_MAX)
-            return Report(*await workload.host_services.processes(query.by or "cpu", limit))
-
-        async def unconfirmed(query: Query) -> Report:
+        async def unconfirmed(query: Query) -> Report[Row]:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
 
-        serve(SERVICES, services)
-        serve(PROCESSES, processes)
+        serve(SERVICES, lambda query: workload.host_services.services(query.all))
+        serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)
         serve(DAEMONS, fleet.own_daemons, fleet.daemons)
         serve(FAILURES, fleet.own_failures, fleet.failures)

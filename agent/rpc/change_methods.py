@@ -69,7 +69,7 @@ class ChangeMethods:
         self.tracker = ChangeTracker(context, is_reporter=is_reporter, images=lambda: host_services.images)
         self._check: asyncio.Task[None] | None = None
 
-    async def own_changes(self, query: Query) -> Report:
+    async def own_changes(self, query: Query) -> Report[Row]:
         """Returns the changes that this node knows, newest first: of itself and of departed nodes, or of the selected
         nodes. `well` is true if this node has no trouble."""
         if query.nodes is None or id_text(self._context.id) in query.nodes:

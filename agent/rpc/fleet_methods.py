@@ -57,12 +57,12 @@ class FleetMethods:
         self._failed_services = failed_services
         self._changes = changes
 
-    async def own_daemons(self, query: Query) -> Report:
+    async def own_daemons(self, query: Query) -> Report[Row]:
         """Returns this node's daemons. With `all`, `absent` lists the daemons it knows of that run nowhere."""
         more = {"absent": self._missing_daemons.rows()[:ROWS_PER_NODE]} if query.all else {}
         return Report(self._local_node.daemons(), more=more)
 
-    async def own_failures(self, query: Query) -> Report:
+    async def own_failures(self, query: Query) -> Report[Row]:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
         return Report(await self._failures(), more={"dead": self._dead_failures()} if query.all else {})
 

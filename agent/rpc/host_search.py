@@ -12,6 +12,7 @@ import msgspec
 
 from agent.core import redaction
 from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
 from agent.core.node_context import NodeContext
 from agent.daemons.log_files import read_log
@@ -46,7 +47,7 @@ class HostSearch:
         *,
         local_node: LocalNode,
         host_services: HostServices,
-        failures: Callable[[Query], Awaitable[Report]],
+        failures: Callable[[Query], Awaitable[Report[Row]]],
     ) -> None:
         self._context = context
         self._engine = engine
@@ -70,7 +71,7 @@ class HostSearch:
             text = ": ".join(filter(None, (row["state"], row["reason"] or row["held_back"] or row["status"])))
             found.add("daemon", now_ms - (row["age_ms"] or 0), row["name"], text, row["status"])
         failures = await self._failures(Query(all=every))
-        for row in msgspec.to_builtins([*failures.rows, *failures.more.get("dead", ())]):
+        for row in (*failures.rows, *failures.more.get("dead", ())):
             row = dict(redaction.failure(row)) if redacted else row
             text = ": ".join(filter(None, (str(row["action"] or "").replace("_", " "), row["reason"])))
             found.add("failure", row["at_ms"], row["target"], text, row["node"], node=row["node"])

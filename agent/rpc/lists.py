@@ -24,7 +24,7 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 
-Read = Callable[[Query], Awaitable[Report]]
+Read = Callable[[Query], Awaitable[Report[Any]]]
 Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
 

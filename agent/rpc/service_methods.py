@@ -76,7 +76,7 @@ class ServiceMethods:
         except Refused as why:
             # Last, because a unit of the same name may have taken the place of the daemon.
             if (
-                why.code != "unknown"
+                why.code not in ("unknown", "no_answer")
                 or (log := self._daemons.former_log(name.removeprefix("daemon:"))) is None
             ):
                 raise

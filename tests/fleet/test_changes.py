@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import signal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -47,3 +49,30 @@ def test_command_is_a_change_by_its_operator(fleet: Fleet) -> None:
     assert (row["subject"], row["node"]) == ("cordon", "n1") and row["by"]
     unknown = fleet.qd("changes", "n7")
     assert unknown.returncode == 2 and "n7: no such node" in unknown.stderr
+
+
+def test_more_changes_than_one_answer_holds_are_said_and_can_all_be_read(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    noting, other = sorted(fleet.boot("n1", "n2"), key=lambda agent: fleet.entry(agent).id)
+    fleet.qd("changes")  # the first look only learns what is there
+    units = fleet.home / ".config/systemd/user"
+    (made := tmp_path / "user").mkdir()
+    for number in range(2100):  # more than 20 in one folder would be one change
+        (made / f"folder-{number // 20}").mkdir(exist_ok=True)
+        (made / f"folder-{number // 20}/part-{number}.conf").touch()
+    units.parent.mkdir(parents=True)
+    made.rename(units)
+
+    def listed(*words: str) -> tuple[set[str], str]:
+        done = fleet.qd("changes", noting.name, "--via", other.name, "--json", *words)
+        return {row["subject"] for row in json.loads(done.stdout) if "part-" in row["subject"]}, done.stderr
+
+    newest, warning = wait_for(lambda: (found := listed())[1] and found, "more changes than are listed", 30)
+    assert f"{noting.name}: has more changes than the 2,000 that are listed" in warning
+    assert f"`qd changes {noting.name} --skip 2000`" in warning
+    earlier, warning = listed("--skip", "2000")
+    assert len(newest | earlier) == 2100 and not newest & earlier and not warning
+    file = str(tmp_path / "night.incident")
+    assert fleet.qd("incident", "--since", "10m", "-o", file).returncode == 0
+    assert "has more changes than" in fleet.qd("incident", "open", file, "--json").stderr

@@ -172,11 +172,11 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
 async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int:
     from agent.alerts.alert_silence import alert_locator
     from agent.core.quantities import duration_ms
-    from agent.core.spec.alert_rules import VIEWS
+    from agent.core.spec.alert_rules import VIEWS, with_view
     from agent.core.views.registry import LocatorError, parse_locator
 
     try:
-        locator = parse_locator(text)
+        locator = parse_locator(with_view(text))
     except LocatorError as why:
         raise Fail(
             USAGE, f"silence {text!r}: {why.text}, at character {why.pos + 1}; see `qd view --help`"

@@ -2,33 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Any
 
-from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.errors import Refused
 from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
 
-LIMIT_S = 10.0
 EVENTS = 200
 
 
 async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = True) -> dict[str, Any]:
     """Returns `{"rows", "answered_by", "meshes", "away"}`. The rows include missing nodes unless `away` is False; the
     key `away` counts and names them in any case. Refused `unknown_mesh` when the agent doesn't know `mesh`."""
-    parts: list[dict[str, Any]] = []
-    try:
-        async with asyncio.timeout(LIMIT_S):
-            async for part in _stream(client, "nodes", {"mesh": mesh, "all": away}):
-                parts.append(part)
-    except TimeoutError as why:
-        raise Unreachable(f"no complete answer within {LIMIT_S:g} s") from why
-    if not parts:
-        raise RemoteError("the agent sent an invalid answer; does it run another version?")
+    parts = await client.parts("nodes", {"mesh": mesh, "all": away})
     return {**parts[-1], "rows": [complete_row(row) for part in parts for row in part.get("rows") or []]}
 
 
@@ -36,7 +25,7 @@ async def watch(
     client: Client, mesh: str | None, events: int = EVENTS
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yields the frames of `Client.watch`, with rows of missing nodes added."""
-    async for frame in _stream(client, "watch", {"mesh": mesh, "events": events, "all": True}):
+    async for frame in client.stream("watch", {"mesh": mesh, "events": events, "all": True}):
         yield frame
 
 
@@ -59,12 +48,3 @@ def complete_row(row: Row) -> Row:
 def is_left(row: Row) -> bool:
     """Returns True for a node that is away, but not dead: tables list it only when asked for all nodes."""
     return row.get("away") is True and row.get("state") != "dead"
-
-
-async def _stream(client: Client, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
-    items: Any = client.link.stream(method, params)
-    async with contextlib.aclosing(items):
-        async for item in items:
-            if not isinstance(item, dict):
-                raise RemoteError("the agent sent an invalid answer; does it run another version?")
-            yield item

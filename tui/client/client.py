@@ -72,7 +72,7 @@ class Client:
 
     async def nodes_answer(self, mesh: str | None = None) -> dict[str, Any]:
         """Returns `{"rows", "answered_by", "meshes"}`. Refused `unknown_mesh` when this agent doesn't know `mesh`."""
-        parts = await self._parts("nodes", {"mesh": mesh})
+        parts = await self.parts("nodes", {"mesh": mesh})
         return {**parts[-1], "rows": [row for part in parts for row in _rows(part.get("rows"))]}
 
     async def nodes(self, mesh: str | None = None) -> list[Row]:
@@ -90,7 +90,7 @@ class Client:
     async def events(self, limit: int, node: str | None = None) -> list[Row]:
         """Returns the last `limit` events, oldest first: those that the agent keeps, or the node with the id
         `node`."""
-        parts = await self._parts("events", {"limit": limit, "node": node})
+        parts = await self.parts("events", {"limit": limit, "node": node})
         return [event for part in parts for event in _rows(part.get("events"))]
 
     async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:
@@ -105,7 +105,7 @@ class Client:
             answer = await self.ask(spec.name, query.params())
             parts = [{"rows": answer.pop(spec.single_key, None), **answer}]
         else:
-            parts = await self._parts(spec.name, query.params())
+            parts = await self.parts(spec.name, query.params())
         found = _joined([*parts, {"rows": [], "answered_by": self.name}])
         own = {"mesh": self.mesh} if spec.other_meshes is None else {}
         found.rows = [
@@ -134,13 +134,13 @@ class Client:
         """Yields what has `text` in it on all live nodes, or on those with these ids, as they find it: `{"rows","silent",
         "old_builds","notes","more","waiting"}`. `agent.rpc.search_hits.newest_hits` says which rows to keep."""
         params = {"text": text, "since_ms": since_ms, "mesh": mesh, **_only(nodes)}
-        async for part in self._stream("search", params):
+        async for part in self.stream("search", params):
             yield part
 
     async def reach(self, endpoint: str, nodes: Sequence[str]) -> AsyncIterator[Row]:
         """Yields what the nodes with these ids find at an address, as they answer: `{"node","node_id","mesh","result",
         "address","addresses","took_ms","detail","code"}`."""
-        async for part in self._stream("reach", {"endpoint": endpoint, "nodes": list(nodes)}):
+        async for part in self.stream("reach", {"endpoint": endpoint, "nodes": list(nodes)}):
             for row in _rows(part.get("rows")):
                 yield row
 
@@ -148,7 +148,7 @@ class Client:
         """Returns the loads recorded between two times of this agent's clock, which now shows `now_ms`. Loads of dead
         nodes come from replicas of their chains."""
         span = {"from_ms": from_ms, "to_ms": to_ms, "now_ms": now_ms}
-        return _joined(await self._parts("past", {**span, "mesh": mesh}))
+        return _joined(await self.parts("past", {**span, "mesh": mesh}))
 
     async def history(self, node: str, from_ms: int, to_ms: int, now_ms: int, steps: int) -> dict[str, Any]:
         """Returns `{"node_id","from_replica","last_ms","course"}`: the loads of one node, alive or dead, between two
@@ -199,7 +199,7 @@ class Client:
             params["grouped"] = True
         if daemon.partition(":")[0] not in ("unit", "container", "run"):
             try:
-                async for item in self._stream("daemon_log", {**params, "daemon": daemon}):
+                async for item in self.stream("daemon_log", {**params, "daemon": daemon}):
                     for line in _lines(item):
                         yield line
                 return
@@ -210,7 +210,7 @@ class Client:
         else:
             no_daemon = None
         try:
-            async for item in self._stream("service_log", {**params, "name": daemon}):
+            async for item in self.stream("service_log", {**params, "name": daemon}):
                 for line in _lines(item):
                     yield line
         except Refused as why:
@@ -224,7 +224,7 @@ class Client:
         """Yields the newest `limit` records of a user's chain, oldest first. With `follow` also each new record, until
         the holder is gone: Unreachable. Refused `not_held` where nobody holds the chain."""
         try:
-            async for item in self._stream("tail", {"chain": chain, "limit": limit, "follow": follow}):
+            async for item in self.stream("tail", {"chain": chain, "limit": limit, "follow": follow}):
                 yield item
         except Refused as why:
             raise await self.meant(why, chain) from why
@@ -292,12 +292,12 @@ class Client:
     async def follow(self, limit: int = 0, node: str | None = None) -> AsyncIterator[Row]:
         """Yields the last `limit` events of the agent, or of the node with that id, then each new event, until the
         node is gone: Unreachable."""
-        async for item in self._stream("follow", {"limit": limit, "node": node}):
+        async for item in self.stream("follow", {"limit": limit, "node": node}):
             yield item
 
     async def watch(self, mesh: str | None = None, events: int = 200) -> AsyncIterator[dict[str, Any]]:
         """Yields frames, at least one a second: the first one with `full`, then changes."""
-        async for item in self._stream("watch", {"mesh": mesh, "events": events}):
+        async for item in self.stream("watch", {"mesh": mesh, "events": events}):
             yield item
 
     async def _known(self, method: str, mesh: str | None, params: dict[str, Any]) -> dict[str, Any]:
@@ -310,13 +310,13 @@ class Client:
             why = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
             raise Refused("unknown_mesh", why)
 
-    async def _parts(self, method: str, params: dict[str, Any]) -> list[dict[str, Any]]:
+    async def parts(self, method: str, params: dict[str, Any]) -> list[dict[str, Any]]:
         """Returns the parts of a long answer, at least one. Unreachable when they are not complete within
         CALL_LIMIT_S."""
         parts: list[dict[str, Any]] = []
         try:
             async with asyncio.timeout(CALL_LIMIT_S):
-                async for part in self._stream(method, params):
+                async for part in self.stream(method, params):
                     parts.append(part)
         except TimeoutError as why:
             raise Unreachable(f"no complete answer to {method} within {CALL_LIMIT_S:g} s") from why
@@ -324,7 +324,7 @@ class Client:
             raise RemoteError(f"the agent sent an empty answer to {method}; does it run another version?")
         return parts
 
-    async def _stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         items: Any = self.link.stream(method, params)
         try:
             async with contextlib.aclosing(items):

@@ -1,10 +1,9 @@
-"""Asks the whole fleet a question again and again while a view shows the answer: one question at a time, never in the
-background."""
+"""Asks a question again and again while the console shows the answer: one question at a time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from agent.core.views.safe_text import clean
@@ -20,6 +19,26 @@ _EARLY_S = 0.1
 """A tick that comes this much early still asks."""
 
 
+class Poll:
+    """Starts a piece of work when it is due and the last one has ended."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._began_at = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+
+    def run(self, every_s: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if (self._task is None or self._task.done()) and self._now() - self._began_at >= every_s - _EARLY_S:
+            self._began_at = self._now()
+            self._task = asyncio.create_task(work())
+
+    def stop(self) -> None:
+        """Cancels the work under way. The next one is due at once."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task, self._began_at = None, float("-inf")
+
+
 class PolledModel(Protocol):
     """Stores the answers."""
 
@@ -28,7 +47,7 @@ class PolledModel(Protocol):
     def failed(self, why: str) -> None: ...
 
 
-class FleetPoll:
+class FleetPoll(Poll):
     """Keeps `model` up to date for `view`. Calls `ask(client)` for each question and `fresh` after each answer.
 
     Asks every `beats` times EVERY_S.
@@ -38,33 +57,22 @@ class FleetPoll:
         self, app: QuarterdeckApp, view: ConsoleView, model: PolledModel, ask: Callable[[Any], Awaitable[Any]],
         fresh: Callable[[], None], beats: int = 1,
     ) -> None:  # fmt: skip
+        super().__init__(app.now)
         self._app, self._view, self._model = app, view, model
         self._ask, self._fresh = ask, fresh
         self.beats = beats
-        self._asked_at = float("-inf")
-        self._task: asyncio.Task[None] | None = None
         self._ignorant: Any = None
         """The client of an agent that doesn't know the question. It is asked again only on request."""
 
     def beat(self, now_please: bool = False) -> None:
         """Asks if it is time and the view is on screen."""
-        app = self._app
-        client, now = app.session.client, app.now()
-        if client is None or app.view_shown() is not self._view:
-            return
-        if self._task is not None and not self._task.done():
-            return
-        if client is self._ignorant and not now_please:
-            return
-        if not now_please and now - self._asked_at < EVERY_S * self.beats - _EARLY_S:
-            return
-        self._asked_at = now
-        self._task = asyncio.create_task(self._once(client))
-
-    def stop(self) -> None:
-        """Stops asking."""
-        if self._task is not None:
-            self._task.cancel()
+        client = self._app.session.client
+        if (
+            client is not None
+            and self._app.view_shown() is self._view
+            and (now_please or client is not self._ignorant)
+        ):
+            self.run(0.0 if now_please else EVERY_S * self.beats, lambda: self._once(client))
 
     async def _once(self, client: Any) -> None:
         app, model = self._app, self._model

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
 from agent.core.views.chains import Chains
+from tui.console.fleet_poll import Poll
 from tui.console.trouble_poll import TroublePoll
 
 if TYPE_CHECKING:
@@ -24,10 +25,11 @@ AT_ONCE = 8
 SPEC_EVERY_S = 60.0
 
 
-class MapPoll:
+class MapPoll(Poll):
     """The answers so far. Calls `fresh` when there are new ones."""
 
     def __init__(self, app: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
+        super().__init__(app.now)
         self._app = app
         self._view = view
         self._fresh = fresh
@@ -36,8 +38,7 @@ class MapPoll:
         self.chains = Chains()
         self.after: dict[str, list[str]] = {}
         """Daemon → daemons of its node that it waits for, by the spec."""
-        self._task: asyncio.Task[None] | None = None
-        self._asked_at = self._spec_at = float("-inf")
+        self._spec_at = float("-inf")
 
     def beat(self) -> None:
         """Called every second."""
@@ -45,14 +46,11 @@ class MapPoll:
         if app.session.client is None or app.view_shown() is not self._view:
             return
         self.lookout.beat()
-        if (self._task is None or self._task.done()) and app.now() - self._asked_at >= EVERY_S:
-            self._asked_at = app.now()
-            self._task = asyncio.create_task(self._ask(app.session.client))
+        self.run(EVERY_S, lambda: self._ask(app.session.client))
 
     def stop(self) -> None:
         self.lookout.stop()
-        if self._task is not None:
-            self._task.cancel()
+        super().stop()
 
     async def _ask(self, client: Any) -> None:
         fleet, under = self._app.fleet, self._view.row()

@@ -9,6 +9,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +27,7 @@ from agent.core.views.fleet_answers import SILENT_KEPT_S
 from agent.core.views.logs import LogSource, item_text
 from agent.core.views.services import with_services
 from tui.client.mesh_clients import ask_list
-from tui.console.fleet_poll import FleetPoll
+from tui.console.fleet_poll import FleetPoll, Poll
 from tui.model.last_seen import short_text
 
 if TYPE_CHECKING:
@@ -52,56 +53,47 @@ AWAY_MS = 5 * 60_000
 NOTE_EVERY_MS = 60_000
 
 
-class ServicePoll:
+class ServicePoll(Poll):
     """Units and containers of hosts, loaded in the background, so that daemons are shown at once."""
 
     def __init__(self, app: QuarterdeckApp, came: Callable[[], None]) -> None:
+        super().__init__(app.now)
         self._app = app
         self._came = came
         self._rows: list[tuple[float, Row]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
-        self._request: asyncio.Task[None] | None = None
-        self._asked_at = float("-inf")
         self.every = False
         """Load all units and containers, not only those in trouble."""
 
     async def ask(self, client: Any, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
-        if self._request is None and self._app.now() - self._asked_at >= every_s:
-            self._request = asyncio.create_task(self._ask(client, mesh))
+        self.run(every_s, lambda: self._ask(client, mesh))
         daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
         return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()])
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
-        first, every = self._rows is None, self.every
+        first = self._rows is None
         rows, silent = list[Row](), None
         try:
-            found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=every))
+            found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=self.every))
             rows, silent = found.rows, set(found.missing.names)
             silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
             pass
-        finally:
-            self._request, self._asked_at = None, self._app.now()
-        now = self._asked_at
+        now = self._app.now()
         before = [
             (at, row)
             for at, row in self._rows or ()
             if now - at <= SILENT_KEPT_S and (silent is None or row.get("node") in silent)
         ]
         self._rows = [*((now, row) for row in rows), *before]
-        if every is not self.every:
-            self._asked_at = float("-inf")
-        if first or every is not self.every:
+        if first:
             self._came()
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
-        self._rows, self._asked_at = None, float("-inf")
-
-    def stop(self) -> None:
-        if self._request is not None:
-            self._request.cancel()
+        self._rows = None
+        self.stop()
 
 
 class TroublePoll:
@@ -179,16 +171,15 @@ class TroublePoll:
         self._fresh()
 
 
-class PanePoll:
+class PanePoll(Poll):
     """A few lines about the selected node, loaded once the selection rests there: the log of its worst daemon, or the last
     report of a dead node."""
 
     def __init__(self, app: QuarterdeckApp, fresh: Callable[[], None]) -> None:
+        super().__init__(app.now)
         self._app = app
         self._fresh = fresh
         self._of: DaemonRow | NodeRow | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._asked_at = float("-inf")
         self.lines: list[str] = []
 
     def look(self, node: NodeRow, services: Sequence[DaemonRow]) -> tuple[str, list[str]] | None:
@@ -196,22 +187,14 @@ class PanePoll:
         of: DaemonRow | NodeRow | None = node if node.state == "dead" else None
         if of is None:
             of = min((one for one in services if one.state), key=daemon_key, default=None)
-        now = self._app.now()
         if of is None or self._of is None or of.id != self._of.id:
             self.stop()
-            self.lines, self._of, self._asked_at = [], of, float("-inf")
+            self.lines, self._of = [], of
         if of is None:
             return None
-        is_known = isinstance(of, NodeRow) and bool(self.lines)  # a dead node sends nothing more
-        is_asking = self._task is not None and not self._task.done()
-        if not is_known and not is_asking and now - self._asked_at >= LOG_EVERY_S:
-            self._asked_at = now
-            self._task = asyncio.create_task(self._ask(of, RESTS_S if not self.lines else 0.0))
+        if not (isinstance(of, NodeRow) and self.lines):  # a dead node sends nothing more
+            self.run(LOG_EVERY_S, partial(self._ask, of, 0.0 if self.lines else RESTS_S))
         return of.name, self.lines
-
-    def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
 
     async def _ask(self, of: DaemonRow | NodeRow, rest_s: float) -> None:
         await asyncio.sleep(rest_s)

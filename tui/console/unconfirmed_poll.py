@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
+from tui.console.fleet_poll import Poll
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -18,31 +18,23 @@ A_NODE_S = 0.1
 """Added for each node, as all of them are asked."""
 
 
-class UnconfirmedPoll:
+class UnconfirmedPoll(Poll):
     """Asks the agent from time to time. `Fleet.unconfirmed` has the changes, for the notices."""
 
     def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app.now)
         self._app = app
-        self._asked_at = float("-inf")
         self._too_old: Any = None
         """Client of an agent that can't be asked."""
-        self._task: asyncio.Task[None] | None = None
 
     def beat(self) -> None:
         """Asks again if it is time. Called every second."""
         app, client = self._app, self._app.session.client
-        every_s = EVERY_S + A_NODE_S * len(app.fleet.rows)
-        is_due = app.now() - self._asked_at >= every_s and (self._task is None or self._task.done())
-        if client is not None and client is not self._too_old and is_due:
-            self._task = asyncio.create_task(self._ask(client))
-
-    def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        if client is not None and client is not self._too_old:
+            self.run(EVERY_S + A_NODE_S * len(app.fleet.rows), lambda: self._ask(client))
 
     async def _ask(self, client: Any) -> None:
         app = self._app
-        self._asked_at = app.now()
         try:
             rows = (await client.fetch(UNCONFIRMED)).rows
         except Refused:
@@ -66,7 +58,7 @@ class UnconfirmedPoll:
             app.say("nothing waits to be confirmed")
         else:
             self.stop()
-            self._task = asyncio.create_task(self._confirm(app.session.client, app.fleet.unconfirmed))
+            self.run(0.0, lambda: self._confirm(app.session.client, app.fleet.unconfirmed))
 
     async def _confirm(self, client: Any, waiting: Sequence[dict[str, Any]]) -> None:
         from tui.ops.confirm import confirm_changes, signed_by

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -19,6 +19,7 @@ NAMED = 3
 """At most this many nodes are named that have the same note."""
 CUT, INVALID = "cut", "invalid"
 """Codes of notes: a node has more rows than it listed; some of its rows could not be read."""
+T = TypeVar("T", bound=Listed | Row, covariant=True)
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
 
@@ -60,10 +61,10 @@ class Note(msgspec.Struct, frozen=True):
     code: str | None = None
 
 
-class Report(NamedTuple):
+class Report(NamedTuple, Generic[T]):
     """The rows of one node itself, the most wanted first. The keys that name the node may be left out."""
 
-    rows: Sequence[Listed | Row]
+    rows: Sequence[T]
     notes: Sequence[str] = ()
     """Sentences about what it could not read."""
     more: Mapping[str, Any] = {}

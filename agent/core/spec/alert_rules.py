@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.core.lists import LISTS
@@ -16,13 +16,11 @@ from agent.core.quantities import duration_ms
 from agent.core.spec.spec_file import AlertSpec
 from discovery.errors import LocalError
 
-if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
-
 SCHEMES = ("json", "xml", "form")
 """URL schemes that are allowed in a spec. The first one works without extra packages."""
 VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spec.for_alerts))
 """Views that alerts may use: their rows are states that last, or events that are reported once."""
+LATER_VIEWS = frozenset({"operators", "orders", "processes", "specs"})
 CONTACT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 MAX_FOR_MS = 7 * 24 * 3600 * 1000
 MIN_AGAIN_MS = 1000
@@ -154,22 +152,22 @@ def _check_when(what: str, when: str) -> None:
     if locator.view not in VIEWS:
         raise LocalError(
             f"{what}: `when`: alerts can't use the view {locator.view}; use {', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
+            + f"; for nodes with this word write `fleet {locator.view}`" * (locator.view in LATER_VIEWS)
         )
 
 
-def parse_when(when: str) -> Locator:
-    """Parses the condition of an alert that is in force. A first word that became the name of a view after the spec was
-    applied is still a word to find in the fleet. Raises LocatorError."""
-    from agent.core.views import registry
-
-    first = next(iter(when.split()), "")
-    return registry.parse_locator(f"fleet {when}" if first in registry.VIEWS and first not in VIEWS else when)
+def with_view(text: str) -> str:
+    """Returns the locator of an alert in force or of a silence. There a first word of LATER_VIEWS is a word to find in the
+    fleet, as it was up to 0.3.0."""
+    return f"fleet {text}" if not LATER_VIEWS.isdisjoint(text.split()[:1]) else text
 
 
 def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
     """Raises LocalError if an alert is about nodes of another mesh than its own."""
+    from agent.core.views.registry import parse_locator
+
     for alert in alerts:
-        locator = parse_when(alert.when)
+        locator = parse_locator(with_view(alert.when))
         if locator.mesh not in (None, mesh) and locator.view != "meshes":
             raise LocalError(
                 f"alert {alert.name}: `when`: an alert sees only its own mesh; apply it to mesh "

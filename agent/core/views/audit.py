@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from agent.core.views import formatting
@@ -11,13 +11,12 @@ from agent.core.views.fleet_answers import ROWS_MAX, STALE_S, FleetAnswers
 from agent.core.views.formatting import number
 from agent.core.views.safe_text import clean, elide, shorten_reason, width
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, Column, hidden, text_cell
+from agent.core.views.table import CellContext, Column, hidden, text_column
 
 BAD_RESULTS = frozenset({"refused", "void", "failed"})
 """Results of ops that had no effect."""
 REREAD_ROWS = 200
 """Number of latest rows that are fetched again each time, because the result of a young op arrives later."""
-Cell = Callable[["AuditRow", CellContext, int], Line]
 
 
 class AuditRow:
@@ -267,36 +266,22 @@ AUDIT: tuple[Column[AuditRow], ...] = (
         "time", "WHEN", "number", (14, 19), 1, _when, lambda e, now: e.at_ms, "when, by the recording node's clock",
         ideal=lambda e, s: 19, grows=(7,),
     ),
-    Column(
-        "op", "COMMAND", "text", (8, 20), 0, text_cell(lambda e: e.op), lambda e, now: e.text("op") or None, "the command",
-        ideal=lambda e, s: width(e.op), grows=(0,),
-    ),
-    Column(
-        "target", "TARGET", "text", (14, 40), 1, text_cell(lambda e: e.target, "name"), lambda e, now: e.target or None,
-        "the node that received it", ideal=lambda e, s: width(e.target), grows=(1,),
-    ),
-    Column(
-        "mesh", "MESH", "word", (5, 16), 6, text_cell(lambda e: e.mesh), lambda e, now: e.mesh or None,
-        "the mesh", needs="meshes", ideal=lambda e, s: width(e.mesh),
-    ),
+    text_column("op", "COMMAND", (8, 20), 0, lambda e: e.op, "the command", value=lambda e, now: e.text("op"), grows=(0,)),
+    text_column("target", "TARGET", (14, 40), 1, lambda e: e.target, "the node that received it", role="name", grows=(1,)),
+    text_column("mesh", "MESH", (5, 16), 6, lambda e: e.mesh, "the mesh", kind="word", needs="meshes"),
     Column(
         "result", "RESULT", "word", (8, 20), 0, _result, lambda e, now: e.result or None,
         "done, accepted, refused; `exit 1`: the command failed; void: no longer valid; superseded: replaced by a spec "
         "applied during a network split; sorts the worst first",
         ideal=lambda e, s: width(e.outcome), grows=(1,), weight=lambda e: e.weight,
     ),
-    Column(
-        "operator", "OPERATOR", "text", (8, 32), 2, text_cell(lambda e: e.operator), lambda e, now: e.operator or None,
-        "who signed it", ideal=lambda e, s: width(e.operator), grows=(4,),
-    ),
+    text_column("operator", "OPERATOR", (8, 32), 2, lambda e: e.operator, "who signed it", grows=(4,)),
     Column(
         "signature", "SIGNATURE", "word", (12,), 4, _signature, lambda e, now: e.signature.lower(),
         "verified, NOT VERIFIED, or – if no signature is stored", urgent="unverified",
     ),
-    Column(
-        "reason", "REASON", "text", (16, 30, 400), 0, text_cell(lambda e: e.reason, cut=shorten_reason),
-        lambda e, now: e.reason or None, "why", ideal=lambda e, s: width(e.reason), needs="reason", grows=(1, 4),
-    ),
+    text_column("reason", "REASON", (16, 30, 400), 0, lambda e: e.reason, "why",
+        cut=shorten_reason, needs="reason", grows=(1, 4)),
 )  # fmt: skip
 
 

@@ -240,66 +240,37 @@ FLEET: tuple[Column[NodeRow], ...] = (
 )  # fmt: skip
 
 
+def _hidden(key: str, kind: Kind, about: str) -> Column[NodeRow]:
+    """Returns a hidden column for the field of the same name."""
+    if kind == "flag":
+        return hidden(key, kind, about, lambda r, now: r.flag(key))
+    return hidden(key, kind, about, lambda r, now: r.figure(key) if kind == "number" else r.text(key) or None)
+
+
 FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     hidden("id", "word", "its id", lambda r, now: r.id),
     hidden("node", "text", "the node's name", lambda r, now: r.name),
-    hidden("since", "duration", "how long it has been in its state", lambda r, now: r.since_ms(now)),
+    hidden("since", "duration", "how long it has been in its state", NodeRow.since_ms),
+    hidden("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.data.get("fresh")),
     hidden(
-        "fresh",
-        "flag",
-        "whether it runs the version installed on its host",
-        lambda r, now: r.data.get("fresh"),
-    ),
-    hidden(
-        "stale",
-        "flag",
-        "whether it runs an older version than the one installed on its host",
+        "stale", "flag", "whether it runs an older version than the one installed on its host",
         lambda r, now: r.runs_old_code,
     ),
-    hidden(
-        "suspect",
-        "flag",
-        "whether it doesn't answer and other nodes are checking it",
-        lambda r, now: r.flag("suspect"),
-    ),
-    hidden("cordoned", "flag", "whether it takes no new work", lambda r, now: r.flag("cordoned")),
-    hidden(
-        "overdue",
-        "flag",
-        "whether it is out of service beyond the planned end",
-        lambda r, now: r.flag("overdue"),
-    ),
+    _hidden("suspect", "flag", "whether it doesn't answer and other nodes are checking it"),
+    _hidden("cordoned", "flag", "whether it takes no new work"),
+    _hidden("overdue", "flag", "whether it is out of service beyond the planned end"),
     hidden("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
-    hidden(
-        "workstation", "flag", "whether it is an operator's own machine", lambda r, now: r.flag("workstation")
-    ),
-    hidden(
-        "max_role",
-        "text",
-        "the highest role that anybody has there",
-        lambda r, now: r.text("max_role") or None,
-    ),
-    hidden("os", "text", "the operating system of its host", lambda r, now: r.text("os") or None),
+    _hidden("workstation", "flag", "whether it is an operator's own machine"),
+    _hidden("max_role", "text", "the highest role that anybody has there"),
+    _hidden("os", "text", "the operating system of its host"),
     hidden("uptime", "duration", "how long its host has been up", lambda r, now: r.figure("uptime_ms")),
-    hidden("source", "word", "how the answering node knows it", lambda r, now: r.text("source") or None),
+    _hidden("source", "word", "how the answering node knows it"),
     hidden("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
-    hidden(
-        "evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence[0] or None
-    ),
+    hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence[0] or None),
     hidden("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
-    hidden(
-        "wire",
-        "number",
-        "its protocol version",
-        lambda r, now: r.figure("wire"),
-    ),
-    hidden(
-        "incarnation",
-        "number",
-        "how often it was started",
-        lambda r, now: r.figure("incarnation"),
-    ),
-)
+    _hidden("wire", "number", "its protocol version"),
+    _hidden("incarnation", "number", "how often it was started"),
+)  # fmt: skip
 
 
 def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()) -> frozenset[str]:

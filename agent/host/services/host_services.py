@@ -6,10 +6,13 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Query, Report
+from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.core.spec.unit_names import possible_names
 from agent.daemons.log_query import LogQuery, SentLine, select_lines
@@ -40,15 +43,6 @@ from agent.host.services.systemd_services import SystemdServices, user_bus_notes
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
 from discovery.errors import Refused
-
-Row = dict[str, Any]
-
-
-class HostRows(NamedTuple):
-    """Rows of a list, and notes on missing information."""
-
-    rows: list[Row]
-    notes: list[str]
 
 
 class UnknownService(Refused):
@@ -89,7 +83,7 @@ class HostServices:
     def _adopted_names(self, kind: str) -> dict[str, str]:
         return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
 
-    async def services(self, every: bool) -> HostRows:
+    async def services(self, every: bool) -> Report[Row]:
         """Lists services, trouble first: all of them, or the short list."""
         (units, unit_notes), (containers, ids, more_notes, _), scan = await asyncio.gather(
             self._units.rows(every), self._containers.rows(), self._processes.sample()
@@ -108,33 +102,34 @@ class HostServices:
         rows = [{**self._node_fields, **msgspec.to_builtins(owners.with_usage(row))} for row in shown]
         for row in rows:
             del row["bad"]  # the state already shows this
-        return HostRows(rows, unit_notes + more_notes)
+        return Report(rows, unit_notes + more_notes)
 
-    async def processes(self, by: str, limit: int) -> HostRows:
+    async def processes(self, query: Query) -> Report[ListedProcess]:
         """Lists the processes that use most CPU time or memory."""
+        limit = min(LIMIT if query.limit is None else query.limit, LIMIT_MAX)
         scan, (_, ids, notes, _) = await asyncio.gather(self._processes.sample(), self._containers.rows())
         owners = ProcessOwners(scan, ids, [_daemon_service(row, self._stopped_by) for row in self._daemons()])
 
         def weight(process: Process) -> tuple[float, float]:
             cpu, memory = scan.cpu.get(process.pid, 0.0), process.private + process.shared
-            return (memory, cpu) if by == "mem" else (cpu, memory)
+            return (memory, cpu) if query.by == "mem" else (cpu, memory)
 
         largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
         rows = [
-            {
+            ListedProcess(
+                pid=process.pid,
+                user=user_of(process.uid),
+                cpu=round(scan.cpu.get(process.pid, 0.0), 4),
+                mem_bytes=process.private + process.shared,
+                since_ms=age_ms(process.start),
+                command=command_of(process.pid),
+                service=owners.service_of(process),
                 **self._node_fields,
-                "pid": process.pid,
-                "user": user_of(process.uid),
-                "cpu": round(scan.cpu.get(process.pid, 0.0), 4),
-                "mem_bytes": process.private + process.shared,
-                "since_ms": age_ms(process.start),
-                "command": command_of(process.pid),
-                "service": owners.service_of(process),
-            }
+            )
             for process in largest
         ]
         unnamed = any(process.container is not None and process.container not in ids for process in largest)
-        return HostRows(rows, notes if unnamed else [])
+        return Report(rows, notes if unnamed else [])
 
     async def failed_units(self) -> list[Service]:
         """Returns the systemd services that have failed."""
@@ -223,12 +218,7 @@ class HostServices:
                 return FoundService("unit" if kind == "unit" else "container", service)
         if plain in {row["name"] for row in self._daemons()}:
             raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
-        try:
-            return await self.find(ServiceArgs(name))
-        except (
-            Refused
-        ) as why:  # the caller may still find the log of a former daemon while a manager is silent
-            raise Refused("unknown" if why.code == "no_answer" else why.code, why.sentence) from why
+        return await self.find(ServiceArgs(name))
 
     async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the wanted lines of a unit or container, oldest first."""

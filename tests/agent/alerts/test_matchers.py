@@ -18,6 +18,7 @@ from agent.core.chain.admin.admin_state import Silence
 from agent.core.spec import compat
 from agent.core.spec.alert_rules import check_mesh, for_ms, needs_of, reminder_ms
 from agent.core.spec.parser import read_spec
+from agent.core.spec.spec_file import AlertSpec
 from agent.core.views.alerts import AlertRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
@@ -291,3 +292,10 @@ def test_older_nodes_read_the_silence_of_one_alert_by_name_and_subject() -> None
     for subject, covers in (("web-1", True), ("web-10", False)):
         row = AlertRow({"name": 'disk "a"', "subject": subject, "node": None}, 0.0)  # all that 0.2.0 fills in
         assert test(row, 0.0) is covers
+
+
+def test_alert_in_force_that_begins_with_the_name_of_a_later_view_still_finds_its_nodes() -> None:
+    matcher = RuleMatcher(AlertSpec(name="shop", when="orders state:dead"), "alpha")
+    rows = (NodeRow({"id": "1", "name": name, "state": "dead"}, 0.0) for name in ("orders-1", "web-1"))
+    assert [matcher.matches(row, 0.0) for row in rows] == [True, False]
+    assert SilenceMatcher(Silence("orders", 10, "ops1", 0)).matches("orders late", "web-1", {}, 0.0)

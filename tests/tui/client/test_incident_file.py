@@ -13,7 +13,9 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.listing import Listing
 from agent.process.home import Home, make_identity
 from discovery.errors import LocalError, Refused
 from tui.client import incident_file
@@ -253,3 +255,16 @@ def test_malformed_file_never_breaks_what_shows_it(
             await client.history("aa", 0, 1, 1, 2)
 
     asyncio.run(ask())
+
+
+@pytest.mark.parametrize("name", LISTS)
+def test_list_is_in_the_file_or_is_said_to_be_missing(name: str) -> None:
+    async def ask(incident: Incident) -> Listing:
+        return await (await connect(incident, "a.incident")).fetch(LISTS[name])
+
+    whole = msgspec.structs.replace(INCIDENT, answers={name: [{"id": "1"}]}, changes=[{"id": "1"}])
+    found = asyncio.run(ask(whole))
+    assert [row["id"] for row in found.rows] == ["1"] and found.answered_by == "a.incident"
+    if name != "changes":
+        with pytest.raises(Refused, match=f"the file has no {name}"):
+            asyncio.run(ask(msgspec.structs.replace(INCIDENT, answers={})))

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from types import SimpleNamespace
 from typing import Any
 
 from agent.core.lists.list_spec import ListSpec
@@ -523,7 +522,6 @@ class FakeClient:
             "wants": [],
             "held_back": [],
         }
-        self.link = SimpleNamespace(stream=lambda method, params: self.watch(params["mesh"]))
         for frame in frames:
             self.frames.put_nowait(frame)
 
@@ -532,6 +530,9 @@ class FakeClient:
 
     def lose(self, why: str = "connection lost") -> None:
         self.frames.put_nowait(Unreachable(why))
+
+    def stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+        return self.watch(params["mesh"])
 
     async def watch(self, mesh: str | None = None) -> AsyncIterator[dict[str, Any]]:
         while True:

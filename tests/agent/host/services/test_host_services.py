@@ -119,4 +119,4 @@ def test_service_whose_manager_hangs_is_not_called_missing(
             asyncio.run(services.find(Service("nginx")))
         with pytest.raises(Refused, match=f"can't be looked up: {words}") as of_log:
             asyncio.run(services.find_log("nginx"))
-    assert of_log.value.code == "unknown" and why.value.code == "no_answer"
+    assert of_log.value.code == why.value.code == "no_answer"

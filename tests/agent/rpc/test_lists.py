@@ -1,0 +1,84 @@
+"""Gathering a list from nodes that send odd rows, too many, or rows of another version."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.lists import LISTS
+from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Query, Report
+from agent.core.lists.processes import PROCESSES
+from agent.core.lists.services import SERVICES
+from agent.rpc.lists import Lists
+from discovery.errors import RemoteError
+from tests.agent.rpc.fanouts import FanoutOver
+
+UNIT = {"name": "a.service", "kind": "unit"}
+FRAME_BYTES = 2**20
+
+
+def call(
+    method: str, own: list[Any], others: dict[str, Any], params: Any = None, max_role: str = "admin"
+) -> list[Any]:
+    """Returns the parts of the answer of a node with `own` rows in every list, whose neighbours give these answers."""
+    settings = SimpleNamespace(kind="compute", max_role=max_role)
+    me: Any = SimpleNamespace(name="me", mesh="lab", id=9, settings=settings)
+    members = [
+        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute"))
+        for at, name in enumerate(others)
+    ]
+
+    async def answer(member: Any, method: str, request: Any) -> Any:
+        return others[member.record.name]
+
+    async def read(query: Query) -> Report[Any]:
+        return Report(own)
+
+    async def main() -> list[Any]:
+        lists = Lists(me, FanoutOver(members, answer))
+        for spec in LISTS.values():
+            lists.serve(spec, read)
+        served: Any = lists.methods()[method](SimpleNamespace(login=SimpleNamespace(kind="home")), params)
+        return [part async for part in served] if hasattr(served, "__anext__") else [await served]
+
+    return asyncio.run(main())
+
+
+def test_invalid_row_costs_only_itself_and_keys_of_a_later_version_are_passed_on() -> None:
+    rows = [{**UNIT, "pid": "seven"}, {**UNIT, "colour": "red", "node": "another's name"}]
+    found = Listing.join(*call(SERVICES.name, [], {"b": {"rows": rows}}))
+    assert [(row["node"], row["colour"]) for row in found.rows] == [("b", "red")]
+    assert [(note.node, note.code) for note in found.notes] == [("b", INVALID)]
+
+
+def test_cut_is_said_for_this_node_and_for_one_that_cuts_without_a_word() -> None:
+    full = [UNIT] * ROWS_PER_NODE
+    others = {"released": {"rows": full}, "exactly-full": {"rows": full, CUT: {}}}
+    found = Listing.join(*call(SERVICES.name, [*full, UNIT], others))
+    assert len(found.rows) == 3 * ROWS_PER_NODE
+    assert [(note.node, note.code) for note in found.notes] == [("me", CUT), ("released", CUT)]
+
+
+@pytest.mark.parametrize("method", ["services", "own_services", "unconfirmed"])
+def test_long_rows_fit_the_frames_of_a_link(method: str) -> None:
+    rows = [{**UNIT, "id": str(at), "op": "run", "reason": "ü" * 2000} for at in range(600)]
+    parts = call(method, rows, {})
+    assert max(len(msgspec.msgpack.encode(part)) for part in parts) < FRAME_BYTES
+    assert parts[0].get(CUT) or [note["code"] for note in parts[0]["notes"]] == [CUT]
+
+
+def test_host_that_gives_no_processes_says_so_and_passes_on_those_of_others() -> None:
+    found = Listing.join(
+        *call(PROCESSES.name, [{"pid": 1}], {"b": {"rows": [{"pid": 2}]}}, max_role="observe")
+    )
+    assert [row["node"] for row in found.rows] == ["b"] and found.missing.refused["me"].code == "max_role"
+
+
+@pytest.mark.parametrize("params", [{"nodes": ["no id"]}, {"skip": -1}, {"since_ms": "now"}, [1]])
+def test_invalid_query_is_refused(params: Any) -> None:
+    with pytest.raises(RemoteError, match="invalid query"):
+        call("changes", [], {}, params)
