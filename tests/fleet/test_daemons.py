@@ -345,8 +345,10 @@ def test_drain_that_misses_its_deadline_fails_with_its_reason(fleet: Fleet, tmp_
     two.wait_exit()
     two.start()
     two.wait("node.state_changed", to="draining")
-    page = fleet.ask(two, lambda client: client.node(client.id))
-    assert page["node"]["cordoned"] and "model" in str(page["local"]["drain"]["left"])
+    assert fleet.node(two)["node"]["cordoned"]
+    wait_for(
+        lambda: "model" in str(fleet.node(two)["local"]["drain"]["left"]), "it finds what it still holds"
+    )
     two.signal(signal.SIGKILL)
     two.wait_exit()
 
