@@ -8,6 +8,10 @@ WORKERS ?= 6
 # uv's list of Python builds, from which `make lock` takes those for hosts
 PYTHONS := https://raw.githubusercontent.com/astral-sh/uv/main/crates/uv-python-managed/download-metadata.json
 UV     := $(shell command -v uv 2>/dev/null)
+# The tests keep their files in memory if there is room and TMPDIR is not set: on a disk each fsync waits for those of all other
+# tests. They take about 2 GB, and stay until the next run.
+MEMORY := $(if $(TMPDIR),,$(shell findmnt -bnro AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 6e9 && !/noexec/ {print "/dev/shm"; exit}'))
+PYTEST := $(if $(MEMORY),TMPDIR=$(MEMORY)) $(BIN)/python -m pytest -o tmp_path_retention_count=1
 
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
@@ -49,13 +53,14 @@ newest:
 demo: setup
 	@$(BIN)/python demo_fleet.py
 
-# Without the tests that start agents, simulate a fleet or draw the console.
+# Without the tests that start agents, simulate a fleet or draw the console, and the files that start Python for each test.
+NOT_QUICK := fleet hosts sim stored tui/console tui/deploy agent/alerts/test_apprising.py agent/daemons/test_class_main.py \
+  agent/process/test_nursery.py tui/cli/test_sandbox.py tui/cli/test_terminal.py
 quick: setup
-	$(BIN)/python -m pytest -m 'not soak and not fleet' $(addprefix --ignore=tests/,fleet hosts sim stored tui/console tui/deploy) \
-	  -n 4 --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m 'not soak and not fleet' $(addprefix --ignore=tests/,$(NOT_QUICK)) -n 4 --dist loadfile --no-loadscope-reorder
 
 test: setup
-	$(BIN)/python -m pytest -m 'not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m 'not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # Each file boots up to four hosts; more files at a time only wait for the processors.
 hosts: setup
