@@ -1,4 +1,4 @@
-"""Counts, lists of names and durations as they stand in a sentence. Pure."""
+"""Counts, lists of names, durations and advice as they stand in a sentence. Pure."""
 
 from __future__ import annotations
 
@@ -18,6 +18,13 @@ def some_names(names: Iterable[str], most: int = 8, total: int | None = None) ->
     listed = list(names)
     more = (len(listed) if total is None else total) - len(listed[:most])
     return ", ".join(listed[:most]) + (f" and {more} more" if more > 0 else "")
+
+
+def with_advice(error: str, advice: str, code: str | None = None) -> str:
+    """Returns an error in the form `what: why (code); what to do`. Advice that the error has already is kept, in place
+    of `advice`."""
+    why, _, own = error.partition("; ")
+    return f"{why} ({code}); {own or advice}" if code else f"{why}; {own or advice}"
 
 
 def span_text(ms: float) -> str:

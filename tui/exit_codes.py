@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Iterable
 
 from agent.core.ops import message as opmessage
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
+from discovery.wording import with_advice
 
 OK, FAILED, USAGE, UNREACHABLE, NOT_AUTHORISED, TIMED_OUT, STALE = range(7)
 MEANINGS = {
@@ -48,7 +48,6 @@ KEY_HINTS = {
 """The hint for each refusal that concerns keys."""
 SIMILARITY_MIN = 0.6
 """Accepts `node` for `nodes` and `lgos` for `logs`, but nothing for `frobnicate`."""
-_CODE = re.compile(r"\(([a-z_]+)\)$")
 
 
 class Fail(QuarterdeckError):
@@ -81,25 +80,23 @@ def status_of(error: QuarterdeckError) -> int:
     return FAILED
 
 
-def error_line(text: str, status: int, command: str | None) -> str:
+def text_of(error: Exception) -> str:
+    """Returns the text of an error, with the hint for a key that was refused."""
+    hint = KEY_HINTS.get(error.code) if isinstance(error, Refused) else None
+    return with_advice(str(error), hint) if hint else str(error)
+
+
+def error_line(text: str, status: int, command: str | None, code: str | None = None) -> str:
     """Formats an error as `qd: <what>: <why>; <what to do>` on one line that is safe to print. What to do follows from
-    a refusal's code in brackets at the end of the text, else from the status."""
+    `code`, the code of a refusal, which is shown too; else from the status."""
     from agent.core.views.safe_text import clean
     from agent.process.host_text import error_text
 
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:
         sentence = f"{command or 'command line'}: {sentence}"
-    code = _CODE.search(sentence)
-    if "; " in sentence and code is not None:
-        why, _, cure = sentence[: code.start()].rstrip().partition("; ")
-        sentence = f"{why} {code[0]}; {cure}"
-    elif "; " not in sentence:
-        cure = KEY_HINTS.get(code[1] if code else "", CURES[status])
-        if status == USAGE and command:
-            cure = f"see `qd {command} --help`"
-        sentence = f"{sentence}; {cure}"
-    return f"qd: {sentence}"
+    cure = f"see `qd {command} --help`" if status == USAGE and command else CURES[status]
+    return f"qd: {with_advice(sentence, KEY_HINTS.get(code or '', cure), code)}"
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:

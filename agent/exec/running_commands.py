@@ -148,7 +148,13 @@ class RunningCommands:
         entry = self._context.journal.find_op(record.op_id)
         if entry is None or entry.result is None:
             self._processor.finish_command(
-                record.op_id, result, reason, code, by=record.by, fingerprint=record.fingerprint
+                record.op_id,
+                result,
+                reason,
+                code,
+                None if code else ending.status,
+                by=record.by,
+                fingerprint=record.fingerprint,
             )
         answer: ExecItem = {"result": code if code == "timed_out" else "done", "status": ending.status}
         if result == "unknown":

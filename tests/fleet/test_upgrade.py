@@ -101,7 +101,7 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
     secret.touch(mode=0o600)
     copied = fleet.qd("copy", str(secret), f"old-0.2.0:{place}")
     assert copied.returncode == 0 and place.stat().st_mode & 0o777 == 0o644
-    assert "an older version, which keeps no mode or owner: now 644" in copied.stderr
+    assert "an older version that can't keep mode and owner (now 644" in copied.stderr
     assert "closed to others here" in copied.stderr
     place.chmod(0o600)
     assert fleet.qd("copy", str(secret), f"new:{place}").returncode == 0

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
-from discovery.wording import counted, some_names, span_text
+from discovery.wording import counted, some_names, span_text, with_advice
 from tui.cli.common import STDIN, Scope, document, out, read_text, run, say, scoped
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
@@ -175,11 +175,8 @@ async def _join(scope: Scope, token: Token) -> None:
     try:
         joining = join_mesh(home, mesh, bundle, met)
     except LocalError as why:
-        what, _, cure = str(why).partition("; ")
-        raise Fail(
-            FAILED,
-            f"{what}; {cure or 'see `qd doctor`'}; then get a new token with `qd invite`: this one is used up",
-        ) from why
+        text = with_advice(str(why), "see `qd doctor`")
+        raise Fail(FAILED, f"{text}; then get a new token with `qd invite`: this one is used up") from why
     if scope.json:
         document(_joined(home, joining, glance.node))
     else:
@@ -228,8 +225,7 @@ async def _ask(link: Link, method: str) -> Any:
     try:
         return await link.call(method, {}, ANSWER_LIMIT_S)
     except Refused as why:
-        what, _, cure = why.sentence.partition("; ")
-        raise Fail(FAILED, f"{what} ({why.code}); {cure or 'get a new token with `qd invite`'}") from why
+        raise Fail(FAILED, with_advice(why.sentence, "get a new token with `qd invite`", why.code)) from why
 
 
 def _read(answer: Any, kind: str) -> Any:

@@ -67,7 +67,7 @@ async def _audit(scope: Scope, place: Path | None) -> None:
         )
     shown = [
         {key: row.get(key) for key in (*_keys(), *row, "subject") if key not in ("message", "signature")}
-        | {"status": exit_status(str(row.get("op")), str(row.get("reason")))}
+        | {"status": exit_status(row)}
         for row in rows
     ]
     if scope.json:
@@ -109,7 +109,7 @@ def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
             [
                 _when(row.get("at_ms")),
                 *(str(row.get(key) or UNKNOWN) for key in ("op", "target", "operator")),
-                failure_text(str(row.get("op")), str(row.get("reason"))) or str(row.get("result") or UNKNOWN),
+                failure_text(row) or str(row.get("result") or UNKNOWN),
                 verified.get(row.get("verified"), UNKNOWN),
                 ": ".join(str(row[key]) for key in ("subject", "reason") if row.get(key)),
             ]

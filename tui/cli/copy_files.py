@@ -14,7 +14,7 @@ import click
 
 from agent.core.ops.exec_args import NEW_FILE_MODE
 from agent.process.host_text import host_text, is_text
-from discovery.levels import KEEPING_COPIES, supports
+from discovery.levels import KEEPING_COPIES, supports, too_old
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
@@ -257,8 +257,7 @@ def _tell(rows: Sequence[Mapping[str, Any]]) -> None:
         out(f"{path}: copied to {', '.join(names)}{link if link_to else ''}")
     for row in rows:
         if row["result"] != "done":
-            code = f" ({row['code']})" if row["code"] else ""
-            say(error_line(f"copy {row['node']}: {row['reason']}{code}", exit_status(row), "copy"))
+            say(error_line(f"copy {row['node']}: {row['reason']}", exit_status(row), "copy", row["code"]))
 
 
 def warn(rows: Sequence[Mapping[str, Any]], to: Destination) -> None:
@@ -267,7 +266,7 @@ def warn(rows: Sequence[Mapping[str, Any]], to: Destination) -> None:
     if old := sorted({row["node"] for row in done if row["old_build"]}):
         mode = NEW_FILE_MODE if to.mode is None else to.mode
         owner = to.owner or "the user that the agent runs as"
-        say(f"{', '.join(old)}: an older version, which keeps no mode or owner: now {mode:o}, {owner}")
+        say(too_old(*old, to=f"keep mode and owner (now {mode:o}, {owner})"))
     if to.mode is not None:
         return
     for file in dict.fromkeys(row["file"] for row in done):

@@ -228,6 +228,7 @@ ANSWERS: dict[str, Answer] = {
             "result": "`done`, `accepted`, `refused` …; of a job that has stopped: `done`, `failed` or `cancelled`",
             "reason": "why",
             "subject": "what a command for the mesh was about: the command of a job, a host, a key …",
+            "code": "why as one word, if it was refused, void or cut short: `role`, `timed_out` …",
             "status": "exit status of a command of `qd run`; `result` is `done` whatever it is",
             "verified": "true if the answering node checked the signature and it is valid",
             "node": "the node that recorded it",

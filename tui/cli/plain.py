@@ -24,7 +24,7 @@ from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, is_terminal, out, say
 from tui.cli.program import COMMANDS, is_locator
 from tui.cli.show import show_view
-from tui.exit_codes import OK, USAGE, error_line, status_of
+from tui.exit_codes import OK, USAGE, error_line, status_of, text_of
 
 if TYPE_CHECKING:
     from agent.core.views.locator import Locator
@@ -183,7 +183,7 @@ def _answer(scope: Scope, text: str, command: Command, rows: Rows) -> None:
                 SPOKEN.reset(token)
                 spoken.flush()
     except (QuarterdeckError, ValueError) as why:
-        say(error_line(str(why), status_of(why) if isinstance(why, QuarterdeckError) else USAGE, None))
+        say(error_line(text_of(why), status_of(why) if isinstance(why, QuarterdeckError) else USAGE, None))
     except Exception as why:
         say(f"qd: unexpected {type(why).__name__}: {why}; this is a bug in Quarterdeck")
 

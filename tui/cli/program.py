@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.exit_codes import FAILED, USAGE, Fail, error_line, nearest, status_of
+from tui.exit_codes import FAILED, USAGE, Fail, error_line, nearest, status_of, text_of
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.alerts:ack", "Acknowledge alerts: no more notifications for them."),
@@ -286,7 +286,7 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except QuarterdeckError as why:
-        status = _print_error(str(why), status_of(why), command)
+        status = _print_error(text_of(why), status_of(why), command)
         if "--json" not in args and _restart_hanging(why):
             return run_command(entry, args, prog_name, command)
         return status

@@ -14,7 +14,7 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names
 from tui.cli.common import Scope
 from tui.cli.send_op import Missed, asks, require_yes
-from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of
+from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
 
 if TYPE_CHECKING:
@@ -194,7 +194,9 @@ async def resolve_targets(
             result = "unreachable" if status == UNREACHABLE else "refused"
             explanation = "; ".join(filter(None, (str(why), away_hint if status == UNREACHABLE else "")))
             missed.append((explanation, status, blank_result(verb, text, result, explanation)))
-            click.echo(error_line(explanation, status, verb), err=True)
+            click.echo(
+                error_line(explanation if status == UNREACHABLE else text_of(why), status, verb), err=True
+            )
             continue
         targets.setdefault((target.id, target.name), target)
     return list(targets.values()), missed

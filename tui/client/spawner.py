@@ -98,7 +98,7 @@ def start(
     if running := next((e for e in home.running() if (e.mesh, e.name) == (mesh, name)), None):
         if hangs(running):
             raise Hanging(home, running)
-        raise LocalError(f"spawn: {name} already runs in {mesh}; choose another --name")
+        raise LocalError(f"{name} already runs in {mesh}; choose another --name")
     log = seat.log_file(home)
     identity = None if seat.kind == "console" else identity_of(home, seat)
     last = LastOptions.read(home.node_dir(mesh, seat.node))
@@ -159,10 +159,8 @@ async def wait_until_ready(started: StartedNode, limit_s: float = ANSWER_LIMIT_S
         pass
     if process.poll() is not None:
         words = last_log_line(log) or f"exit {process.returncode}"
-        raise SpawnFailed(process.returncode, f"spawn: the node stopped: {words}; see {log}")
-    raise Unreachable(
-        f"spawn: process {process.pid} runs but does not answer within {limit_s:g} s; see {log}"
-    )
+        raise SpawnFailed(process.returncode, f"the node stopped: {words}; see {log}")
+    raise Unreachable(f"process {process.pid} runs but does not answer within {limit_s:g} s; see {log}")
 
 
 async def restart_hanging(home: Home, entry: RunEntry, limit_s: float = RESTART_LIMIT_S) -> dict[str, Any]:

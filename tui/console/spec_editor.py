@@ -252,21 +252,21 @@ class SpecEditor:
         """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
         error in the spec."""
         from agent.core.spec.parser import read_spec
-        from tui.ops.apply_spec import dead_alerts, diff_with_current, preview_lines, receiver_warnings
+        from tui.ops.apply_spec import change_lines, dead_alerts, diff_with_current, receiver_warnings
 
         app = self._app
         spec = read_spec(text)
         if why := dead_alerts(spec, now):
             raise LocalError(why)
         diff = diff_with_current(now, spec, goal.rows)
-        preview = preview_lines(goal, now, diff, await receiver_warnings(goal, spec, text))[1:]
+        preview = change_lines(now, diff, await receiver_warnings(goal, spec, text))
         if not may_open("spec loaded"):
             return
         app.message = None
         app.open_panel(
             SpecChange(
                 title,
-                [line.removeprefix("  ") for line in preview],
+                preview,
                 changed_lines(now.text or "", text),
                 StoppedDaemons.from_diff(diff),
                 app.options.signer,

@@ -187,7 +187,7 @@ class NodeStart:
                 entry.target, entry.name = clean(found["id"]), clean(found["name"])
                 result = {"result": "done", "state": "answers"}
         except QuarterdeckError as why:
-            result = {"result": "failed", "reason": str(why).removeprefix("spawn: ")}
+            result = {"result": "failed", "reason": str(why)}
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, app.now())
             raise

@@ -6,11 +6,12 @@ import msgspec
 
 from agent.core.self_test_result import SelfTestResult
 from agent.core.views.formatting import date
+from discovery.levels import too_old
 
 Verdict = tuple[bool | None, str]
 """`ok` and `text` of a check."""
 
-OLDER: Verdict = None, "has none, as its agent is older than 0.4.0; upgrade it with `qd deploy`"
+OLDER: Verdict = None, too_old(to="test itself")
 NOT_RUN: Verdict = None, "has none yet; run `qd deploy` for its host, or `qd doctor --self-test` there"
 
 

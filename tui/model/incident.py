@@ -179,7 +179,7 @@ def console_events(incident: Incident) -> list[Row]:
     known = _op_ids(incident.events)
     for command in incident.commands:  # a dead node can't send its own events
         if clean(command.get("op_id")) not in known:
-            fields = {key: command.get(key) for key in ("op", "op_id", "result")}
+            fields = {key: command.get(key) for key in ("op", "op_id", "result", "status", "code")}
             event = _event(command, "control.received", clean(command.get("reason")), ids)
             found.append({**event, **fields, "by": command.get("operator")})
     for log in incident.logs:

@@ -59,9 +59,10 @@ def host_text(host: Row) -> str:
 
 
 def state_text(job: Row) -> str:
-    """Returns the state of a job, with the reason if there is one."""
+    """Returns the state of a job, with the reason if there is one. That of an operator names the state itself."""
     state, reason = clean(job.get("state")), clean(job.get("reason"))
-    return reason if reason.startswith(state) else f"{state}: {reason}" if reason else state
+    by_operator = state == "cancelled" or (state == "paused" and not job.get("no_majority"))
+    return state if not reason else reason if by_operator else f"{state}: {reason}"
 
 
 def summary(job: Row) -> list[str]:

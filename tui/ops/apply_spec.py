@@ -229,11 +229,13 @@ def preview_lines(
 ) -> list[str]:
     """Returns the preview for people: the spec in force, then the differences and `warnings`."""
     head = f"spec of mesh {goal.mesh}, in force: {describe_spec(now)}"
-    if diff is None:
-        return [head, f"  ! {now.unread}, so the changes can't be shown"]
-    if not diff.changed:
+    if diff is not None and not diff.changed:
         head += ", nothing changes"
-    return [head, *(f"  {line}" for line in (*diff.lines(), *warnings))]
+    return [head, *(f"  {line}" for line in change_lines(now, diff, warnings))]
+
+
+def change_lines(now: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str]) -> list[str]:
+    return [f"! {now.unread}, so the changes can't be shown"] if diff is None else [*diff.lines(), *warnings]
 
 
 class Spread(TypedDict):

@@ -60,6 +60,7 @@ def exit_status(result: Mapping[str, object]) -> int:
 def failure_line(command: str, what: str, result: Mapping[str, object]) -> str:
     """Returns the error line for an op that failed."""
     word = "outcome unknown: " if result["result"] == "unknown" else ""
-    code = f" ({result['code']})" if result["code"] else ""
     why = result.get("note") or result["reason"] or result["result"]
-    return error_line(f"{command} {what}: {word}{why}{code}", exit_status(result), command)
+    return error_line(
+        f"{command} {what}: {word}{why}", exit_status(result), command, str(result["code"] or "")
+    )

@@ -33,6 +33,7 @@ from agent.core.spec.unit_names import is_protected, unit_name
 from agent.process.system.textfiles import parse_toml
 from discovery.errors import LocalError
 from discovery.member import addr_text
+from discovery.wording import with_advice
 
 SPEC_MAX_BYTES = 256 * 1024
 ENTRIES_MAX = 1_000
@@ -393,8 +394,7 @@ def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
     try:
         return check()
     except (ValueError, LocalError) as why:
-        reason, _, cure = _printable(str(why)).partition("; ")
-        raise LocalError(f"{what}: `{key}`: {reason}" + (f"; {cure}" if cure else "; correct it")) from why
+        raise LocalError(f"{what}: `{key}`: {with_advice(_printable(str(why)), 'correct it')}") from why
 
 
 def _float_settings(daemon: DaemonSpec) -> Iterable[tuple[str, float]]:

@@ -67,7 +67,7 @@ class AuditRow:
     @property
     def outcome(self) -> str:
         """Result as people read it: `exit 100` for a command that failed, which is recorded as `done`."""
-        return failure_text(self.text("op"), self.reason) or self.result
+        return failure_text(self.data) or self.result
 
     @property
     def output_log(self) -> str:
@@ -124,7 +124,7 @@ def with_names(rows: Iterable[Mapping[str, Any]], names: Mapping[str, str]) -> l
             **row,
             "target_name": names.get(str(row.get("target"))),
             "node_name": names.get(str(row.get("node"))),
-            "status": exit_status(str(row.get("op")), str(row.get("reason"))),
+            "status": exit_status(row),
         }
         for row in rows
     ]
@@ -290,9 +290,7 @@ AUDIT_HIDDEN: tuple[Column[AuditRow], ...] = (
     hidden("id", "word", "the id of its target", lambda e, now: e.text("target") or None),
     hidden("by", "text", "the node that recorded it", lambda e, now: e.by_node or None),
     hidden("fingerprint", "word", "the key that signed it", lambda e, now: e.text("fingerprint") or None),
-    hidden(
-        "status", "number", "the exit status of a command", lambda e, now: exit_status(e.text("op"), e.reason)
-    ),
+    hidden("status", "number", "the exit status of a command", lambda e, now: exit_status(e.data)),
     hidden("verified", "flag", "whether its signature is valid", lambda e, now: e.verified),
     hidden(
         "trouble",

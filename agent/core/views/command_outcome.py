@@ -1,27 +1,35 @@
-"""Tells from the record of a remote command how it ended.
+"""Tells from an audit row or an event how a remote command ended.
 
-A command that ran is recorded as `done`, whatever its exit status. The status stands at the end of the reason, in the
-records of all versions.
+A command that ran is recorded as `done`, whatever its exit status. The record has its `status`, or else a `code`.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
-TIMED_OUT = "ended at its time limit; its outcome is unknown"
-"""Reason of a command that took too long."""
-_END = re.compile(r"(?:^|: )exit (\d+)\Z")
+_OLD_END = re.compile(r"(?:^|: )exit (\d+)\Z|(ended at its time limit; its outcome is unknown)\Z")
+"""Versions up to 0.3.0 store and send both only at the end of the reason, whose wording can't change any more."""
 
 
-def exit_status(op: str, reason: str) -> int | None:
+def _ending(row: Mapping[str, object]) -> tuple[int | None, bool]:
+    """Returns the exit status, and True if the command timed out."""
+    status, code = row.get("status"), row.get("code")
+    if row.get("op") != "run":
+        return None, False
+    if isinstance(status, int):
+        return status, False
+    if code or not (found := _OLD_END.search(str(row.get("reason")))):
+        return None, code == "timed_out"
+    return int(found[1]) if found[1] else None, bool(found[2])
+
+
+def exit_status(row: Mapping[str, object]) -> int | None:
     """Returns the exit status of a recorded command; None if it has none, and for all other ops."""
-    found = _END.search(reason) if op == "run" else None
-    return int(found[1]) if found else None
+    return _ending(row)[0]
 
 
-def failure_text(op: str, reason: str) -> str:
+def failure_text(row: Mapping[str, object]) -> str:
     """Returns `exit 100` or `timed out` for a recorded command that failed; empty for all others."""
-    if op == "run" and reason.endswith(TIMED_OUT):
-        return "timed out"
-    status = exit_status(op, reason)
-    return f"exit {status}" if status else ""
+    status, timed_out = _ending(row)
+    return "timed out" if timed_out else f"exit {status}" if status else ""

@@ -163,8 +163,7 @@ def _op(event: EventFields, effective: bool, node: str) -> str:
     op = event.text("op")
     if (verb := VERBS.get(op)) is None:
         return f"sent {op.replace('_', ' ')} to {node or 'the node'}" if effective else op.replace("_", " ")
-    text = f"{verb.past} {verb.text.partition(' ')[2]}" if effective else verb.text
-    return text.format(node=node or "the node")
+    return f"{verb.past if effective else verb.present} {verb.what}".format(node=node or "the node")
 
 
 def _received(event: EventFields) -> str:

@@ -110,9 +110,7 @@ class EventRow:
     def is_failed_op(self) -> bool:
         """True if the event is an op that had no effect, or a command that failed."""
         result = self.text("result")
-        return result not in ("", "done", "accepted") or bool(
-            failure_text(self.text("op"), self.text("reason"))
-        )
+        return result not in ("", "done", "accepted") or bool(failure_text(self.data))
 
     @property
     def search(self) -> str:

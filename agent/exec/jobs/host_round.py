@@ -215,7 +215,8 @@ class HostRound:
         command = RemoteCommand.find(self._command_folder) or await self._start_command(job)
         ending = await command.wait()
         self.state.status = ending.status
-        self._record(job, "run", *describe(ending, abandoned=False)[:2])
+        result, reason, code = describe(ending, abandoned=False)
+        self._record(job, "run", result, reason, code=code, status=None if code else ending.status)
         if ending.status != 0 or ending.timed_out:
             await asyncio.to_thread(keep_last_lines, self._context, command)
         if ending.monitor_error:
@@ -241,9 +242,11 @@ class HostRound:
             self._record(job, "run", "refused", why.sentence)
             raise
 
-    def _record(self, job: Job, op: str, result: str | None, reason: str | None = None) -> None:
+    def _record(
+        self, job: Job, op: str, result: str | None, reason: str | None = None, **ending: object
+    ) -> None:
         command = str(job.args) if op == "run" else ""
-        record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command)
+        record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command, **ending)
 
     @property
     def _command_folder(self) -> Path:

@@ -336,12 +336,20 @@ class OpProcessor:
         self._emit_result(op_result, operator.comment, carrier, operator.fingerprint)
 
     def finish_command(
-        self, op_id: str, result: str, reason: str, code: str | None, *, by: str, fingerprint: str
+        self,
+        op_id: str,
+        result: str,
+        reason: str,
+        code: str | None,
+        status: int | None,
+        *,
+        by: str,
+        fingerprint: str,
     ) -> None:
         """Records and emits the end of a `run`, which may have begun under an earlier agent."""
         op_result = self._result(op_id, "run", result, reason, code)
-        self._journal.finish_op(op_id, {**op_result}, at_ms=self._wall_ms())
-        self._emit_result(op_result, by, None, fingerprint)
+        self._journal.finish_op(op_id, {**op_result, "status": status}, at_ms=self._wall_ms())
+        self._emit_result(op_result, by, None, fingerprint, status=status)
 
     def _judge(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
         state, known = self._applier.state, self._nonces.is_valid
@@ -567,7 +575,12 @@ class OpProcessor:
         return self._authority.name_of(signer.blob) or signer.fingerprint
 
     def _emit_result(
-        self, result: OpAnswer, by: str | None, carrier: Carrier | None, fingerprint: str | None
+        self,
+        result: OpAnswer,
+        by: str | None,
+        carrier: Carrier | None,
+        fingerprint: str | None,
+        **more: object,
     ) -> None:
         self.counters[str(result["result"])] += 1
         if result["code"]:
@@ -587,6 +600,7 @@ class OpProcessor:
                 code=result["code"],
                 carrier=carrier.kind if carrier else None,
                 fingerprint=fingerprint,
+                **more,
             )
         except Exception:
             self.counters["emit_failed"] += 1

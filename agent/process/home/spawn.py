@@ -153,7 +153,7 @@ def named_slot(home: Home, mesh: str, name: str, kind: str | None, default_kind:
     for folder, node in node_folders(home, mesh):
         if name == default_name(mesh, folder, node):
             if kind not in (None, folder):
-                raise LocalError(f"spawn: {name} is a {folder}, not a {kind}; leave out --kind")
+                raise LocalError(f"{name} is a {folder}, not a {kind}; leave out --kind")
             return NodeSlot(mesh, folder, folder, None)
     kind = kind or LastOptions.read(home.node_dir(mesh, name)).kind
     if kind is None:  # an earlier version started it

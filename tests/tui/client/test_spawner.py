@@ -102,12 +102,12 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
     ("answer", "printed", "stays"),
     [
         (
-            SpawnFailed(2, "spawn: the node ended: mesh alpha: key is \x1b[31mdamaged; see /l"),
+            SpawnFailed(2, "the node ended: mesh alpha: key is \x1b[31mdamaged; see /l"),
             "damaged; see /l",
             False,
         ),
         (
-            Unreachable("spawn: process 9 runs but does not answer within 10 s; see /l"),
+            Unreachable("process 9 runs but does not answer within 10 s; see /l"),
             "process 9 runs but",
             True,
         ),

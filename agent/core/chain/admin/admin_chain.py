@@ -31,6 +31,7 @@ from agent.core.chain.admin.admin_reader import (
     state_sort_key,
 )
 from agent.core.chain.admin.admin_record import ADMIN, OP, OWN, RESULT, AdminEvent
+from agent.core.chain.admin.admin_rules import VoidReason
 from agent.core.chain.admin.admin_state import AdminState, Cut, Spec
 from agent.core.chain.admin.checkpoints import CheckpointStore, StoredCheckpoint
 from agent.core.chain.hlc import HybridClock, Position, next_stamp, parse_stamp, stamp_after
@@ -251,7 +252,7 @@ class AdminChain:
 
     # --- queries
 
-    async def verdicts(self) -> list[tuple[AdminEvent, str | None]]:
+    async def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
         """Returns every record that may count, in order, with the reason why it is void, or None."""
         await self.catch_up()
         judge = self.fold.authority_check()

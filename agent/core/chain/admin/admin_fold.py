@@ -26,7 +26,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.core.chain.admin.admin_record import AdminEvent
-from agent.core.chain.admin.admin_rules import Rules, VoidRecord
+from agent.core.chain.admin.admin_rules import Rules, VoidReason, VoidRecord
 from agent.core.chain.admin.admin_state import AdminState, Cut, Folded, genesis_roster
 from agent.core.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
@@ -213,7 +213,7 @@ class AdminFold:
         """Returns a check of all records from the first on, with the cuts and forks known now."""
         return AuthorityCheck(self._genesis, self._state.cuts, self.forks)
 
-    def verdicts(self) -> list[tuple[AdminEvent, str | None]]:
+    def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
         """Returns every event in order with the reason why it is void, or None. Works only for a fold that was
         never trimmed."""
         judge = self.authority_check()
@@ -327,7 +327,7 @@ class AuthorityCheck:
         self._last = BEGINNING
         """Position of the last record that has no defect."""
 
-    def void_reason(self, event: AdminEvent) -> str | None:
+    def void_reason(self, event: AdminEvent) -> VoidReason | None:
         """Returns the reason why the next record is void, or None if it counts."""
         self.end = event.position
         last = self._last
@@ -337,7 +337,7 @@ class AuthorityCheck:
             _check_order_stamp(event, last)
             self._rules.fold(self.state, event, self._ids)
         except VoidRecord as why:
-            return f"{why.code}: {why}"
+            return VoidReason(why.code, why.sentence)
         if event.op is not None:
             self._ids.add([event.op.op_id])
         return None

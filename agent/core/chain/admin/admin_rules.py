@@ -8,7 +8,7 @@ void. A revocation is not voided by the cut that it makes itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -67,6 +67,16 @@ JOBS_KEPT = 50
 
 class VoidRecord(Refused):
     """Raised for a record that does not count."""
+
+
+class VoidReason(NamedTuple):
+    """The reason why a record is void."""
+
+    code: str
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"{self.code}: {self.sentence}"
 
 
 class Rules:

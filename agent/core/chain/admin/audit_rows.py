@@ -18,10 +18,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.core.chain.admin.admin_record import ADMIN, OP, OWN, AdminEvent
+from agent.core.chain.admin.admin_rules import VoidReason
 from agent.core.chain.admin.admin_state import AdminState, Cut, parse_grant
 from agent.core.chain.hlc import Position
 from agent.core.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.core.chain.record import Record
+from agent.core.lists.list_spec import Row
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import (
     NAMESPACE,
@@ -52,9 +54,8 @@ README = (
     " audit.json lists all commands, also the refused ones.\n"
 )
 
-Row = dict[str, Any]
-Outcome = tuple[str | None, str | None]
-"""Result and reason of an op."""
+Outcome = tuple[str | None, str | None, str | None, int | None]
+"""Result, reason and code of an op, and the exit status of a command."""
 OutcomeLookup = Callable[[int, str], Outcome]
 """Returns the outcome of an op at a node. Only the op's target reports it."""
 REACH = "reach"
@@ -65,7 +66,7 @@ CACHED_SIGNERS_MAX = 8192
 _signer_cache: dict[bytes, str | None] = {}
 """Fingerprint of the signing key by hash of message and signature; None if the signature is invalid."""
 _SHARED_OUTCOMES: dict[Outcome, Outcome] = {
-    (word, None): (word, None) for word in ("done", "accepted", "refused")
+    (word, None, None, None): (word, None, None, None) for word in ("done", "accepted", "refused")
 }
 
 
@@ -78,7 +79,7 @@ class AuditEntry(NamedTuple):
     """The admin chain, or a node's own chain."""
     node: int
     number: int
-    verdict: str | None = None
+    verdict: VoidReason | None = None
 
 
 class AuditIndex:
@@ -96,7 +97,7 @@ class AuditIndex:
         self._ids: set[str] = set()
         """Ids of the ops on the admin chain."""
 
-    def add_event(self, event: AdminEvent, verdict: str | None) -> None:
+    def add_event(self, event: AdminEvent, verdict: VoidReason | None) -> None:
         """Adds a record of the admin chain that is no RESULT, with the reason why it is void."""
         position, op_id = event.position, event.op_id or ""
         where = (ADMIN, position.node, position.number)
@@ -105,28 +106,26 @@ class AuditIndex:
 
     def add_result(self, node: int, body: Mapping[str, Any]) -> None:
         """Adds the body of a valid RESULT record of a node."""
-        self._chain_outcomes[node, _text(body.get("op_id")) or ""] = _outcome(
-            body.get("result"), body.get("reason")
-        )
+        self._chain_outcomes[node, _text(body.get("op_id")) or ""] = _outcome(body)
 
     def add_record(self, chain: str, node: int, record: Record) -> None:
         """Adds a record of a node's own chain."""
         body = record.body or {}
         op_id = _text(body.get("op_id")) or ""
         if record.kind == "control.result":
-            self._journal_outcomes[node, op_id] = _outcome(body.get("result"), body.get("reason"))
+            self._journal_outcomes[node, op_id] = _outcome(body)
         elif record.kind == EFFECT_KIND:
             if (node, effect_key(body)) not in self._journal_outcomes:
                 self._effects.append(AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id))
-            self._journal_outcomes[node, effect_key(body)] = _outcome(body.get("result"), body.get("reason"))
+            self._journal_outcomes[node, effect_key(body)] = _outcome(body)
         elif record.kind in (ACCEPTED_KIND, REFUSED_KIND):
             entry = AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id)
             (self._accepted if record.kind == ACCEPTED_KIND else self._refused).append(entry)
 
     def outcome(self, node: int, op_id: str) -> Outcome:
-        """Returns the outcome that a node reported for an op, or None for both parts."""
+        """Returns the outcome that a node reported for an op, or None for all parts."""
         key = (node, op_id)
-        return self._chain_outcomes.get(key) or self._journal_outcomes.get(key) or (None, None)
+        return self._chain_outcomes.get(key) or self._journal_outcomes.get(key) or (None, None, None, None)
 
     def entries(self) -> list[AuditEntry]:
         """Returns all entries, oldest first. An op on the admin chain is not listed a second time from a
@@ -181,13 +180,13 @@ def position_json(position: Position | None) -> list[Any] | None:
 # --- rows of records
 
 
-def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup) -> Row:
+def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: OutcomeLookup) -> Row:
     """Returns the row of an admin chain record."""
     target = event.targets[0] if event.targets else None
     by = int(target, 16) if target is not None else -1
-    result, reason = outcomes(by, event.op_id or "")
+    result, reason, code, _ = outcomes(by, event.op_id or "")
     if verdict is not None:
-        result, reason = "void", verdict
+        result, reason, code = "void", str(verdict), verdict.code
     elif event.kind == OWN:
         result = _text(event.fields.get("state") or event.fields.get("result") or "done")
         reason = _text(event.fields.get("reason"))
@@ -205,6 +204,7 @@ def row_of_event(event: AdminEvent, verdict: str | None, outcomes: OutcomeLookup
         "operator": event.by or event.fingerprint,
         "result": result,
         "reason": reason,
+        "code": code,
         "verified": event.fingerprint is not None if event.kind == OP else None,
         "node": id_text(event.position.node),
         "fingerprint": event.fingerprint,
@@ -252,6 +252,7 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
         "operator": _text(body.get("operator") or body.get("by") or body.get("fingerprint")),
         "result": None,
         "reason": None,
+        "code": _text(body.get("code")),
         "verified": None,
         "node": id_text(node),
         "fingerprint": _text(body.get("fingerprint")),
@@ -265,7 +266,8 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
             row["reason"] += f"; command: {command}"
         return row
     is_effect = record.kind == EFFECT_KIND
-    row["result"], reason = outcomes(node, effect_key(body) if is_effect else row["op_id"] or "")
+    key = effect_key(body) if is_effect else row["op_id"] or ""
+    row["result"], reason, row["code"], row["status"] = outcomes(node, key)
     row["reason"] = ": ".join(filter(None, (_text(body.get("command")), reason))) or None
     if is_effect:
         return row | {"target": row["node"]}
@@ -306,9 +308,10 @@ def _signer_fingerprint(message: bytes | None, signature: str | None) -> str | N
     return _signer_cache[key]
 
 
-def _outcome(result: Any, reason: Any) -> Outcome:
-    result_and_reason = (_text(result), _text(reason))
-    return _SHARED_OUTCOMES.get(result_and_reason, result_and_reason)
+def _outcome(body: Mapping[str, Any]) -> Outcome:
+    status = body["status"] if isinstance(body.get("status"), int) else None
+    found = (_text(body.get("result")), _text(body.get("reason")), _text(body.get("code")), status)
+    return _SHARED_OUTCOMES.get(found, found)
 
 
 def _text(value: Any) -> str | None:
@@ -328,7 +331,7 @@ def export(found: Iterable[Row], place: Path) -> int:
     files: dict[str, bytes] = {}
     for row in found:
         message, signature = row.get("message"), row.get("signature")
-        listed.append({key: value for key, value in row.items() if key not in ("message", "signature")})
+        listed.append(without_bytes(row))
         op_id, key = row.get("op_id"), _verify_signature(message, signature)
         if key is None or not isinstance(message, bytes) or not is_op_id(op_id) or _is_unknown_key(row):
             continue
@@ -365,7 +368,9 @@ def _file_names(op_id: str, files: Mapping[str, bytes], message: bytes) -> Itera
 
 
 def _is_unknown_key(row: Row) -> bool:
-    return row.get("result") == "void" and str(row.get("reason")).startswith("unknown_key")
+    """Versions up to 0.3.0 send the code only at the start of the reason."""
+    code = row.get("code", str(row.get("reason")).partition(":")[0])
+    return row.get("result") == "void" and code == "unknown_key"
 
 
 def _allowed_signer(key: sshsig.SignerKey) -> str:

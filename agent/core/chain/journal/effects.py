@@ -24,11 +24,12 @@ def record_effect(
     result: str | None,
     reason: str | None = None,
     command: str = "",
+    **ending: object,
 ) -> None:
     """Records that `op` was done here because of the signed op `op_id`. One that takes time is recorded at its start,
-    without a result, and again at its end."""
+    without a result, and again at its end. `ending`: the `status` and `code` of a command."""
     body = {"op": op, "op_id": op_id, "operator": by, "command": command, "result": result, "reason": reason}
-    journal.append(EFFECT_KIND, body, at_ms=wall_ms())
+    journal.append(EFFECT_KIND, body | ending, at_ms=wall_ms())
 
 
 def effect_key(body: Mapping[str, object]) -> str:

@@ -196,7 +196,7 @@ def test_op_of_before_the_checkpoint_is_known_as_used(tmp_path: Path) -> None:
         chain = chain_over(store, hold=4)
         await chain.load()
         assert chain.fold.count > 40
-        assert [verdict for _, verdict in await chain.verdicts() if verdict] == [
+        assert [str(verdict) for _, verdict in await chain.verdicts() if verdict] == [
             "op_id_reused: an earlier command has the same id"
         ]
         event = admin_record.read_event(
@@ -283,7 +283,7 @@ def test_revocation_reaches_back_behind_the_checkpoint_and_a_late_record_too(tmp
             await store.take(ADMIN, [parcel], durable=False)
             chain.state()
             await chain.catch_up()
-        verdicts = [verdict and verdict.partition(":")[0] for _, verdict in await chain.verdicts()]
+        verdicts = [verdict and verdict.code for _, verdict in await chain.verdicts()]
         assert verdicts.count("revoked") == 50 and verdicts.count(None) == 72
         assert chain.state().desired(id_text(NODES[4].id)).cordoned
         again = chain_over(store, hold=4)
@@ -302,7 +302,7 @@ def test_signature_that_does_not_hold_is_void_in_every_life_of_the_process(tmp_p
         for _ in range(3):
             chain = chain_over(store)
             await chain.load()
-            assert [v and v.partition(":")[0] for _, v in await chain.verdicts()].count("bad_signature") == 1
+            assert [v and v.code for _, v in await chain.verdicts()].count("bad_signature") == 1
             assert chain.reader.verified.contains(B.pub, 3) and not chain.reader.verified.contains(A.pub, 1)
             await chain.save()
         await store.close()

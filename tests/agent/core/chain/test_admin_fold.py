@@ -73,7 +73,7 @@ def folded(events, **options) -> AdminFold:
 
 
 def verdicts(fold: AdminFold) -> list[str | None]:
-    return [verdict and verdict.partition(":")[0] for _, verdict in fold.verdicts()]
+    return [verdict and verdict.code for _, verdict in fold.verdicts()]
 
 
 def test_desired_state_of_a_node_follows_the_ops_in_their_order() -> None:
@@ -416,7 +416,7 @@ def test_append_op_on_the_admin_chain_is_void() -> None:
     fold = AdminFold(GENESIS)
     fold.add([event(A, 1, Stamp(NOW_MS, 0), body_of(message, OPS1))])
     fold.advance()
-    assert [reason for _, reason in fold.verdicts()] == [
+    assert [reason and str(reason) for _, reason in fold.verdicts()] == [
         "unknown_op: append does not belong in the admin chain"
     ]
 
@@ -626,9 +626,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
 
 
 def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_kind_of_void() -> None:
-    codes = [
-        verdict and verdict.partition(":")[0] for seed in range(25) for _, verdict in scratch(seed, None)[1]
-    ]
+    codes = [verdict and verdict.code for seed in range(25) for _, verdict in scratch(seed, None)[1]]
     assert {
         None,
         "revoked",

@@ -160,7 +160,7 @@ def test_copy_to_what_is_no_place_is_malformed(changes: dict[str, object]) -> No
 
 
 def test_every_verb_is_tested_and_has_a_role() -> None:
-    assert all(verb.text and verb.past for verb in VERBS.values())
+    assert all(verb.present and verb.past and verb.what for verb in VERBS.values())
     assert {v.role for v in VERBS.values()} <= set(ROLES)
     assert [name for name, v in VERBS.items() if v.role == "admin"] == [
         "drop_replicas",

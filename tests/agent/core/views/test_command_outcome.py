@@ -23,14 +23,16 @@ from tui.cli.audit import audit_table
 def test_outcome_is_read_from_the_record_of_the_target(
     ending: Ending, status: int | None, failure: str
 ) -> None:
-    _, reason, _ = describe(ending, abandoned=False)
-    for record in (reason, f"sh -c 'echo : exit 7': {reason}"):
-        assert (exit_status("run", record), failure_text("run", record)) == (status, failure)
-        assert (exit_status("copy", record), failure_text("copy", record)) == (None, "")
+    _, reason, code = describe(ending, abandoned=False)
+    new = {"reason": "other words: exit 7", "code": code, "status": None if code else ending.status}
+    for record in (new, {"reason": reason}, {"reason": f"sh -c 'echo : exit 7': {reason}"}):
+        run, copy = {**record, "op": "run"}, {**record, "op": "copy"}
+        assert (exit_status(run), failure_text(run)) == (status, failure)
+        assert (exit_status(copy), failure_text(copy)) == (None, "")
 
 
 def test_words_of_a_running_command_are_no_outcome() -> None:
-    assert exit_status("run", "sh -c 'exit 7'") is None
+    assert exit_status({"op": "run", "reason": "sh -c 'exit 7'"}) is None
 
 
 def test_failed_command_is_trouble_in_the_audit() -> None:
