@@ -37,6 +37,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import node_id
 from discovery.lifecycle import State
 from discovery.member import Member
+from discovery.wording import counted
 
 if TYPE_CHECKING:
     from agent.alerts.evaluator import Evaluator
@@ -444,7 +445,7 @@ class AlertManager:
         warnings = idle + warnings
         text = (
             "; ".join(warnings)
-            or f"{len(with_receivers)} alert{'s' * (len(with_receivers) != 1)}, each can be sent by two or more nodes"
+            or f"{counted(len(with_receivers), 'alert')}, each can be sent by two or more nodes"
         )
         return [{"what": "alerts", "ok": ok, "text": text}]
 

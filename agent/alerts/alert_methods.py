@@ -21,9 +21,9 @@ from agent.core.spec.alert_rules import needs_of
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.core.unanswered import Unanswered
+from agent.mesh.federation.fanout import Answers, Fanout
 from agent.mesh.network.call_params import mapping, octets, text_of
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import Answers, Fanout
 from discovery.errors import LocalError, Refused
 from discovery.links import Handler, Link
 from discovery.member import Member

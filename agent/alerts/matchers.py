@@ -29,7 +29,7 @@ from agent.core.views.meshes import MeshRow
 from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
-from discovery.wording import span_text
+from discovery.wording import some_names, span_text
 
 STATE_COLUMNS = frozenset(
     {
@@ -217,8 +217,7 @@ def with_daemons(alert: Alert, names: list[str]) -> Alert:
         room, listed = TEXT_CHARS_MAX - len(text), list(names)
         while len(listed) > 1 and len(", ".join(listed)) > room:
             listed.pop()
-        more = f" and {len(names) - len(listed)} more" if len(listed) < len(names) else ""
-        text = f"{text}; its daemons: {', '.join(listed)}{more}"
+        text = f"{text}; its daemons: {some_names(names, len(listed))}"
     return msgspec.structs.replace(alert, daemons=names[:DAEMONS_MAX], text=text[:1024])
 
 

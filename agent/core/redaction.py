@@ -7,6 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+
 Answer = Mapping[str, object]
 Redact = Callable[[Answer], Answer]
 
@@ -39,22 +43,14 @@ def audit_row(row: Answer) -> Answer:
 
 def node_page(page: Answer) -> Answer:
     """Redacts the page of a node. Commands are left out of its `changes`, which are only hints at a cause."""
-    for key, redact in (("why", event), ("did", event), ("daemons", _daemon), ("recent_failures", failure)):
-        page = _each(page, key, redact)
-    if isinstance(changes := page.get("changes"), list):
-        page = {**page, "changes": [row for row in changes if row.get("kind") != "command"]}
+    page = _each(_each(page, "why", event), "did", event)
+    for key, spec in (("daemons", DAEMONS), ("recent_failures", FAILURES), ("changes", CHANGES)):
+        if isinstance(rows := page.get(key), list):
+            shown = spec.for_role([row for row in rows if isinstance(row, dict)], "observe")
+            page = {**page, key: [row for row in shown if spec is not CHANGES or row.get("text")]}
     if isinstance(last := page.get("last_seen"), dict):
         page = {**page, "last_seen": {**last, **dict.fromkeys(LAST_SEEN_KEYS)}}
     return page
-
-
-def _daemon(row: Answer) -> Answer:
-    return {**row, "last_error": None}
-
-
-def failure(row: Answer) -> Answer:
-    """The target of a change that couldn't be undone is its command line, and the reason may quote the undo's."""
-    return {**row, "target": None, "reason": None} if row.get("source") == "unconfirmed" else row
 
 
 def _each(answer: Answer, key: str, redact: Redact) -> Answer:

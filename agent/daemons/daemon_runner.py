@@ -22,6 +22,7 @@ import msgspec
 from agent.core.reconciler.daemon_controls import DaemonControl, Shutdown
 from agent.core.reconciler.inputs import DaemonHealth
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES, MeshDaemon, condition_of, overrides
+from agent.daemons.notify_socket import abstract_address
 from agent.process.system.small_files import write_file
 
 REPORT_INTERVAL_S = 0.5
@@ -45,8 +46,8 @@ class DaemonRunner:
         """The `sys.exit` that `process` has called. To be raised again after `run`."""
         self._daemon = daemon
         self._code_changed = code_changed
-        self._notify_address = _address(os.environ.get("NOTIFY_SOCKET", ""))
-        self._control_address = _address(os.environ.get("QD_CONTROL_SOCKET", ""))
+        self._notify_address = abstract_address(os.environ.get("NOTIFY_SOCKET", ""))
+        self._control_address = abstract_address(os.environ.get("QD_CONTROL_SOCKET", ""))
         self._snapshot_file = Path(os.environ["QD_SNAPSHOT"]) if os.environ.get("QD_SNAPSHOT") else None
         self._grace_ms = int(os.environ.get("QD_GRACE_MS", "30000"))
         self._watchdog_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 1e6
@@ -250,8 +251,3 @@ class DaemonRunner:
             print(f"snapshot not kept: {reason}", file=sys.stderr)
             self._snapshot_report = f"X_QD_SNAPSHOT={reason}"
             self._notify(self._snapshot_report)
-
-
-def _address(name: str) -> str:
-    """Returns a socket name of the environment as the kernel takes it: `@` stands for a leading NUL byte."""
-    return "\0" + name[1:] if name.startswith("@") else name

@@ -7,11 +7,12 @@ read a spec would keep running the one before it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.core.rights import require_max_role
 from agent.core.spec import compat
 from agent.core.spec.parser import read_spec
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import octets
 from discovery.errors import LocalError, Refused
@@ -23,9 +24,6 @@ from discovery.sshkey import Certificate
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 from discovery.wording import some_names
-
-if TYPE_CHECKING:
-    from agent.rpc.fanout import Fanout
 
 METHOD = "reads_spec"
 TRIALS = "own_unconfirmed"

@@ -27,6 +27,7 @@ from agent.exec.exec_sessions import ExecSessions
 from agent.exec.jobs.job_methods import JobMethods
 from agent.exec.self_test import SelfTest
 from agent.mesh.access.guard import Guard
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
 from agent.mesh.network.ssh_join import answer_join
 from agent.node.base import Base
@@ -40,7 +41,6 @@ from agent.rpc.chain_methods import ChainMethods
 from agent.rpc.change_methods import ChangeMethods
 from agent.rpc.doctor_methods import DoctorMethods, SelfChecks
 from agent.rpc.event_collector import EventCollector
-from agent.rpc.fanout import Fanout
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.forward import Forwarder
 from agent.rpc.host_search import HostSearch

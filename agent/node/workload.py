@@ -32,13 +32,13 @@ from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.vitals import VitalsSampler, permille
 from agent.mesh.access.processor import OpProcessor
+from agent.mesh.federation.fanout import Fanout
 from agent.node.base import Base
 from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.part_stack import PartStack
 from agent.process.tasks import contained
-from agent.rpc.fanout import Fanout
 from agent.rpc.service_methods import make_host_services
 from discovery.member import Vitals
 from discovery.swim import Swim

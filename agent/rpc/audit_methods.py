@@ -10,16 +10,16 @@ import msgspec
 
 from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.lists.chains import CHAINS
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import OPERATE, require_role
 from agent.core.unanswered import Unanswered
 from agent.engine.copies.data_service import DataService
 from agent.engine.node_chains import NodeChains
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import limit_of, mapping
 from agent.rpc import chain_rows
-from agent.rpc.fanout import Fanout
-from agent.rpc.member_rows import Row
 from discovery.links import Link
 
 AUDIT_MAX = 10_000_000

@@ -7,8 +7,8 @@ from typing import Any
 
 from agent.core.chain.replication.rendezvous import REPLICAS_PER_CHAIN
 from agent.core.chain.verify import NODE_CHAIN
+from agent.core.lists.list_spec import Row
 from agent.engine.copies.user_chains import is_user_chain
-from agent.rpc.member_rows import Row
 
 Kept = tuple[str, int | None, int, int]
 """Name, bytes, records and missing records of a chain that a node keeps."""

@@ -12,6 +12,7 @@ import msgspec
 from agent.core.chain.journal.load_records import Source, records
 from agent.core.chain.verify import Feed
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
 from agent.core.node_context import NodeContext
 from agent.engine.node_chains import NodeChains
@@ -19,11 +20,10 @@ from agent.host.changes.change import Change, row_of
 from agent.host.changes.journal_reader import READ_KINDS, JournalChanges
 from agent.host.changes.tracker import ChangeTracker
 from agent.host.services.host_services import HostServices
+from agent.mesh.federation.fanout import Answers, Fanout
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import Answers, Fanout
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
-from agent.rpc.member_rows import Row
 from discovery.identity import id_text
 from discovery.levels import SKIPPED_CHANGES, supports
 from discovery.member import Member

@@ -9,11 +9,13 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
 from agent.engine.node_chains import NodeChains
 from agent.host.services.containers import Containers
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.network.call_params import mapping
@@ -25,13 +27,12 @@ from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
 from agent.process.system.interpreter import running_python
 from agent.rpc.disk_check import disk_check
-from agent.rpc.fanout import Fanout
 from agent.rpc.local_node import LocalNode
-from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import unmatched_adoptions
 from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
+from discovery.wording import counted
 
 PAGE_TIMEOUT_S = 3.0
 SERVICES_NAMED = 10
@@ -146,7 +147,7 @@ def _service_checks(failed: Sequence[Row]) -> list[dict[str, Any]]:
         node, name = row.get("node"), row.get("target")
         texts.append(f"{node}: {name} failed: {row.get('reason')}; `qd logs {node}/{name}` shows more")
     if (rest := len(failed) - SERVICES_NAMED) > 0:
-        texts.append(f"{rest} more service{'s' * (rest > 1)} failed; `qd failures` lists them")
+        texts.append(f"{counted(rest, 'more service')} failed; `qd failures` lists them")
     return [{"what": "services", "ok": None, "text": text} for text in texts]
 
 

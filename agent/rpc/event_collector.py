@@ -14,9 +14,9 @@ import msgspec
 
 from agent.core.node_context import NodeContext
 from agent.core.unanswered import Unanswered
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping
 from agent.process.event_log import KEYS, Event, wall_ms
-from agent.rpc.fanout import Fanout
 from discovery.identity import id_text
 from discovery.member import Member
 

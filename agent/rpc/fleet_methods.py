@@ -8,19 +8,18 @@ from typing import Any
 
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
-from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
 from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
 from agent.engine.node_chains import NodeChains
 from agent.host.changes.hint import nearest
 from agent.host.services.failed_services import FailedServices
+from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import chunked, mapping
-from agent.rpc.fanout import Fanout, node_fields, rows_of
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
-from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import MissingDaemons
 from discovery.identity import id_text
 from discovery.links import Link

@@ -12,9 +12,11 @@ import msgspec
 
 from agent.core import redaction
 from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
 from agent.core.node_context import NodeContext
+from agent.core.rights import OBSERVE
 from agent.daemons.log_files import read_log
 from agent.daemons.log_query import YIELD_EVERY, LogQuery
 from agent.engine.engine import Engine
@@ -71,8 +73,8 @@ class HostSearch:
             text = ": ".join(filter(None, (row["state"], row["reason"] or row["held_back"] or row["status"])))
             found.add("daemon", now_ms - (row["age_ms"] or 0), row["name"], text, row["status"])
         failures = await self._failures(Query(all=every))
-        for row in (*failures.rows, *failures.more.get("dead", ())):
-            row = dict(redaction.failure(row)) if redacted else row
+        rows = [*failures.rows, *failures.more.get("dead", ())]
+        for row in FAILURES.for_role(rows, OBSERVE) if redacted else rows:
             text = ": ".join(filter(None, (str(row["action"] or "").replace("_", " "), row["reason"])))
             found.add("failure", row["at_ms"], row["target"], text, row["node"], node=row["node"])
         if audit:

@@ -17,8 +17,8 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
 from agent.core.node_context import NodeContext
 from agent.core.rights import require_max_role, role_here, role_of
+from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
-from agent.rpc.fanout import Fanout, node_fields, rows_of
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link

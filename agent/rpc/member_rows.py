@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.core.chain.admin.admin_state import AdminState, Planned
+from agent.core.lists.list_spec import Row
 from agent.mesh.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text
 from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
@@ -21,7 +22,6 @@ from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record, Vitals, addr_text
 from discovery.wire import PAST_UNKNOWN
 
-Row = dict[str, Any]
 MIB = 1 << 20
 
 VITALS_PERIOD_S = 5.0

@@ -6,6 +6,7 @@ import time
 from collections.abc import Container, Iterable, Iterator
 
 from agent.core.lists.daemons import ListedDaemon
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.spec.placement import may_run
 from agent.core.spec.spec_file import DaemonSpec
@@ -13,7 +14,6 @@ from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
 from agent.engine.assignments import Assignments
 from agent.engine.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.mesh.inventory.inventory import Inventory
-from agent.rpc.member_rows import Row
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record

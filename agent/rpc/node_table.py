@@ -11,11 +11,12 @@ import asyncio
 import time
 from collections.abc import Iterator
 
+from agent.core.lists.list_spec import Row
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
-from agent.rpc.member_rows import MemberRows, Row, spawned_row
+from agent.rpc.member_rows import MemberRows, spawned_row
 from discovery.directory import MeshEntry, RemoteNode
 from discovery.identity import id_text
 from discovery.member import Member

@@ -14,8 +14,8 @@ from agent.core.node_context import NodeContext
 from agent.core.ops.endpoint import Endpoint, parse_endpoint
 from agent.core.rights import OPERATE, require_max_role
 from agent.mesh.access.unsigned import record_unsigned
+from agent.mesh.federation.fanout import Fanout, node_fields
 from agent.mesh.network.call_params import mapping, text_of
-from agent.rpc.fanout import Fanout, node_fields
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import too_old

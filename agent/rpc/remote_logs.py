@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from agent.core.rights import CARRIERS, OPERATE, require_max_role
 from agent.core.spec.unit_names import unit_name
@@ -20,7 +21,6 @@ from agent.engine.copies.log_copies import decode_lines, log_part
 from agent.mesh.network.call_params import text_of
 from agent.process.ticker import tick
 from agent.rpc.forward import Forwarder
-from agent.rpc.member_rows import Row
 from agent.rpc.resolve import NodeResolver
 from agent.rpc.search_hits import Hits
 from discovery.errors import Refused, Unreachable

@@ -8,18 +8,18 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role
 from agent.daemons.log_query import LogQuery
 from agent.host.changes.change import Change, text_of
+from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.rpc.change_methods import Wanted
-from agent.rpc.fanout import Fanout, rows_of
 from agent.rpc.host_search import LOGS_TIMEOUT_S, HostSearch
-from agent.rpc.member_rows import Row
 from agent.rpc.search_hits import HIT_KEYS, Hit, Hits, newest_hits
 from discovery.errors import RemoteError
 from discovery.identity import id_text

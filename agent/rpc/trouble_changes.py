@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import MESH
+from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import BY_OPERATOR, ChangeMethods, identity
-from agent.rpc.fanout import Fanout, rows_of
-from agent.rpc.member_rows import Row
 from agent.rpc.node_trouble import NodeTrouble
 from discovery.identity import id_text
 from discovery.lifecycle import State

@@ -12,12 +12,13 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import ROWS_A_FRAME, limit_of, mapping
 from agent.process.event_log import wall_ms
-from agent.rpc.member_rows import MemberRows, Row, stamp
+from agent.rpc.member_rows import MemberRows, stamp
 from agent.rpc.node_table import NodeTable
 from discovery.identity import id_text
 from discovery.links import Link

@@ -70,6 +70,8 @@ def test_program_runs_on_all_targets_and_is_audited_without_its_output(three: Fl
         "the audit has the results of all nodes",
     )
     asked = audit_rows(three, "run")
+    events = [event for event in three.qd_json("events", "--via", "a") if event.get("op") == "run"]
+    assert events and {event["status"] for event in events} <= {row["status"] for row in asked} - {None}
     text = json.dumps(asked)
     assert "QD_NODE said" in text and "exit 1" in text and "b said" not in text
 

@@ -12,7 +12,7 @@ import msgspec
 from agent.core.lists import LISTS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.processes import PROCESSES
 from agent.core.spec.parser import read_spec
@@ -21,7 +21,7 @@ from agent.process.system.log_levels import level_of
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
 from tui.client.all_nodes import watch
-from tui.model.incident import Incident, Row, ServiceLog, reported_logs
+from tui.model.incident import Incident, ServiceLog, reported_logs
 from tui.model.overview import NAMES_MAX, name_list
 from tui.model.secrets import remover, secrets_of
 from tui.ops.spec_history import read_history

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.list_spec import Row
+from discovery.wording import some_names
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
@@ -17,7 +19,6 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
-Row = dict[str, Any]
 KEYS = ("node", "result", "address", "took_ms", "detail")
 NO_ANSWER = ("silent", "gone")
 """Codes of rows of nodes that did not answer."""
@@ -151,9 +152,8 @@ def summary(rows: Sequence[Mapping[str, Any]]) -> list[str]:
         if addresses and addresses != usual[0][0]:
             others.setdefault(addresses, []).append(node)
     for addresses, nodes in others.items():
-        more = f" and {len(nodes) - NAMED} more" if len(nodes) > NAMED else ""
         lines.append(
-            f"{', '.join(nodes[:NAMED])}{more}: the name has the address {', '.join(addresses)} there, "
+            f"{some_names(nodes, NAMED)}: the name has the address {', '.join(addresses)} there, "
             f"and {', '.join(usual[0][0])} on most nodes"
         )
     return lines

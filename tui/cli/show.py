@@ -11,6 +11,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Listing
 from discovery.errors import Refused
+from discovery.wording import some_names
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
 from tui.cli.mesh_client import known_meshes, tell_hidden
@@ -82,9 +83,8 @@ def tell_away(away: Any) -> None:
     if not isinstance(away, dict) or not away.get("count"):
         return
     names = [f"{name} ({age(number(since))})" for name, since in away["named"]]
-    more = f" and {away['count'] - len(names)} more" if away["count"] > len(names) else ""
     say(
-        f"away: {', '.join(names)}{more}; `qd nodes --all` shows when and why, `qd forget NODE` "
+        f"away: {some_names(names, len(names), away['count'])}; `qd nodes --all` shows when and why, `qd forget NODE` "
         "removes one that is gone for good"
     )
 

@@ -12,11 +12,11 @@ import msgspec
 from agent.core.chain.journal.load_rollup import LoadSpread, Part
 from agent.core.lists import LISTS
 from agent.core.lists.changes import CHANGES
-from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.mesh.network.call_params import chunked
 from discovery.errors import Refused
 from tui.client.client import Client
-from tui.model.incident import Incident, Row, console_events, records, samples_of
+from tui.model.incident import Incident, console_events, records, samples_of
 
 FRAME_INTERVAL_S = 1.0
 ROWS_A_PART = 1_000

@@ -36,6 +36,7 @@ from agent.process.home.spawn import (
 )
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.identity import check_kind, check_mesh
+from discovery.wording import counted
 
 if TYPE_CHECKING:
     from agent.process.nursery import ForkedProcess, Nursery
@@ -178,7 +179,7 @@ class Fleet:
         self._seat()
         meshes = len(self.plan)
         self.tell(
-            f"booting {_count(len(self.nodes))} in {meshes} mesh{'es' * (meshes != 1)} under {self.home.root}"
+            f"booting {counted(len(self.nodes), 'node')} in {meshes} mesh{'es' * (meshes != 1)} under {self.home.root}"
         )
         import tui.client.client  # noqa: F401 (needed soon, and loads while the nursery does)
 
@@ -197,7 +198,7 @@ class Fleet:
         self._reaper = asyncio.create_task(self._reap())
         self.gate()
         self.tell(
-            f"{_count(len(self.nodes))} see each other after {self.ready_ms / 1000:.1f} s, build {self.build} fresh"
+            f"{counted(len(self.nodes), 'node')} see each other after {self.ready_ms / 1000:.1f} s, build {self.build} fresh"
         )
 
     async def add(self, mesh: str, kind: str) -> FleetNode:
@@ -476,10 +477,6 @@ async def end_all(
 async def _close(client: Client) -> None:
     with contextlib.suppress(Exception):
         await client.close()
-
-
-def _count(nodes: int) -> str:
-    return "1 node" if nodes == 1 else f"{nodes} nodes"
 
 
 def _ending(code: int | None) -> str:

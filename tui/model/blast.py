@@ -124,8 +124,7 @@ def forecast(
     known = [row.age_ms(now) for row in targets]
     age = max((a for a in known if a is not None), default=None) if None not in known else None
     count = len(targets) + len(unknown)
-    noun = "1 node" if count == 1 else f"{count} nodes"
-    title = VERBS[verb].title.format(n=noun)
+    title = VERBS[verb].title.format(n=counted(count, "node"))
     summary = ""
     if count > 1:
         running = {row.id: _running(row, daemons.get(row.id)) for row in targets if _receives(row)}

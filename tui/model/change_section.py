@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.safe_text import clean, wrap
 from agent.core.views.spans import Line
 from agent.host.changes.hint import hint_text
@@ -15,8 +15,7 @@ SHOWN_MAX = 8
 
 def changes_before(document: Mapping[str, Any], cells: int) -> list[Line]:
     """Returns the nearest changes, the last one first, each with the hosts that had the same one."""
-    given = document.get("changes")
-    rows = [row for row in given if isinstance(row, Mapping)] if isinstance(given, list) else []
+    rows = mappings(document.get("changes"))
     lines: list[Line] = []
     for row in rows[:SHOWN_MAX]:
         text = clean(hint_text({**row, "text": row.get("text")}, round(number(row.get("before_ms")) or 0)))

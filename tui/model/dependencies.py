@@ -8,6 +8,7 @@ from typing import Any
 from agent.core.views.chains import ChainRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.fleet import NodeRow
+from agent.core.views.formatting import list_of
 from agent.core.views.glyphs import Glyphs
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import clean, wrap
@@ -30,7 +31,7 @@ def unreached_peers(rows: Mapping[str, NodeRow], pages: Pages) -> dict[str, list
             continue
         silent = {
             clean(peer.get("peer"))
-            for peer in _list(page, "peers")
+            for peer in list_of(page.get("peers"))
             if isinstance(peer, Mapping) and peer.get("health") == "unreachable"
         }
         names = sorted(name for name in silent if (row.mesh, name) in there and name != row.name)
@@ -128,8 +129,3 @@ def _wrapped(text: str, cells: int, role: str = "text") -> list[Line]:
 def _some(names: Sequence[str]) -> str:
     more = [f"{len(names) - NAMES_MAX} more"] if len(names) > NAMES_MAX else []
     return ", ".join([*names[:NAMES_MAX], *more])
-
-
-def _list(page: Mapping[str, Any], key: str) -> list[Any]:
-    found = page.get(key)
-    return found if isinstance(found, list) else []

@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
 from agent.core.views import formatting
 from agent.core.views.events import EventRow
 from agent.core.views.formatting import number
 from agent.core.views.safe_text import clean
 from agent.process.system.log_levels import level_of
 
-Row = dict[str, Any]
 KINDS = ("event", "change", "command", "log", "load")
 """Kinds of records."""
 CONTENTS = (

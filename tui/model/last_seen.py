@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.quantities import size_text
 from agent.core.views import formatting
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.glyphs import Glyphs
 from agent.core.views.safe_text import clean, shorten, width, wrap
 from agent.core.views.spans import Line
@@ -49,12 +49,12 @@ def short_text(doc: Mapping[str, Any], most: int) -> list[str]:
     if not isinstance(last, Mapping):
         return []
     found = [loads] if (loads := _loads_text(last)) else []
-    for process in _maps(last.get("processes"))[:1]:
+    for process in mappings(last.get("processes"))[:1]:
         size = size_text(int(number(process.get("mem_bytes")) or 0))
         found.append(
             f"largest process: {size} {clean(process.get('service')) or clean(process.get('command'))}"
         )
-    lines = [_line_text(row) for row in _maps(last.get("lines"))]
+    lines = [_line_text(row) for row in mappings(last.get("lines"))]
     return [*found, *lines[max(0, len(lines) - most + len(found)) :]]
 
 
@@ -79,7 +79,7 @@ def _loads_text(last: Mapping[str, Any]) -> str:
     phrases += [] if load is None else [f"load {load:.1f}"]
     phrases += [
         f"{clean(disk.get('path'))} {formatting.share(used)} full"
-        for disk in _maps(last.get("disks"))
+        for disk in mappings(last.get("disks"))
         if (used := number(disk.get("used"))) is not None and used >= FULL
     ]
     return ", ".join(phrases)
@@ -88,7 +88,7 @@ def _loads_text(last: Mapping[str, Any]) -> str:
 def _reported_lines(rows: object, who: str, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a line for each row: its time, its source or operator, and its text."""
     lines: list[Line] = []
-    for row in _maps(rows)[-LINES_MAX:]:
+    for row in mappings(rows)[-LINES_MAX:]:
         source = clean(row.get(who))
         text = clean(row.get("text")).removeprefix(f"{source}: ")
         head: Line = [
@@ -99,7 +99,3 @@ def _reported_lines(rows: object, who: str, cells: int, glyphs: Glyphs) -> list[
         bad = level_of(text) == "error" or source == "kernel"
         lines.append([*head, (shorten(text, room, glyphs.ellipsis), "hot" if bad else "text")])
     return lines
-
-
-def _maps(value: object) -> list[Mapping[str, Any]]:
-    return [row for row in value if isinstance(row, Mapping)] if isinstance(value, list) else []

@@ -11,7 +11,7 @@ from agent.core.views.event_columns import event_sign
 from agent.core.views.events import EventRow
 from agent.core.views.fleet import Fleet, NodeRow, node_marks
 from agent.core.views.fleet_columns import load_role, node_detail
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.core.views.graph import load_graph, load_graphs, read_shares
 from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
@@ -270,7 +270,7 @@ def node_page(
     here, rest = _reported_sections(row, document, passed_ms, right_cells, glyphs, doc is not None)
     if last := last_seen(document, right_cells, glyphs):
         here = [[], section(section_title(document, passed_ms), right_cells, glyphs), *last, *here]
-    why = [EventRow(event, at) for at, event in enumerate(_maps(document.get("why")))]
+    why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
     about = [e for e in why or fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)]
     led = event_lines(reversed(about), right_cells, glyphs) or [[(" no events", "soft")]]
     here += [[], section("why it is in this state, newest first", right_cells, glyphs), *led]
@@ -359,7 +359,7 @@ def _reported_sections(
         ("units and containers", service_sections.services(document, cells, glyphs)),
         ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )
-    deeds = [EventRow(event, at) for at, event in enumerate(_maps(document.get("did")))]
+    deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
     did = event_lines(reversed(deeds), cells, glyphs)
     emitted = document.get("recently_emitted")
     then = (
@@ -384,10 +384,6 @@ def _reported_sections(
         for made in (first, then)
     )
     return here, rest
-
-
-def _maps(value: object) -> list[Mapping[str, Any]]:
-    return [item for item in value if isinstance(item, Mapping)] if isinstance(value, list) else []
 
 
 def _items(value: object, cells: int) -> list[Line]:

@@ -7,14 +7,15 @@ Records from long before the chosen time are not shown.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.lists.listing import Listing
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import ROWS_MAX, SILENT_MAX
+from agent.core.views.formatting import list_of
 from agent.core.views.safe_text import clean
+from discovery.wording import counted
 
 WINDOW_MS = 3_600_000
 NEAR_MS = 180_000
@@ -106,7 +107,7 @@ class PastLoads:
                 continue
             loads = [
                 s
-                for s in _list(row, "samples")[:SAMPLES_MOST]
+                for s in list_of(row.get("samples"))[:SAMPLES_MOST]
                 if isinstance(s, (list, tuple)) and len(s) >= 6
             ]
             found = [tuple(s) for s in loads if formatting.number(s[0]) is not None]
@@ -144,16 +145,11 @@ class PastLoads:
             "loads as recorded at that time" if self.at(moment_ms, mesh) else "no loads recorded at that time"
         )
         count = len(window.silent)
-        return f"{caption}; {count} node{'s' * (count != 1)} silent" if count else caption
+        return f"{caption}; {counted(count, 'node')} silent" if count else caption
 
 
 def _key(moment_ms: float, mesh: str | None) -> tuple[int, str | None]:
     return int(moment_ms // WINDOW_MS), mesh
-
-
-def _list(given: Mapping[str, Any], key: str) -> list[Any]:
-    found = given.get(key)
-    return found if isinstance(found, list) else []
 
 
 def _share(permille: Any) -> float | None:

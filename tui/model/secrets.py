@@ -9,6 +9,8 @@ from itertools import pairwise
 from typing import Any
 from urllib.parse import unquote
 
+from agent.core.views.formatting import mappings
+
 HIDDEN = "•••"
 LEAST_CHARS = 4
 RANDOM_CHARS = 12
@@ -49,11 +51,11 @@ _FORMS = tuple(
 def secrets_of(spec: Mapping[str, Any]) -> set[str]:
     """Returns the values in a spec that are secrets: in variables, commands and URLs, and addresses of receivers."""
     found = set(_written_secrets(spec))
-    for daemon in _tables(spec, "daemon"):
+    for daemon in mappings(spec.get("daemon")):
         env = daemon.get("env")
         if isinstance(env, Mapping):
             found |= {str(value) for name, value in env.items() if is_secret(str(name), str(value))}
-    for alert in _tables(spec, "alert"):
+    for alert in mappings(spec.get("alert")):
         receivers = alert.get("to")
         found |= {str(to) for to in (receivers if isinstance(receivers, list) else ()) if "://" in str(to)}
     # A log has a key line by line, and the password of a URL as the program has decoded it.
@@ -80,11 +82,6 @@ def _written_secrets(value: object) -> Iterator[str]:
             for flag, word in pairwise(value):
                 if re.fullmatch(r"-[\w-]+", flag) and is_secret(flag, "") and not word.startswith("-"):
                     yield word
-
-
-def _tables(spec: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
-    given = spec.get(name)
-    return [row for row in given if isinstance(row, Mapping)] if isinstance(given, list) else []
 
 
 def is_secret(name: str, value: str) -> bool:

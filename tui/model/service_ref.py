@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from agent.core.ops.message import VERBS
 from agent.core.views.safe_text import clean
 from discovery.errors import Refused
+from discovery.wording import counted
 from tui.model.blast import Forecast, effect_counts
 
 KINDS = ("daemon", "unit", "container")
@@ -97,6 +98,6 @@ def forecast_services(
     """Returns the forecast for an op on several services, from (`NODE/NAME`, effect) pairs."""
     count = len(effects)
     what = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
-    title = VERBS[verb].title.format(n=f"{count} {what}{'s' * (count != 1)}")
+    title = VERBS[verb].title.format(n=counted(count, what))
     summary = effect_counts(effect for _, effect in effects) if count > 1 else ""
     return Forecast(title, tuple(effects), (), False, count > 1, data_age_ms, count, summary=summary)

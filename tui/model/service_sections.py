@@ -10,7 +10,7 @@ from agent.core.quantities import size_text
 from agent.core.views import daemon_columns, formatting
 from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.core.views.fleet_columns import load_role
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.glyphs import Glyphs
 from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.core.views.services import with_services
@@ -23,15 +23,10 @@ PROCESS_KEY = "process "
 """Prefix of the key of a process row."""
 
 
-def _rows(doc: Doc, key: str) -> list[Doc]:
-    given = doc.get(key)
-    return [row for row in given if isinstance(row, Mapping)] if isinstance(given, list) else []
-
-
 def host_services(doc: Doc) -> list[DaemonRow]:
     """Returns the units and containers on a node's host, trouble first, without those that are daemons of the
     spec."""
-    found = with_services(Listing(), [dict(row) for row in _rows(doc, "services")])
+    found = with_services(Listing(), [dict(row) for row in mappings(doc.get("services"))])
     return sorted(Daemons.read(found.rows), key=daemon_key)
 
 
@@ -62,7 +57,7 @@ def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a row for each process, the busiest first: its usage, its service or user, and its command."""
     facts = [
         (row, clean(row.get("service")) or clean(row.get("user")))
-        for row in _rows(doc, "processes")[:ROWS_MAX]
+        for row in mappings(doc.get("processes"))[:ROWS_MAX]
     ]
     whose = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
     lines: list[Line] = []
@@ -86,10 +81,10 @@ def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
 
 def service_at(doc: Doc, key: str | None) -> DaemonRow | None:
     """Returns the service under a row of the page; for a process the one that it belongs to."""
-    every = [*Daemons.read(_rows(doc, "daemons")), *host_services(doc)]
+    every = [*Daemons.read(mappings(doc.get("daemons"))), *host_services(doc)]
     if key is None or not key.startswith(PROCESS_KEY):
         return next((one for one in every if one.id == key), None)
-    row = next((r for r in _rows(doc, "processes") if f"{PROCESS_KEY}{r.get('pid')}" == key), None)
+    row = next((r for r in mappings(doc.get("processes")) if f"{PROCESS_KEY}{r.get('pid')}" == key), None)
     name = clean(row.get("service")) if row is not None else ""
     if row is None or not name:
         return None

@@ -11,6 +11,7 @@ from agent.core.views.glyphs import STATES, UNICODE, Glyphs
 from agent.core.views.meshes import MeshRow, impostor_text
 from agent.core.views.safe_text import clean, elide, width
 from agent.core.views.spans import Line
+from discovery.wording import counted
 from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, Trouble, notice
 
 NOTICE_MS = 600_000
@@ -169,7 +170,7 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
     rows = fleet.rows.values()
     marked = sum(row.data.get("incompatible") is True for row in rows)
     if marked and unnamed:
-        found.append((f"{marked} incompatible node{'s' * (marked != 1)}", "update the older ones"))
+        found.append((counted(marked, "incompatible node"), "update the older ones"))
     off: dict[str, list[str]] = {}
     for row in rows:
         if skew := row.clock_trouble:

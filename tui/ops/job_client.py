@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import Row
 from agent.core.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.model.job_plan import has_ended
@@ -22,8 +23,6 @@ SILENT_S = 660.0
 OUTPUT_S = 20.0
 JOB_MS = 3 * 24 * 3_600_000
 """Time after its start in which a job begins hosts."""
-
-Row = dict[str, Any]
 
 
 async def list_jobs(client: Client) -> list[Row]:

@@ -16,11 +16,11 @@ from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_methods import alert_row
 from agent.alerts.metrics.http_server import PageServer
 from agent.alerts.metrics.samples import Sample, build_samples
+from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
+from agent.mesh.federation.fanout import Fanout
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import Fanout
 from agent.rpc.local_node import LocalNode
-from agent.rpc.member_rows import Row
 from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_table import NodeTable
 from discovery.identity import id_text

@@ -11,6 +11,7 @@ import msgspec
 from agent.core.lists.list_spec import Listed, Row
 from agent.core.unanswered import Unanswered
 from discovery.errors import RemoteError
+from discovery.wording import some_names
 
 ROWS_PER_NODE = 2000
 PART_BYTES = 800_000
@@ -127,11 +128,7 @@ class Listing:
         nodes: dict[str, list[str]] = {}
         for note in self.notes:
             nodes.setdefault(note.text, []).append(note.node)
-        lines = self.missing.lines()
-        for text, by in nodes.items():
-            more = f" and {len(by) - NAMED} more" if len(by) > NAMED else ""
-            lines.append(f"{', '.join(by[:NAMED])}{more}: {text}")
-        return lines
+        return [*self.missing.lines(), *(f"{some_names(by, NAMED)}: {text}" for text, by in nodes.items())]
 
 
 def fitting(rows: list[Row]) -> list[Row]:

@@ -25,6 +25,7 @@ from agent.core.reconciler.peer_state import DEFAULT_MIRROR, AvoidEntry, Mirror,
 from agent.core.reconciler.replica_state import Chain
 from agent.core.reconciler.tuning import EngineConfig
 from discovery.lifecycle import Cause, CauseCode
+from discovery.wording import counted
 
 CONTROLS_KEPT = 64
 EQUAL_FAILURES_KEPT = 5
@@ -214,7 +215,7 @@ class EngineState:
         running = [key for key, daemon in self.daemons.items() if daemon.running]
         held = self.held_by.get(self.this_node, set()) - set(self.config.exempt_chains)
         return [
-            f"{len(ids)} {what if len(ids) == 1 else what + 's'} {doing} ({_first_few(ids)})"
+            f"{counted(len(ids), what)} {doing} ({_first_few(ids)})"
             for ids, what, doing in (
                 (running, "daemon", "running"),
                 (held, "chain", "held"),

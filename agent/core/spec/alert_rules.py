@@ -108,7 +108,7 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
         _check_to(what, to)
     if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
         raise LocalError(
-            f"{what}: `run`: {_printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
+            f"{what}: `run`: {printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
         )
     if when:
         _check_when(what, alert.when)
@@ -118,7 +118,7 @@ def _check_to(what: str, to: str) -> None:
     if not is_url(to):
         if not CONTACT.fullmatch(to):
             raise LocalError(
-                f"{what}: `to`: {_printable(to)!r} is not a contact; name a file in "
+                f"{what}: `to`: {printable(to)!r} is not a contact; name a file in "
                 f"config/contacts/, or write json://HOST/PATH"
             )
         return
@@ -176,5 +176,5 @@ def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
             )
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     return "".join(c if c.isprintable() else "?" for c in text)[:160]

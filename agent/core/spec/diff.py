@@ -20,7 +20,7 @@ from agent.core.spec.spec_file import (
     FleetSpec,
     Resources,
 )
-from discovery.wording import some_names
+from discovery.wording import counted, some_names
 
 TABLES = ("daemon", "chain", "artifact", "alert")
 
@@ -150,7 +150,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
         for name, nodes in self.stopped.items():
             lines += [f"! {name}: stays stopped on {node}, by {by}" for node, by in nodes.items()]
         for name, (what, count) in self.counted.items():
-            nodes_ = "1 node" if count == 1 else f"{count} nodes"
+            nodes_ = counted(count, "node")
             lines.append(f"! {name}: {what} runs on {nodes_}, and is stopped on all other nodes that have it")
         return lines + [f"! {shortfall}" for shortfall in self.shortfalls]
 

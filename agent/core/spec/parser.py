@@ -17,7 +17,7 @@ import msgspec
 
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms, parse_size
 from agent.core.settings.option_parsers import host_port
-from agent.core.spec.alert_rules import check_alert
+from agent.core.spec.alert_rules import check_alert, printable
 from agent.core.spec.selector import read_selector
 from agent.core.spec.spec_file import (
     AlertSpec,
@@ -122,7 +122,7 @@ def _check_newer_rules(spec: FleetSpec) -> None:
     """Checks rules that version 0.1.0 did not have; what they forbid never worked."""
     for daemon in spec.daemon:
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
-            message = _printable(daemon.cwd)
+            message = printable(daemon.cwd)
             raise LocalError(f"daemon {daemon.name}: `cwd`: {message!r} is relative; write it from / on")
     for name in {chain.name for chain in spec.chain} & {artifact.name for artifact in spec.artifact}:
         raise LocalError(f"artifact {name}: a chain has the same name; rename one of them")
@@ -144,7 +144,7 @@ def _tables(text: str) -> dict[str, Any]:
     for name, entries in tables.items():
         if name not in TABLES:
             raise LocalError(
-                f"spec: no table `{_printable(name)}`; did you mean `[[{_nearest(name, TABLES)}]]`?"
+                f"spec: no table `{printable(name)}`; did you mean `[[{_nearest(name, TABLES)}]]`?"
             )
         if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
             raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
@@ -160,7 +160,7 @@ def _entries(table: str, form: type[_T], tables: Mapping[str, Any]) -> list[_T]:
     for number, written in enumerate(tables.get(table, ()), 1):
         entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
         name = entry.get("name")
-        what = f"{table} {_printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
+        what = f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
         if name is None:
             raise LocalError(f"{what}: no `name`; give it one")
         found.append(_convert(entry, form, what))
@@ -211,7 +211,7 @@ def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str,
     for key in entry:
         if key not in legal:
             near = f"{prefix}{_nearest(key, legal)}"
-            raise LocalError(f"{what}: no key `{prefix}{_printable(key)}`; did you mean `{near}`?")
+            raise LocalError(f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?")
 
 
 def _error_text(error: msgspec.ValidationError) -> str:
@@ -267,7 +267,7 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
     for variable in daemon.env:
         if not variable or "=" in variable or "\0" in variable:
             raise LocalError(
-                f"{what}: `env`: {_printable(variable)!r} is not a valid name of a variable; correct it"
+                f"{what}: `env`: {printable(variable)!r} is not a valid name of a variable; correct it"
             )
     _check_signal(what, "stop_signal", daemon.stop_signal)
     for key in ControlHooks.__struct_fields__:
@@ -302,16 +302,16 @@ def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
                 "postgresql@15-main.service"
             )
             if daemon.unit.endswith((".timer", ".socket", ".path")):
-                service = f"{_printable(daemon.unit.rpartition('.')[0])}.service"
+                service = f"{printable(daemon.unit.rpartition('.')[0])}.service"
                 why = f"not a service of systemd; name the service that it starts, mostly {service}"
-            raise LocalError(f"{what}: `unit`: {_printable(daemon.unit)!r} is {why}")
+            raise LocalError(f"{what}: `unit`: {printable(daemon.unit)!r} is {why}")
         if is_protected([name]):
             raise LocalError(
                 f"{what}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
             )
         daemon = msgspec.structs.replace(daemon, unit=name)
     elif not _CONTAINER.fullmatch(daemon.container or ""):
-        message = _printable(daemon.container or "")
+        message = printable(daemon.container or "")
         raise LocalError(
             f"{what}: `container`: {message!r} is not a container's name; `qd services --all` shows them"
         )
@@ -368,7 +368,7 @@ def _check_signal(what: str, key: str, name: str) -> None:
         return
     near = _nearest(name, known)
     cure = f"did you mean {near}?" + ("" if key == "stop_signal" else ' A command is a list: ["…"]')
-    raise LocalError(f"{what}: `{key}`: {_printable(name)} is not a signal on this host; {cure}")
+    raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {cure}")
 
 
 def _check_order(daemons: Iterable[DaemonSpec]) -> None:
@@ -394,7 +394,7 @@ def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
     try:
         return check()
     except (ValueError, LocalError) as why:
-        raise LocalError(f"{what}: `{key}`: {with_advice(_printable(str(why)), 'correct it')}") from why
+        raise LocalError(f"{what}: `{key}`: {with_advice(printable(str(why)), 'correct it')}") from why
 
 
 def _float_settings(daemon: DaemonSpec) -> Iterable[tuple[str, float]]:
@@ -419,8 +419,3 @@ def _nearest(word: str, legal: Iterable[str]) -> str:
 def _shortens(word: str, whole: str) -> bool:
     rest = iter(whole)
     return word[0] == whole[0] and all(char in rest for char in word)
-
-
-def _printable(text: str) -> str:
-    """Returns text of a file, made printable for an error of one line."""
-    return "".join(c if c.isprintable() else "?" for c in text)[:160]

@@ -8,7 +8,7 @@ from typing import Any
 from agent.core.views import formatting
 from agent.core.views.command_outcome import exit_status, failure_text
 from agent.core.views.fleet_answers import ROWS_MAX, STALE_S, FleetAnswers
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.safe_text import clean, elide, shorten_reason, width
 from agent.core.views.spans import Line
 from agent.core.views.table import CellContext, Column, hidden, text_column
@@ -202,9 +202,7 @@ class Audit(FleetAnswers[AuditRow]):
         too many, the newest are kept."""
         fields: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
         given, names = fields.get("rows"), fields.get("names")
-        rows = (
-            [row for row in given if isinstance(row, Mapping)][-ROWS_MAX:] if isinstance(given, list) else []
-        )
+        rows = mappings(given)[-ROWS_MAX:]
         names = dict(names) if isinstance(names, Mapping) else {}
         if (
             self.answered_at is not None

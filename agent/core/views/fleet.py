@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.core.views.events import EventRow, RecentEvents
-from agent.core.views.formatting import age, countdown, minute, number
+from agent.core.views.formatting import age, countdown, list_of, mappings, minute, number
 from agent.core.views.glyphs import RANK, UNICODE, UNSEEN
 from agent.core.views.meshes import Meshes, MeshRow
 from agent.core.views.node_causes import causes_of, only_busy
@@ -220,8 +220,7 @@ class NodeRow:
     def orders_text(self) -> str:
         """Returns the commands that wait until the node is back: `when it is back: drain by ops, until 12-31 15:20`; empty
         without one."""
-        given = self.data.get("orders")
-        orders = [order for order in given if isinstance(order, Mapping)] if isinstance(given, list) else []
+        orders = mappings(self.data.get("orders"))
         phrases = [
             f"{clean(order.get('op')).replace('_', ' ')} by {clean(order.get('by'))}, until "
             f"{minute(number(order.get('until_ms')))}"
@@ -467,20 +466,22 @@ class Fleet:
             self.me = dict(me)
         if change.full or "alerts" in frame:
             self.firing = int(number(frame.get("alerts")) or 0)
-            self.acked = [acked_text(alert) for alert in _list(frame, "acked") if isinstance(alert, Mapping)]
+            self.acked = [
+                acked_text(alert) for alert in list_of(frame.get("acked")) if isinstance(alert, Mapping)
+            ]
             self.silences = [
-                silence_text(each) for each in _list(frame, "silences") if isinstance(each, Mapping)
+                silence_text(each) for each in list_of(frame.get("silences")) if isinstance(each, Mapping)
             ]
         rows: list[Doc] = []
         away: list[Doc] = []
-        for row in _list(frame, "rows"):
+        for row in list_of(frame.get("rows")):
             if isinstance(row, Mapping) and row.get("id"):
                 (away if row.get("away") is True else rows).append(row)
-        self._fold_away(change, away, _list(frame, "gone"), now)
+        self._fold_away(change, away, list_of(frame.get("gone")), now)
         if change.full:
             fresh = {clean(row["id"]) for row in rows}
             change.gone |= set(self.rows) - fresh
-        if gone := [*_list(frame, "gone"), *(row["id"] for row in away)]:
+        if gone := [*list_of(frame.get("gone")), *(row["id"] for row in away)]:
             change.gone |= {clean(node) for node in gone} & self.rows.keys()
         for node in change.gone & self.rows.keys():
             self._count(self.rows.pop(node), -1)
@@ -491,7 +492,7 @@ class Fleet:
             self.away.pop(node, None)
         change.has_news |= bool(change.gone) or self._counted != counted
         change.gone -= change.rows
-        events = [event for event in _list(frame, "events") if isinstance(event, Mapping)]
+        events = [event for event in list_of(frame.get("events")) if isinstance(event, Mapping)]
         change.events = self.events.replace(events) if change.full else self.events.extend(events)
         if change.full and not isinstance(frame.get("meshes"), list):
             self.directory.clear()
@@ -583,11 +584,6 @@ class Fleet:
     def silence_ms(self, now: float) -> float | None:
         """Milliseconds since the agent's last frame; None before the first."""
         return None if self.received is None else (now - self.received) * 1000
-
-
-def _list(frame: Doc, key: str) -> list[Any]:
-    found = frame.get(key)
-    return found if isinstance(found, list) else []
 
 
 def node_rows(documents: Iterable[Doc], now: float = 0.0) -> list[NodeRow]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from datetime import datetime
+from typing import Any
 
 UNKNOWN = "–"
 HALF_DAY_MS = 12 * 3_600_000
@@ -15,6 +17,16 @@ def number(value: object) -> float | None:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     return float(value) if math.isfinite(value) else None
+
+
+def list_of(value: object) -> list[Any]:
+    """Returns `value` if it is a list, else an empty one."""
+    return value if isinstance(value, list) else []
+
+
+def mappings(value: object) -> list[Mapping[str, Any]]:
+    """Returns the items of a list that are mappings; none for anything but a list."""
+    return [item for item in list_of(value) if isinstance(item, Mapping)]
 
 
 def age(ms: float | None) -> str:

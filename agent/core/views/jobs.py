@@ -8,7 +8,7 @@ from typing import Any
 from agent.core.lists.jobs import JOBS
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.core.views.formatting import number
+from agent.core.views.formatting import mappings, number
 from agent.core.views.list_view import Fields, States, list_view
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import clean, shorten, width
@@ -33,8 +33,7 @@ STAGES = {
 
 def hosts_of(job: Row) -> list[Row]:
     """Returns the rows of a job's hosts."""
-    found = job.get("hosts")
-    return [row for row in found if isinstance(row, Mapping)] if isinstance(found, list) else []
+    return mappings(job.get("hosts"))
 
 
 def stage_text(host: Row) -> str:

@@ -35,10 +35,10 @@ from agent.exec.jobs.job_state import (
     stopped_by,
 )
 from agent.host.services.host_services import HostServices
+from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.rpc.fanout import Fanout
 from discovery import levels
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.list_spec import Row
+
 CHANGES_KIND = "host.changes"
 """Kind of a journal record with some changes. Body: `{"changes": [Change as an array, …]}`."""
 TEXT_MAX = 512
 CHANGES_PER_RECORD = 200
 ENABLED = "enabled for"
 """Begin of the state of a unit that starts with a target."""
-
-Row = dict[str, Any]
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from discovery.directory import MeshEntry
 from discovery.identity import id_text
@@ -17,8 +18,6 @@ from discovery.swim import Swim
 
 if TYPE_CHECKING:
     from agent.mesh.federation.federation import Federation
-
-Row = dict[str, Any]
 
 
 class MeshRows:

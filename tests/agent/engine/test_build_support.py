@@ -15,7 +15,7 @@ from agent.engine.build_support import BuildSupport, reads_spec
 from discovery.errors import Refused, Unreachable
 from discovery.sshkey import blob_of
 from discovery.sshsig import SignerKey
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 from tests.needs import need
 
 PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zone=a"\n[[chain]]\nname = "c"\n'

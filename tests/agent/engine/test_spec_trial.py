@@ -11,7 +11,7 @@ import pytest
 from agent.engine.build_support import BuildSupport
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 
 ID = "k3f9a2xy"
 

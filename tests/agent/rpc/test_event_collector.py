@@ -9,7 +9,7 @@ from typing import Any
 from agent.process.event_log import EventLog, wall_ms
 from agent.rpc.event_collector import EventCollector
 from discovery.identity import id_text
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 
 
 class Other:

@@ -15,7 +15,7 @@ from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.rpc.lists import Lists
 from discovery.errors import RemoteError
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 
 UNIT = {"name": "a.service", "kind": "unit"}
 FRAME_BYTES = 2**20

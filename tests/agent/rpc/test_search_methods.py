@@ -14,7 +14,7 @@ from agent.daemons.log_query import LogQuery
 from agent.rpc.search_hits import HITS_MAX, KEPT_OF_EACH_KIND, TEXT_CHARS, Hits, newest_hits
 from agent.rpc.search_methods import SearchMethods
 from discovery.errors import Refused, RemoteError
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 
 
 def hit(at_ms: int | None, where: str = "log", subject: str = "web", text: str = "boom") -> dict[str, Any]:

@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from agent.core.lists.listing import Query
+from agent.mesh.federation.fanout import Answers
 from agent.process.event_log import wall_ms
-from agent.rpc.fanout import Answers
 from agent.rpc.trouble_changes import TroubleChanges
 from discovery.identity import id_text
 

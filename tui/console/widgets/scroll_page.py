@@ -69,9 +69,6 @@ class PageView(Sheet, can_focus=False, inherit_bindings=False):
         line = self.lines[at] if at < len(self.lines) else []
         return paint(line, self.room(len(self.lines)), self.look, self.ground)
 
-    def scroll_by(self, lines: int) -> None:
-        self.scroll_to(y=max(0, self.scroll_y + lines), animate=False, immediate=True)
-
 
 class RowsView(PageView):
     """A page with rows that can be selected."""

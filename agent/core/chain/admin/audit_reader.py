@@ -23,7 +23,6 @@ from agent.core.chain.admin.audit_rows import (
     AuditEntry,
     AuditIndex,
     OutcomeLookup,
-    Row,
     row_of_event,
     row_of_record,
     without_bytes,
@@ -33,6 +32,7 @@ from agent.core.chain.record import Record, decode
 from agent.core.chain.replication.feed_reader import StoredRecord
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.verify import NODE_CHAIN, NUMBER_MAX
+from agent.core.lists.list_spec import Row
 from agent.core.ops.message import VERBS
 from discovery.errors import RemoteError
 from discovery.identity import node_id

@@ -9,17 +9,17 @@ from typing import Any, cast
 
 import pytest
 
-import agent.rpc.fanout
+import agent.mesh.federation.fanout
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.unanswered import Unanswered
-from agent.rpc.fanout import Fanout
+from agent.mesh.federation.fanout import Fanout
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.lists import Lists
 from agent.rpc.reach_methods import ReachMethods
 from discovery.errors import Refused, Unreachable
-from tests.agent.rpc.fanouts import FanoutOver
+from tests.agent.mesh.federation.fanouts import FanoutOver
 
 ANSWERS: dict[str, Any] = {
     "well": {"rows": [{"name": "web"}, "no row"]},
@@ -50,7 +50,7 @@ async def ready() -> None:
 
 
 def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent.rpc.fanout, "CALL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(agent.mesh.federation.fanout, "CALL_TIMEOUT_S", 0.05)
     names = [*ANSWERS, "stopped", "away", "old", "busy", "dead"]
     members = {
         at: SimpleNamespace(present=name != "dead", record=SimpleNamespace(name=name, mesh="lab"))

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import ROWS_PER_NODE
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import mapping
 from agent.mesh.network.router import Router
-from agent.rpc.member_rows import Row
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.member import Member
@@ -35,10 +35,6 @@ class Answers:
     def rows(self, key: str = "rows") -> list[tuple[Member, Row]]:
         """Returns the rows of all answers, each with the node that sent it."""
         return [(member, row) for member, answer in self.given for row in rows_of(answer, key)]
-
-    def named_rows(self) -> list[Row]:
-        """Returns the rows of all answers, each with the fields that name its node."""
-        return [{**row, **node_fields(member)} for member, row in self.rows()]
 
 
 class Fanout:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from agent.rpc.fanout import Fanout
+from agent.mesh.federation.fanout import Fanout
 
 
 class FanoutOver(Fanout):
