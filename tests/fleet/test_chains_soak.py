@@ -249,14 +249,14 @@ def test_records_of_another_version_are_refused_by_name_and_nothing_is_lost(
     at_a, at_b = send_op(fleet, a, "cordon"), send_op(fleet, b, "cordon")
     assert [(r["result"], r["recorded"]) for r in (at_a, at_b)] == [("done", "local")] * 2
     for agent, other, seen, reads in ((a, "b", theirs, 1), (b, "a", 1, theirs)):
-        said = f"chain admin, records of {other}: chain record of version {seen}, this build reads {reads}; update"
+        printed = f"chain admin, records of {other}: chain record of version {seen}, this build reads {reads}; update"
         wait_for(
-            lambda agent=agent, said=said: [
-                e for e in agent.of("chains.damaged") if e["reason"].startswith(said)
+            lambda agent=agent, printed=printed: [
+                e for e in agent.of("chains.damaged") if e["reason"].startswith(printed)
             ],
             f"{agent.name} tells what it can't read",
         )
-        assert said in doctor_check(fleet, agent, "chains")["text"]
+        assert printed in doctor_check(fleet, agent, "chains")["text"]
     assert f"update {hint} node" in doctor_check(fleet, a, "chains")["text"]
     assert fleet.node(a)["counters"]["chain.unsupported_version"] > 0
     assert [row["op_id"] for row in audit_rows(fleet, a)] == [at_a["op_id"]], (

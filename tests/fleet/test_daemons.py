@@ -205,8 +205,8 @@ def test_incident_on_two_nodes_is_shown_and_its_recording_replays_the_same_actio
     one, two = fleet.agent("one", "--record", str(record)).start(), fleet.agent("two").start()
     fleet.converged([one, two])
     spec = STEADY + STUBBORN.replace("GRACE", "0.5") + slow_spec(tmp_path) + BROKEN
-    told = apply_spec(fleet, tmp_path, spec)
-    assert set(told["nodes"]["reached"]) <= {"one", "two"} and told["recorded"] in RECORDED
+    reported = apply_spec(fleet, tmp_path, spec)
+    assert set(reported["nodes"]["reached"]) <= {"one", "two"} and reported["recorded"] in RECORDED
     states = {
         "one_steady": "running",
         "two_steady": "running",
@@ -485,9 +485,9 @@ def test_unit_that_no_node_has_is_told_by_doctor(fleet: Fleet, tmp_path: Path) -
     fleet.converged(agents)
     apply_spec(fleet, tmp_path, '[[daemon]]\nname = "web"\nunit = "ngnix.service"\n')
     for name in ("one", "two"):
-        told = [c for c in fleet.qd_json("doctor", "--via", name)["checks"] if c["what"] == "spec"]
-        assert [c["ok"] for c in told] == [None]
-        assert told[0]["text"].startswith("daemon web: no node that answers has the unit ngnix.service")
+        reported = [c for c in fleet.qd_json("doctor", "--via", name)["checks"] if c["what"] == "spec"]
+        assert [c["ok"] for c in reported] == [None]
+        assert reported[0]["text"].startswith("daemon web: no node that answers has the unit ngnix.service")
     refused = fleet.qd("start", "one/web", "--via", "one", "--yes")
     assert (
         refused.returncode
@@ -510,5 +510,5 @@ def test_start_and_restart_report_only_confirmed_results(fleet: Fleet, tmp_path:
     wait_for(lambda: any(d["state"] == "running" for d in fleet.qd_json("daemons")), "web runs")
     assert fleet.qd("restart", "one/web", "--yes", "--wait", "running").returncode == 0
     assert fleet.qd("restart", "one/quick", "--yes", "--wait", "running", "--timeout", "4s").returncode == 5
-    told = fleet.qd("start", "one/huge", "--yes")
-    assert "huge is held back: needs 640 cores" in told.stdout + told.stderr
+    reported = fleet.qd("start", "one/huge", "--yes")
+    assert "huge is held back: needs 640 cores" in reported.stdout + reported.stderr

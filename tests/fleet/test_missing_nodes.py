@@ -191,8 +191,8 @@ def test_daemon_stopped_on_a_forgotten_node_is_placed_elsewhere(fleet: Fleet) ->
     assert fleet.qd("apply", str(spec), "--yes", "--via", "a").returncode == 0
 
     def where() -> list[str]:
-        told = fleet.ask(a, lambda client: client.fetch(DAEMONS)).rows
-        return [row["node"] for row in told if row["state"] == "running"]
+        reported = fleet.ask(a, lambda client: client.fetch(DAEMONS)).rows
+        return [row["node"] for row in reported if row["state"] == "running"]
 
     (first,) = wait_for(where, "web runs")
     via = next(name for name in "abc" if name != first)

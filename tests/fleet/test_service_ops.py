@@ -54,8 +54,8 @@ def test_stopped_daemon_runs_nowhere_until_it_is_started_and_a_changed_one_begin
         fleet.agents[host].wait_exit()
         left = until(other, "the rest moved", lambda found: set(rest) <= found.keys())
         assert stopped not in left, "its place is filled by nobody"
-        [told] = fleet.qd_json("apply", str(fleet.home / "fleet.toml"), "--via", other, "--dry-run")
-        assert list(told["diff"]["stopped"]) == [stopped] and told["diff"]["nodes"] == []
+        [reported] = fleet.qd_json("apply", str(fleet.home / "fleet.toml"), "--via", other, "--dry-run")
+        assert list(reported["diff"]["stopped"]) == [stopped] and reported["diff"]["nodes"] == []
 
         fleet.agent(host).start().wait("node.ready")
 

@@ -90,12 +90,12 @@ def test_chain_of_the_spec_is_appended_to_read_everywhere_and_whole_after_a_hold
     done = fleet.qd("append", "log", str(tmp_path / "record"), "--via", away.name, "--json")
     (result,) = json.loads(done.stdout)
     assert (result["result"], result["target"]) == ("done", held["leader"]) and result["recorded"] in RECORDED
-    told = chain_tail(fleet, away)
-    assert [found.get("text") for found in told] == [*(f"record {n}\n" for n in range(4)), None]
-    assert told[4]["base64"] == "/wA=" and all(found["verified"] for found in told)
-    assert all(chain_tail(fleet, node) == told for node in holders)
+    reported = chain_tail(fleet, away)
+    assert [found.get("text") for found in reported] == [*(f"record {n}\n" for n in range(4)), None]
+    assert reported[4]["base64"] == "/wA=" and all(found["verified"] for found in reported)
+    assert all(chain_tail(fleet, node) == reported for node in holders)
     shown = fleet.qd("tail", "log", "--json", "--via", away.name, "--limit", "2")
-    assert [json.loads(line) for line in shown.stdout.splitlines()] == told[3:]
+    assert [json.loads(line) for line in shown.stdout.splitlines()] == reported[3:]
     grown = chain_row(fleet, away)
     assert grown["records"] == 5 and grown["size"] > 0
 
@@ -105,14 +105,14 @@ def test_chain_of_the_spec_is_appended_to_read_everywhere_and_whole_after_a_hold
     wait_for(lambda: len(appends("done")) == 5, "every append in the audit with its result")
     assert appends("refused") == [refused["op_id"]]
     check_key_that_may_only_append(fleet, away, tmp_path)
-    told = chain_tail(fleet, away)
-    assert (told[5]["text"], told[5]["by"], told[5]["verified"]) == ("by a program", "shop", True)
+    reported = chain_tail(fleet, away)
+    assert (reported[5]["text"], reported[5]["by"], reported[5]["verified"]) == ("by a program", "shop", True)
     dies = fleet.agents[held["leader"]]
     dies.signal(signal.SIGKILL)
     left = [node for node in nodes if node is not dies]
     for node in left:
         node.wait("node.changed", node=dies.name, to="dead")
-        assert chain_tail(fleet, node) == told
+        assert chain_tail(fleet, node) == reported
 
 
 @pytest.mark.soak

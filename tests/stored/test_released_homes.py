@@ -91,8 +91,8 @@ def test_chains_of_the_released_build_say_the_same(opened: OpenedHome, tmp_path:
     rows = json.loads((old / "audit.json").read_text())
     [key_of_ops1] = {row["fingerprint"] for row in rows} - {None}
     for row in rows:
-        told = row | {"fingerprint": key_of_ops1}  # 0.1.0 recorded no fingerprint for a put
-        assert {key: now[row["op_id"]][key] for key in row} == told and row["verified"]
+        reported = row | {"fingerprint": key_of_ops1}  # 0.1.0 recorded no fingerprint for a put
+        assert {key: now[row["op_id"]][key] for key in row} == reported and row["verified"]
     for file in old.glob("*.json*"):
         assert file.name == "audit.json" or (tmp_path / "audit" / file.name).read_bytes() == file.read_bytes()
 
@@ -167,9 +167,9 @@ def test_answers_have_every_key_of_the_released_build(opened: OpenedHome, answer
 def test_manual_tells_every_key_of_real_answers_and_no_other(answers: dict[str, Any]) -> None:
     wrong = {}
     for name in ANSWERS.keys() - ELSEWHERE:
-        told, given = keys_of(name).keys(), key_paths(answers[name])
-        held = {(path, key) for path in given for key in told if f"{path}.".startswith(f"{key}.")}
-        if wrongs := (given - {path for path, _ in held}) | (told - {key for _, key in held}):
+        reported, given = keys_of(name).keys(), key_paths(answers[name])
+        held = {(path, key) for path in given for key in reported if f"{path}.".startswith(f"{key}.")}
+        if wrongs := (given - {path for path, _ in held}) | (reported - {key for _, key in held}):
             wrong[name] = sorted(wrongs)
     assert wrong == {}, "tui/cli/json_keys.py says otherwise"
 

@@ -196,9 +196,9 @@ class CannedAgent:
 
     async def _node(self, link: Link, params: Any) -> Any:
         found = next(r for r in self.rows if r["id"] == params["id"])
-        told = [daemon for daemon in self.daemons if daemon.get("node") == found["name"]]
+        reported = [daemon for daemon in self.daemons if daemon.get("node") == found["name"]]
         page = {"node": found, "answered_by": self.name, "age_ms": 200, "why": self.events}
-        return {**page, "daemons": told}
+        return {**page, "daemons": reported}
 
     async def _events(self, link: Link, params: Any) -> Any:
         yield {"events": self.events[-params["limit"] :] if params["limit"] else []}

@@ -32,7 +32,7 @@ def change(node: int, ago_ms: int, version: str = "2", kind: str = "package") ->
 
 
 def page_of(
-    row: dict[str, Any], *, began_ago_ms: int | None = None, login: str = "home", told: Any = None
+    row: dict[str, Any], *, began_ago_ms: int | None = None, login: str = "home", reported: Any = None
 ) -> dict[str, Any]:
     """Returns the page of a node with its changes, as this node answers."""
     calls = []
@@ -50,7 +50,7 @@ def page_of(
         return Answers([(m, {"rows": [change(m.id, 99 * MINUTE_MS)], "well": m.id == WELL}) for m in members])
 
     async def page(link: Any, params: Any) -> dict[str, Any]:
-        return {"node": row, **({} if told is None else {"changes": told})}
+        return {"node": row, **({} if reported is None else {"changes": reported})}
 
     def member(node: int, host: bytes) -> Any:
         return SimpleNamespace(id=node, record=SimpleNamespace(name=f"web-{node}", host=host))
@@ -89,7 +89,7 @@ def test_changes_of_a_dead_node_are_those_before_its_death() -> None:
 
 
 @pytest.mark.parametrize(
-    ("row", "login", "told", "shown"),
+    ("row", "login", "reported", "shown"),
     [
         ({"id": id_text(ME), "state": "alive"}, "home", None, []),
         ({"id": id_text(ME), "state": "alive"}, "mesh", None, None),
@@ -97,5 +97,7 @@ def test_changes_of_a_dead_node_are_those_before_its_death() -> None:
         ({"id": id_text(2), "state": "degraded"}, "home", None, None),
     ],
 )
-def test_well_other_and_older_nodes_say_what_they_know(row: Any, login: str, told: Any, shown: Any) -> None:
-    assert page_of(row, login=login, told=told)["changes"] == shown
+def test_well_other_and_older_nodes_say_what_they_know(
+    row: Any, login: str, reported: Any, shown: Any
+) -> None:
+    assert page_of(row, login=login, reported=reported)["changes"] == shown

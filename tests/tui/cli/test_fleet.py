@@ -90,10 +90,10 @@ def test_logs_of_a_daemon_are_an_object_a_line(agent: CannedAgent, qd: Qd) -> No
     agent.daemons = [daemon("web", "alpha.broker.b1", 1)]
     agent.lines = [{"at_ms": n, "line": f"line {n}\x1b[2J"} for n in range(5)]
     assert qd("logs", "alpha.broker.b1/web", "--json", "--limit", "2") == 0
-    told = [json.loads(line) for line in qd.out.splitlines()]
+    reported = [json.loads(line) for line in qd.out.splitlines()]
     line = {"at_ms": 3, "node": "alpha.broker.b1", "daemon": "web", "line": "line 3\x1b[2J", "kept_by": None}
-    assert told[0] == line
-    assert len(told) == 2 and agent.asked_logs[-1]["follow"] is False
+    assert reported[0] == line
+    assert len(reported) == 2 and agent.asked_logs[-1]["follow"] is False
     assert qd("logs", "alpha.broker.b1/web") == 0
     assert len(qd.out.splitlines()) == 5 and "\x1b" not in qd.out
     assert qd("logs", "alpha.broker.b1/web", "--follow") == 3, "who told them has gone"
@@ -182,9 +182,9 @@ def test_wait_sees_maintenance_states_and_ends_when_it_has_failed(agent: CannedA
     assert "drain_failed: slow still runs" in one_line(qd.err)
 
 
-@pytest.mark.parametrize(("total", "shown", "told"), [(3, 0, True), (3, 3, False), (0, 0, False)])
+@pytest.mark.parametrize(("total", "shown", "reported"), [(3, 0, True), (3, 3, False), (0, 0, False)])
 def test_mesh_that_shows_none_of_its_nodes_is_told_as_such(
-    capsys: pytest.CaptureFixture[str], total: int, shown: int, told: bool
+    capsys: pytest.CaptureFixture[str], total: int, shown: int, reported: bool
 ) -> None:
     class Viewer:
         mesh = "alpha"
@@ -196,7 +196,7 @@ def test_mesh_that_shows_none_of_its_nodes_is_told_as_such(
             return [{}] * shown if mesh == "beta" else []
 
     asyncio.run(tell_hidden(cast(Any, Viewer()), "beta"))
-    assert ("hidden from mesh alpha; add the key of alpha" in capsys.readouterr().err) is told
+    assert ("hidden from mesh alpha; add the key of alpha" in capsys.readouterr().err) is reported
     asyncio.run(tell_hidden(cast(Any, Viewer()), None))
     assert not capsys.readouterr().err
 

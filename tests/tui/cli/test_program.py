@@ -84,8 +84,8 @@ def test_first_word_that_is_neither_command_nor_view_is_usage_and_suggests_only_
     word: str, near: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert main([word]) == 2
-    said = one_line(capfd.readouterr().err)
-    assert (f"did you mean `qd {near}`?" if near else "`qd --help` lists all commands") in said
+    wording = one_line(capfd.readouterr().err)
+    assert (f"did you mean `qd {near}`?" if near else "`qd --help` lists all commands") in wording
 
 
 def test_misspelt_command_is_told_the_right_one(capfd: pytest.CaptureFixture[str]) -> None:
@@ -203,10 +203,12 @@ def test_init_again_changes_nothing_and_says_so(home: Home, qd: Qd) -> None:
     assert qd("init", "--mesh", "alpha") == 0
     assert "exists" in qd.out
     assert {p: p.read_bytes() for p in home.config.rglob("*") if p.is_file()} == before
-    told = qd.json("init", "--mesh", "alpha")
+    reported = qd.json("init", "--mesh", "alpha")
     operator = read_identity(home.operator_key_file, "operator key")
     assert (
-        told["created"] is False and told["made"] == [] and told["operator"] == pub_fingerprint(operator.pub)
+        reported["created"] is False
+        and reported["made"] == []
+        and reported["operator"] == pub_fingerprint(operator.pub)
     )
 
 
@@ -385,8 +387,8 @@ def test_unknown_operator_gets_the_command_that_grants_access(agent: CannedAgent
         "code": "unknown_key",
     }
     assert qd("kill", "alpha.compute.c1") == 4
-    said, _, command = one_line(qd.err).partition("to run: ")
-    assert "no (unknown_key); " in said, "the command can be pasted to the end of the line"
+    wording, _, command = one_line(qd.err).partition("to run: ")
+    assert "no (unknown_key); " in wording, "the command can be pasted to the end of the line"
     words = shlex.split(command)
     assert words[:3] == ["qd", "operators", "grant"]
     key = agent.home.operator_key_file.with_name("operator_ed25519.pub").read_text().split()[1]
@@ -499,8 +501,8 @@ def test_full_disk_is_one_line(agent: CannedAgent, home: Home) -> None:
 def test_doctor_is_content_with_a_whole_home_and_names_what_is_wrong(
     agent: CannedAgent, home: Home, qd: Qd
 ) -> None:
-    told = qd.json("doctor")
-    wrong = [c for c in told["checks"] if c["ok"] is False]
+    reported = qd.json("doctor")
+    wrong = [c for c in reported["checks"] if c["ok"] is False]
     assert [c["what"] for c in wrong] == ["code"] and BUILD in wrong[0]["text"], "the canned build is stale"
     home.client_key_file.chmod(0o644)
     assert qd("doctor") == 1
@@ -519,8 +521,8 @@ def test_folders_that_others_can_write_to_are_told_and_mended(home: Home, qd: Qd
     for folder in folders:
         folder.mkdir(exist_ok=True)
         folder.chmod(0o777)
-    told = [c["text"] for c in qd.json("doctor")["checks"] if c["what"] == "folder"]
-    assert [text.partition(":")[0] for text in told] == [str(folder) for folder in folders]
+    reported = [c["text"] for c in qd.json("doctor")["checks"] if c["what"] == "folder"]
+    assert [text.partition(":")[0] for text in reported] == [str(folder) for folder in folders]
     assert qd("init", "--mesh", "alpha") == 0 and qd.err.count("this is corrected") == 3
     assert {folder.stat().st_mode & 0o777 for folder in folders} == {0o755}
     assert not [c for c in qd.json("doctor")["checks"] if c["what"] == "folder"]

@@ -116,7 +116,7 @@ def test_changed_file_has_no_signer(home: Home, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "printed"),
     [
         (b"", "its end is missing"),
         (b"hello", "not an incident file"),
@@ -127,9 +127,9 @@ def test_changed_file_has_no_signer(home: Home, tmp_path: Path) -> None:
     ],
     ids=["empty", "no gzip", "other text", "no object", "too deep", "newer format"],
 )
-def test_other_file_is_refused_in_one_line(tmp_path: Path, data: bytes, said: str) -> None:
+def test_other_file_is_refused_in_one_line(tmp_path: Path, data: bytes, printed: str) -> None:
     (file := tmp_path / "a.incident").write_bytes(data)
-    with pytest.raises(LocalError, match=said) as why:
+    with pytest.raises(LocalError, match=printed) as why:
         incident_file.read(file)
     assert "\n" not in str(why.value)
 

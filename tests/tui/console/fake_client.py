@@ -629,9 +629,9 @@ class FakeClient:
                 yield item
 
     async def follow(self, limit: int, node: str | None = None) -> AsyncIterator[dict[str, Any]]:
-        for told in [*events(), *self.own_events]:
-            if told["id"] == node:
-                yield told
+        for reported in [*events(), *self.own_events]:
+            if reported["id"] == node:
+                yield reported
         await asyncio.Event().wait()
 
     async def ask(self, method: str, params: dict[str, Any] | None = None) -> dict[str, Any]:

@@ -116,15 +116,17 @@ def test_every_colleague_sees_who_took_an_alert_on_or_silenced_it_and_why() -> N
 
 
 def test_time_of_an_ack_is_not_the_age_of_the_alert() -> None:
-    said = AlertRow(ROWS[2], 0.0).paragraph(0.0)
-    assert "firing for 9s; acked 1s ago by ops1: new disk is coming; no notification sent; alert ack1" in said
+    printed = AlertRow(ROWS[2], 0.0).paragraph(0.0)
+    assert (
+        "firing for 9s; acked 1s ago by ops1: new disk is coming; no notification sent; alert ack1" in printed
+    )
 
 
 def test_key_for_silence_ends_the_one_that_is_there() -> None:
     own = {"id": "k3f9a2", "name": "host down", "subject": "web-2", "state": "silenced", "operator": "ops1"}
     wide = AlertRow({**own, "mesh": "alpha", "silence": "fleet tag.rack=3"}, 0.0)
-    told = forecast_alerts("silence", [wide], 0.0)
-    assert told.title == "End the silence of 1 alert" and "fleet tag.rack=3" in told.lines[0][1]
+    reported = forecast_alerts("silence", [wide], 0.0)
+    assert reported.title == "End the silence of 1 alert" and "fleet tag.rack=3" in reported.lines[0][1]
     assert ops_of("silence", [wide], None) == [
         ("alpha", "web-2", {"locator": "fleet tag.rack=3", "for_ms": 0})
     ]

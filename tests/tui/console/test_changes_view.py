@@ -44,5 +44,5 @@ def test_changes_are_listed_newest_first(size: tuple[int, int]) -> None:
 
 
 def test_paragraph_names_the_operator() -> None:
-    said = ChangeRow(CHANGES, ROWS[1], 0.0).paragraph(0.0)
-    assert said.startswith("restart web; on web-2; by ops1; ")
+    printed = ChangeRow(CHANGES, ROWS[1], 0.0).paragraph(0.0)
+    assert printed.startswith("restart web; on web-2; by ops1; ")

@@ -87,7 +87,7 @@ def test_daemon_that_should_run_and_does_not_says_why() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "printed"),
     [
         ({"cpu": 0.5, "memory": 512 << 20}, "0.5 cores, 512M memory"),
         ({"cpu": 1, "memory": None}, "1 core"),
@@ -98,46 +98,47 @@ def test_daemon_that_should_run_and_does_not_says_why() -> None:
         (7, ""),
     ],
 )
-def test_resources_are_written_as_in_a_spec_and_invalid_ones_omitted(given: Any, said: str) -> None:
-    assert resources_text(given) == said
+def test_resources_are_written_as_in_a_spec_and_invalid_ones_omitted(given: Any, printed: str) -> None:
+    assert resources_text(given) == printed
     [one] = Daemons.read([daemon("x", "alpha.b.1", 1, resources=given)])
-    assert (f"needs {said}" in one.paragraph(0.0)) is bool(said)
+    assert (f"needs {printed}" in one.paragraph(0.0)) is bool(printed)
 
 
 def test_rows_of_a_silent_node_age_and_are_dropped_after_a_minute() -> None:
-    book = Daemons()
-    book.fold({"rows": daemons(), "silent": []}, 10.0)
+    model = Daemons()
+    model.fold({"rows": daemons(), "silent": []}, 10.0)
     quiet = "alpha.broker.11c3a0"
     rest = [d for d in daemons() if d["node"] != quiet]
-    book.fold({"rows": rest, "silent": [quiet]}, 10.0 + STALE_S + 1)
-    kept = [d for d in book.rows.values() if d.node == quiet]
-    assert len(kept) == 2 and all(book.is_stale(d, 10.0 + STALE_S + 1) for d in kept)
-    assert not any(book.is_stale(d, 10.0 + STALE_S + 1) for d in book.rows.values() if d.node != quiet)
+    model.fold({"rows": rest, "silent": [quiet]}, 10.0 + STALE_S + 1)
+    kept = [d for d in model.rows.values() if d.node == quiet]
+    assert len(kept) == 2 and all(model.is_stale(d, 10.0 + STALE_S + 1) for d in kept)
+    assert not any(model.is_stale(d, 10.0 + STALE_S + 1) for d in model.rows.values() if d.node != quiet)
     assert (
-        line_text(book.status_line(20.0, 60)) == f"1 silent: {quiet}, 3s old" and quiet in book.missing_text()
+        line_text(model.status_line(20.0, 60)) == f"1 silent: {quiet}, 3s old"
+        and quiet in model.missing_text()
     )
-    book.fold({"rows": rest, "silent": [quiet]}, 11.0 + SILENT_KEPT_S)
-    assert quiet not in {d.node for d in book.rows.values()}
-    book.fold({"rows": rest, "silent": []}, 12.0 + SILENT_KEPT_S)
-    assert book.missing_text() == ""
+    model.fold({"rows": rest, "silent": [quiet]}, 11.0 + SILENT_KEPT_S)
+    assert quiet not in {d.node for d in model.rows.values()}
+    model.fold({"rows": rest, "silent": []}, 12.0 + SILENT_KEPT_S)
+    assert model.missing_text() == ""
 
 
 def test_rows_of_a_node_that_answers_without_them_go_at_once() -> None:
-    book = Daemons()
-    book.fold({"rows": daemons()}, 0.0)
-    book.fold({"rows": daemons()[:1]}, 1.0)
-    assert len(book.rows) == 1
+    model = Daemons()
+    model.fold({"rows": daemons()}, 0.0)
+    model.fold({"rows": daemons()[:1]}, 1.0)
+    assert len(model.rows) == 1
 
 
 def test_status_line_of_an_answer_fits_any_width() -> None:
-    book = Failures()
-    assert line_text(book.status_line(0.0, 40)) == "asking…"
-    book.fold({"rows": [], "silent": [f"alpha.broker.{n:06x}" for n in range(9)]}, 0.0)
+    model = Failures()
+    assert line_text(model.status_line(0.0, 40)) == "asking…"
+    model.fold({"rows": [], "silent": [f"alpha.broker.{n:06x}" for n in range(9)]}, 0.0)
     for cells in range(12, 120, 7):
-        told = line_text(book.status_line(5.0, cells))
-        assert len(told) <= cells and (cells < 20 or "9 silent" in told)
-    book.failed("no agent")
-    assert line_text(book.status_line(5.0, 60)) == "no answer: no agent, 5s old"
+        reported = line_text(model.status_line(5.0, cells))
+        assert len(reported) <= cells and (cells < 20 or "9 silent" in reported)
+    model.failed("no agent")
+    assert line_text(model.status_line(5.0, 60)) == "no answer: no agent, 5s old"
 
 
 def test_failures_come_newest_first_with_their_countdowns_and_replica() -> None:
@@ -164,9 +165,9 @@ def test_daemon_with_several_failures_counts_down_once() -> None:
 
 
 def test_two_failures_that_look_alike_are_two_rows() -> None:
-    book = Failures()
-    book.fold({"rows": [failure(4, "x", "y"), failure(4, "x", "y")]}, 0.0)
-    assert len(book.rows) == 2
+    model = Failures()
+    model.fold({"rows": [failure(4, "x", "y"), failure(4, "x", "y")]}, 0.0)
+    assert len(model.rows) == 2
 
 
 JUNK = st.recursive(
@@ -187,21 +188,21 @@ JUNK = st.recursive(
 
 @given(JUNK)
 def test_invalid_rows_never_raise(junk: Any) -> None:
-    for book, view in ((Daemons(), "daemons"), (Failures(), "failures")):
-        book.fold(junk, 0.0)
-        book.fold({"rows": [junk, {"name": "x", "state": junk, "reason": junk}], "silent": [junk]}, 1.0)
-        items = list(book.rows.values())
+    for model, view in ((Daemons(), "daemons"), (Failures(), "failures")):
+        model.fold(junk, 0.0)
+        model.fold({"rows": [junk, {"name": "x", "state": junk, "reason": junk}], "silent": [junk]}, 1.0)
+        items = list(model.rows.values())
         VIEWS[view].row_texts(items, 1.0)
         assert all(isinstance(item.paragraph(1.0), str) for item in items)
-        book.status_line(2.0, 40)
+        model.status_line(2.0, 40)
     document = {"daemons": junk, "wants": junk, "held_back": [junk], "local_maintenance": junk, "local": junk}
-    for told in (junk, document):
-        if isinstance(told, dict):
-            node_sections.daemons(told, 5.0, 60, ASCII)
-            node_sections.maintenance(told, 5.0, 60)
-            node_sections.wants(told, 5.0, 60)
-            node_sections.held_back(told, 5.0, 60)
-            node_sections.backpressure(told, 60)
+    for reported in (junk, document):
+        if isinstance(reported, dict):
+            node_sections.daemons(reported, 5.0, 60, ASCII)
+            node_sections.maintenance(reported, 5.0, 60)
+            node_sections.wants(reported, 5.0, 60)
+            node_sections.held_back(reported, 5.0, 60)
+            node_sections.backpressure(reported, 60)
     held_chains({"replicas": [junk, {"chain": junk, "holders": junk}]}, NodeRow(row("alpha.b.1", 1), 0.0))
 
 
@@ -231,35 +232,35 @@ def test_level_is_empty_without_one_in_the_line(line: str, level: str) -> None:
 
 
 def test_lines_of_several_logs_stand_in_order_of_time() -> None:
-    book, cache = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha", "cache")
+    model, cache = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha", "cache")
     for at, source in ((5, WEB), (1, cache), (3, WEB), (2, cache), (4, cache)):
-        book.add(source, {"at_ms": at, "line": str(at)})
-    assert [line.text for line in book.newest()] == ["1", "2", "3", "4", "5"]
+        model.add(source, {"at_ms": at, "line": str(at)})
+    assert [line.text for line in model.newest()] == ["1", "2", "3", "4", "5"]
 
 
 def test_log_keeps_its_bound_and_the_newest_lines() -> None:
-    book = LogBuffer(kept=100)
+    model = LogBuffer(kept=100)
     for at in range(1_000):
-        book.add(WEB, {"at_ms": at, "line": str(at)})
-    assert len(book.lines) <= 113 and [line.text for line in book.newest()] == [
+        model.add(WEB, {"at_ms": at, "line": str(at)})
+    assert len(model.lines) <= 113 and [line.text for line in model.newest()] == [
         str(at) for at in range(900, 1_000)
     ]
 
 
 def test_log_followed_again_repeats_and_loses_no_line() -> None:
-    book = LogBuffer()
+    model = LogBuffer()
     lines = [{"at_ms": at // 2, "line": "same" if at < 4 else f"{at}"} for at in range(8)]
     for line in lines[:6]:
-        book.add(WEB, line)
-    book.start_stream(WEB)
-    assert [book.add(WEB, line) for line in lines] == [False] * 6 + [True] * 2
-    assert [line.text for line in book.newest()] == [line["line"] for line in lines]
+        model.add(WEB, line)
+    model.start_stream(WEB)
+    assert [model.add(WEB, line) for line in lines] == [False] * 6 + [True] * 2
+    assert [line.text for line in model.newest()] == [line["line"] for line in lines]
 
 
 def test_hostile_line_moves_no_cursor_and_is_bounded() -> None:
-    book = LogBuffer()
-    book.add(WEB, {"at_ms": 1, "line": "\x1b[2J\x1b]0;x\x07[bold]red\u202e\r\n\x1b[31mz" + "a" * 100_000})
-    [line] = book.newest()
+    model = LogBuffer()
+    model.add(WEB, {"at_ms": 1, "line": "\x1b[2J\x1b]0;x\x07[bold]red\u202e\r\n\x1b[31mz" + "a" * 100_000})
+    [line] = model.newest()
     assert "\x1b" not in line.text and "\u202e" not in line.text and "\n" not in line.text
     assert "[bold]red" in line.text and len(line.text) <= 4_000
 
@@ -275,16 +276,16 @@ def test_locator_of_logs_names_what_is_followed_and_narrows_by_level() -> None:
         for at, line in enumerate(log_of("web"))
     ]
     shown = VIEWS["logs"].text_table(documents, parse_locator("logs level:warn,error"))
-    assert [told[1] for told in shown[1:]] == ["warn", "error", "error"]
+    assert [reported[1] for reported in shown[1:]] == ["warn", "error", "error"]
     assert set(LEVELS) >= {"warn", "error"}
 
 
 def test_log_of_a_node_names_the_daemons_and_nodes_of_its_events() -> None:
-    book, node = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha")
+    model, node = LogBuffer(), LogSource("a1", "alpha.broker.a1", "alpha")
     began = {"at_ms": 1, "kind": "daemon.started", "node": node.node, "node_id": "a1", "daemon": "web"}
-    book.add(node, began)
-    book.add(WEB, began)
-    assert [line.text for line in book.newest()] == ["web started  [daemon.started]", "-- started --"]
+    model.add(node, began)
+    model.add(WEB, began)
+    assert [line.text for line in model.newest()] == ["web started  [daemon.started]", "-- started --"]
 
 
 def test_found_text_is_highlighted_everywhere() -> None:
@@ -301,7 +302,7 @@ def test_found_text_is_highlighted_everywhere() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "printed"),
     [
         ({"state": "draining", "maintenance": "entering_maintenance", "reason": "1 daemon to stop",
           "maintenance_until_ms": 260_000}, "entering maintenance, 4:20 left: 1 daemon to stop"),
@@ -326,9 +327,9 @@ def test_found_text_is_highlighted_everywhere() -> None:
         ({}, ""),
     ],
 )  # fmt: skip
-def test_fleet_row_shows_its_maintenance_countdown(changes: dict[str, Any], said: str) -> None:
+def test_fleet_row_shows_its_maintenance_countdown(changes: dict[str, Any], printed: str) -> None:
     one = NodeRow(row("alpha.broker.1", 1, **changes), 0.0)
-    assert node_detail(one, 0.0) == said and node_height(one) == 1 + bool(said)
+    assert node_detail(one, 0.0) == printed and node_height(one) == 1 + bool(printed)
 
 
 def test_page_counts_down_from_when_its_document_came() -> None:
@@ -346,8 +347,8 @@ def test_page_counts_down_from_when_its_document_came() -> None:
     assert "in 4:32" in text(node_sections.held_back(doc, 0.0, 80))
     assert "in 4:22" in text(node_sections.held_back(doc, 10_000.0, 80))
     assert "start daemon x, wanted for 11s" in text(node_sections.wants(doc, 10_000.0, 80))
-    told = text(node_sections.maintenance(doc, 10_000.0, 80))
-    assert "for 10s  0:10 left until its deadline" in told and "daemon slow, chain orders" in told
+    reported = text(node_sections.maintenance(doc, 10_000.0, 80))
+    assert "for 10s  0:10 left until its deadline" in reported and "daemon slow, chain orders" in reported
     assert "past its deadline by 5s" in text(node_sections.maintenance(doc, 25_000.0, 80))
     assert "BUSY" in text(node_sections.backpressure(doc, 80))
     assert node_sections.backpressure({"local": {"backpressure": False}}, 80) == []
@@ -363,7 +364,7 @@ def forecast_lines(verb: str, changes: dict[str, Any] | None = None, **more: Any
 
 
 @pytest.mark.parametrize(
-    ("verb", "changes", "said"),
+    ("verb", "changes", "printed"),
     [
         ("cordon", {}, "takes no new work; its 2 daemons (cache, web) stay"),
         ("cordon", {"cordoned": True}, "is already cordoned"),
@@ -396,26 +397,26 @@ def forecast_lines(verb: str, changes: dict[str, Any] | None = None, **more: Any
     ],
 )
 def test_forecast_of_an_admin_op_says_what_follows_from_the_row(
-    verb: str, changes: dict[str, Any], said: str
+    verb: str, changes: dict[str, Any], printed: str
 ) -> None:
-    told = forecast_lines(verb, changes, daemons={f"{1:016x}": ("cache", "web")}, chains=["orders"])
-    assert said in told.lines[0][1] and "{" not in told.title
+    reported = forecast_lines(verb, changes, daemons={f"{1:016x}": ("cache", "web")}, chains=["orders"])
+    assert printed in reported.lines[0][1] and "{" not in reported.title
 
 
 def test_maintenance_of_the_last_gateway_needs_the_number_typed() -> None:
-    told = forecast_lines("maintenance_enter")
-    assert told.must_type_count and "the last gateway of alpha" in told.warnings
+    reported = forecast_lines("maintenance_enter")
+    assert reported.must_type_count and "the last gateway of alpha" in reported.warnings
     assert not forecast_lines("cordon").must_type_count and forecast_lines("cordon").warnings == ()
-    assert "2 daemons stop" in told.lines[0][1], "counted where no names are known"
+    assert "2 daemons stop" in reported.lines[0][1], "counted where no names are known"
 
 
 def test_names_of_daemons_are_forgotten_when_old_and_never_taken_of_those_that_do_not_run() -> None:
-    book = Daemons()
-    book.fold({"rows": daemons()}, 0.0)
-    assert book.running_names(1.0)[f"{0x77B1E9:016x}"] == ("ingest",)
-    assert book.running_names(60.0) == {}
-    book.add_page("b1", [daemon("page", "alpha.b.1", 1)], 60.0)
-    assert book.running_names(61.0) == {"b1": ("page",)}
+    model = Daemons()
+    model.fold({"rows": daemons()}, 0.0)
+    assert model.running_names(1.0)[f"{0x77B1E9:016x}"] == ("ingest",)
+    assert model.running_names(60.0) == {}
+    model.add_page("b1", [daemon("page", "alpha.b.1", 1)], 60.0)
+    assert model.running_names(61.0) == {"b1": ("page",)}
 
 
 def test_only_held_chains_with_honest_names_can_be_picked() -> None:
@@ -441,7 +442,7 @@ def test_daemons_that_run_nowhere_come_first_and_those_of_a_dead_node_stay_grey(
     assert lines[1][1:5] == ["redis", "0", "of", "1"]
     assert lines[2] == ["no", "node", "can", "run", "it:", "w1", "is", "dead"]
     assert lines[3][1:4] == ["web", "was", "running"] and lines[5][1:3] == ["web", "running"]
-    book = Daemons()
-    book.fold({"rows": rows}, 0.0)
-    assert [row.word for row in book.rows.values() if book.is_stale(row, 1.0)] == ["was running"]
-    assert book.running_names(1.0) == {"2": ("web",)}
+    model = Daemons()
+    model.fold({"rows": rows}, 0.0)
+    assert [row.word for row in model.rows.values() if model.is_stale(row, 1.0)] == ["was running"]
+    assert model.running_names(1.0) == {"2": ("web",)}

@@ -27,7 +27,7 @@ def test_other_forms_are_refused_with_the_right_one(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "state", "said"),
+    ("verb", "state", "printed"),
     [
         ("stop", "running", "stops; stays stopped until you start it"),
         ("stop", "crash_looping", "is not running; stays stopped until you start it"),
@@ -38,12 +38,12 @@ def test_other_forms_are_refused_with_the_right_one(text: str) -> None:
         ("restart", "backing_off", "starts at once; its crash count is reset"),
     ],
 )
-def test_effect_depends_on_the_daemons_state(verb: str, state: str, said: str) -> None:
+def test_effect_depends_on_the_daemons_state(verb: str, state: str, printed: str) -> None:
     rows = [{"name": "db", "state": "?"}, {"name": "web", "state": state}]
-    assert service_effect(verb, find_service("daemon:web", rows)) == said
+    assert service_effect(verb, find_service("daemon:web", rows)) == printed
     assert service_effect(verb, find_service("nosuch", rows)) == "not found on its node"
-    assert forecast_services(verb, [("n1/web", said)]).title.endswith(" 1 daemon")
-    assert forecast_services(verb, [("n1/web", said)] * 2).must_type_count
+    assert forecast_services(verb, [("n1/web", printed)]).title.endswith(" 1 daemon")
+    assert forecast_services(verb, [("n1/web", printed)] * 2).must_type_count
 
 
 def test_keys_of_the_daemons_view_act_on_the_daemon_under_the_cursor() -> None:

@@ -220,9 +220,9 @@ def test_agent_key_signs_where_the_home_has_no_operator_key(
 
 def test_no_key_at_all_is_told(home: Home) -> None:
     home.operator_key_file.unlink()
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as reported:
         asyncio.run(find_signer(home, None))
-    assert told.value.code == "no_key"
+    assert reported.value.code == "no_key"
 
 
 def test_wait_for_the_agent_that_answers_ends_without_an_agent_in_this_home(tmp_path: Path) -> None:

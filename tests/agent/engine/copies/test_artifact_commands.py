@@ -115,8 +115,8 @@ def test_commands_without_json_print_sentences_and_table(
     assert capsys.readouterr().out == "no chains or stored files\n"
     (tmp_path / "notes.txt").write_bytes(b"hello")
     assert qd("put", "notes.txt", "--name", "notes", "--replicas", "0") == 0
-    said = capsys.readouterr().out
-    assert said.startswith("notes: 5 B stored on node-") and "no further copies" in said
+    printed = capsys.readouterr().out
+    assert printed.startswith("notes: 5 B stored on node-") and "no further copies" in printed
     assert qd("chains") == 0
     head, line = capsys.readouterr().out.splitlines()
     assert head.split() == ["NAME", "KIND", "HELD", "SIZE", "LEADER", "HOLDERS"]
@@ -141,7 +141,7 @@ def test_interrupted_get_resumes_from_partial_file(
 
 
 @pytest.mark.parametrize(
-    ("args", "status", "said"),
+    ("args", "status", "printed"),
     [
         (("get", "nothing"), 2, "nothing: no stored file has this name; see `qd chains`"),
         (("get", "../x"), 2, "../x: not a valid name for a stored file; use a-z"),
@@ -165,13 +165,13 @@ def test_failed_command_prints_one_line_and_exit_status(
     capsys: pytest.CaptureFixture[str],
     args: tuple[str, ...],
     status: int,
-    said: str,
+    printed: str,
 ) -> None:
     (tmp_path / "file").write_bytes(b"x")
     (tmp_path / "Odd Name").write_bytes(b"x")
     assert qd(*args) == status
     err = capsys.readouterr().err
-    assert err.startswith("qd: ") and said in err and err.count("\n") == 1
+    assert err.startswith("qd: ") and printed in err and err.count("\n") == 1
 
 
 def test_put_by_unauthorized_key_exits_with_4(
