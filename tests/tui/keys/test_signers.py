@@ -183,7 +183,7 @@ def test_file_of_a_token_without_its_library_is_told_with_what_to_install(
 def test_refused_key_gets_advice(code: str, cure: str) -> None:
     from tui.exit_codes import error_line, refusal_status, text_of
 
-    assert cure in text_of(Refused(code, "no"))
+    assert cure in error_line(text_of(Refused(code, "no")), 4, "cordon")
     printed = error_line("cordon n1: no", refusal_status(code), "cordon", code)
     assert (
         refusal_status(code) == 4 and printed.startswith(f"qd: cordon n1: no ({code}); ") and cure in printed

@@ -204,12 +204,12 @@ def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: Outcom
         "operator": event.by or event.fingerprint,
         "result": result,
         "reason": reason,
-        "code": code,
         "verified": event.fingerprint is not None if event.kind == OP else None,
         "node": id_text(event.position.node),
         "fingerprint": event.fingerprint,
         "position": position_json(event.position),
         "subject": _text(subject or None),
+        "code": code,
         "message": event.message,
         "signature": event.signature,
     }
@@ -252,12 +252,12 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
         "operator": _text(body.get("operator") or body.get("by") or body.get("fingerprint")),
         "result": None,
         "reason": None,
-        "code": _text(body.get("code")),
         "verified": None,
         "node": id_text(node),
         "fingerprint": _text(body.get("fingerprint")),
         "position": None,
         "subject": None,
+        "code": _text(body.get("code")),
     }
     if record.kind == REFUSED_KIND:
         row["result"] = "refused"
