@@ -155,10 +155,11 @@ def test_row_of_each_op_tells_who_what_and_what_came_of_it() -> None:
         "position": 0,
         "fingerprint": 0,
         "subject": None,
+        "code": None,
     }
     assert by_id[ulid(2)]["result"] == "accepted"
     assert (by_id[ulid(3)]["result"], by_id[ulid(3)]["verified"]) == ("void", True)
-    assert by_id[ulid(3)]["reason"].startswith("unknown_key: ")
+    assert by_id[ulid(3)]["reason"].startswith("unknown_key: ") and by_id[ulid(3)]["code"] == "unknown_key"
     assert (by_id[ulid(4)]["result"], by_id[ulid(4)]["verified"]) == ("void", False)
     assert (by_id[None]["op"], by_id[None]["result"], by_id[None]["verified"]) == (
         "maintenance",
