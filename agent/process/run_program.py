@@ -7,11 +7,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from agent.process.host_text import host_text
@@ -22,6 +24,7 @@ OUTPUT_MAX_BYTES = 64 * 1024
 """Bytes that are kept of the end of a program's output."""
 START_ERRORS = (OSError, ValueError, subprocess.SubprocessError)
 """Errors of a program that can't be started. PathHangs is one of them."""
+SHEBANG = re.compile(rb"#![ \t]*(/\S+)")
 
 if sys.version_info < (3, 11, 5):
     # These versions keep the interpreter's lock during vfork, so a child that hangs would stop all threads.
@@ -53,6 +56,15 @@ class Program(NamedTuple):
                 os.close(os.open(self.cwd, os.O_RDONLY | os.O_DIRECTORY))
         found = which(self.words[0], os.get_exec_path(self.env), self.cwd or "")
         visit(f"{found or self.words[0]} or its interpreter")
+        # A child that hangs in its exec keeps the pipes of the starts beside it open, and these would fail with it.
+        with contextlib.suppress(OSError, ValueError):
+            if found and Path(found).is_file() and (script := SHEBANG.match(_head(found))):
+                _head(script[1])
+
+
+def _head(path: str | bytes) -> bytes:
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
+        return file.read(256) or b""
 
 
 class Child(NamedTuple):
