@@ -13,6 +13,8 @@ from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
 from agent.core.chain.admin.admin_state import AdminState, Silence
 from agent.core.lists.alerts import ALERTS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
@@ -133,7 +135,13 @@ class AlertMethods:
         state, now_ms = self._alerts.admin_state, wall_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
         complete = [with_operator(row, state, silences, now_ms) for row in found.values()]
-        return complete, answers.missing
+        return [{**row, "quotes": self._quotes(row)} for row in complete], answers.missing
+
+    def _quotes(self, row: Row) -> bool:
+        """Returns True for an alert about a job or a failure, unless it only tells the state of a service."""
+        rule, alert = self._alerts.spec.get(row["name"]), self._alerts.known_alerts.alerts.get(row["id"])
+        may_quote = rule is None or rule.when.split()[:1] in ([JOBS.name], [FAILURES.name])
+        return may_quote and not (alert and alert.state)
 
     async def alerts(self, query: Query) -> Listing:
         """Returns the alerts of all visible meshes that allow it, or only those of the query's."""

@@ -8,10 +8,11 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.alerts import ALERTS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
-from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role
+from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
 from agent.daemons.log_query import LogQuery
 from agent.host.changes.change import Change, text_of
 from agent.mesh.federation.fanout import Fanout, rows_of
@@ -125,7 +126,7 @@ class SearchMethods:
             query, audit=True, redacted=not has_role(link.login, OPERATE), every=True
         )
         await self._add_changes(found)
-        for row in (await self._alerts(Query(mesh=mesh))).rows:
+        for row in ALERTS.for_role((await self._alerts(Query(mesh=mesh))).rows, role_of(link.login)):
             _add_alert(found, row)
         names = None if selected is None else {self._name_of(int(node, 16)) for node in selected}
         found.rows = [

@@ -33,6 +33,10 @@ count = 3
 name = "host down"
 when = "fleet state:dead"
 run = ["true"]
+
+[[alert]]
+name = "job over"
+when = "jobs state:done"
 """
 
 
@@ -117,7 +121,17 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
     assert mesh.qd("confirm", json.loads(waiting.stdout)[0]["confirm_id"], "--yes").returncode == 0
     mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKWAITING")
     login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
-    for line in ("audit", "events", "node admin", "changes", "jobs", "search MARK", "confirm --dry-run"):
+    wait_for(lambda: "MARKJOB" in qd(mesh, "alerts --json").stdout, "the alert about the job")
+    for line in (
+        "alerts",
+        "audit",
+        "events",
+        "node admin",
+        "changes",
+        "jobs",
+        "search MARK",
+        "confirm --dry-run",
+    ):
         assert "MARK" in qd(mesh, line, "--json", "--via", "admin").stdout, line
         done = qd(mesh, line, "--json", *login, home=tmp_path / "home")
         shown = done.stdout.replace("MARK$(echo LOG)", "")  # the spec

@@ -8,6 +8,7 @@ from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
 
 STATES = ("firing", "acked", "silenced", "pending", "over")
 """States of an alert, trouble first."""
+QUOTES = ("quotes", True)
 
 
 class ListedAlert(Listed, frozen=True, kw_only=True):
@@ -15,8 +16,10 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     name: Annotated[str, Doc("its name in the spec")]
     mesh: Mesh = None
     node: Annotated[str | None, Doc("the node that it is about; null: none")] = None
-    subject: Annotated[str | None, Doc("the node, service, mesh or chain that it is about")] = None
-    text: Annotated[str | None, Doc("what is wrong")] = None
+    subject: Annotated[
+        str | None, Doc("the node, service, mesh or chain that it is about", "operate", QUOTES)
+    ] = None
+    text: Annotated[str | None, Doc("what is wrong", "operate", QUOTES)] = None
     state: Annotated[str, Doc("a pending one hasn't lasted long enough yet", words=STATES)]
     since_ms: Annotated[int | None, Doc("time since it began, or since it was over")] = None
     told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None
@@ -30,6 +33,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     note: Annotated[str | None, Doc("why, in the operator's words")] = None
     silence: Annotated[str | None, Doc("the filter of the silence that mutes it; null: none")] = None
     until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
+    quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
 
 
 ALERTS = ListSpec(

@@ -22,7 +22,7 @@ class Doc(NamedTuple):
     about: str
     role: str = "observe"
     """Below this role the field is null."""
-    only: tuple[str, str] | None = None
+    only: tuple[str, object] | None = None
     """A key and a value, if only rows with these need that role."""
     kind: FieldKind | None = None
     """By default it follows from the field's type and the end of its name: `at_ms`, `_ms`, `_bytes`."""
@@ -53,7 +53,7 @@ class ListField(NamedTuple):
     key: str
     about: str
     role: str
-    only: tuple[str, str] | None
+    only: tuple[str, object] | None
     kind: FieldKind
     words: tuple[str, ...]
 
@@ -62,7 +62,7 @@ class ListField(NamedTuple):
         what, semicolon, more = self.about.partition("; ")
         words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
         role = f"; null below the role `{self.role}`" if self.role != "observe" else ""
-        role += " if `{}` is `{}`".format(*self.only) if self.only else ""
+        role += " if `{}` is `{}`".format(*self.only).lower() if self.only else ""
         return f"{what}{unit}{words}{semicolon}{more}{role}"
 
 
