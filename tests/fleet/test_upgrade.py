@@ -176,6 +176,8 @@ def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
     wait_for(lambda: list(code.glob("agent/__pycache__/modules.*[0-9]")), "it has archived its modules")
+    # An import that has found its file before that is deleted would fail. This is the last one of its start.
+    wait_for(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
     build = fleet.rows(agent)["n1"]["build"]
     replace_code(code, agent)
 

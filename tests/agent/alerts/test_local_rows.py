@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
+from agent.core.lists.listing import Listing, Query
 from agent.core.spec.parser import read_spec
 from discovery.identity import id_text
 
@@ -61,15 +61,10 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
     }
     ailing = {**well, "name": "backup.service", "state": "failed"}
 
-    async def daemons(link: Any, params: dict[str, Any]) -> AsyncIterator[Any]:
-        yield {"rows": [], "silent": []}
+    async def gather(spec: Any, query: Query) -> Listing:
+        return Listing([] if spec.name == "daemons" else [ailing, well] if query.all else [ailing])
 
-    async def services(link: Any, params: dict[str, Any]) -> AsyncIterator[Any]:
-        yield {"rows": [ailing, well] if params.get("all") else [ailing], "silent": []}
-
-    others = RemoteRows(
-        "alpha", None, daemons=daemons, services=services, failures=daemons, chains=None, jobs=list
-    )  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, gather)  # type: ignore[arg-type]
     (spec,) = read_spec('[[alert]]\nname = "web"\nwhen = "daemons web !state:running"').alert
     speaks = RuleMatcher(spec, "alpha")
     rows, _ = asyncio.run(others.rows("daemons"))

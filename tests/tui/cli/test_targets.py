@@ -38,7 +38,7 @@ class TwoMeshes(CannedAgent):
 
     async def _processes(self, link: Any, params: Any) -> Any:
         self.asked.append(params)
-        return {"rows": [], "silent": [], "notes": [], "answered_by": self.name}
+        yield {"rows": [], "silent": [], "notes": [], "answered_by": self.name}
 
 
 @pytest.fixture

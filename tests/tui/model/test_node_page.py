@@ -82,7 +82,7 @@ def test_page_begins_with_what_changed_before_the_trouble() -> None:
     change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
     said = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
     at = next(at for at, line in enumerate(said) if "changed shortly before, perhaps the cause" in line)
-    assert said[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 minutes before; also on web-2, which is well"
+    assert said[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is well"
     assert any("and 3 more; `qd changes` lists them" in line for line in said)
     assert not any("changed shortly" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
 

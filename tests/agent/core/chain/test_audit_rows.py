@@ -371,7 +371,7 @@ class Answering:
         at, more = params["offset"], params["offset"] + 5 < len(found)
         return {"rows": found[at : at + 5], "next": at + 5 if more else None}
 
-    audit, _known = Client.audit, Client._known
+    audit, fetch, _known, _check_mesh = Client.audit, Client.fetch, Client._known, Client._check_mesh
 
     async def challenge(self, target: str) -> dict[str, Any]:
         return {"nonce": NONCE, "wall_ms": NOW_MS, "mesh": MESH, "name": self.name, "route": "local"}

@@ -18,6 +18,7 @@ from agent.host.services.adopted_service import AdoptedService
 from agent.host.services.adoption import ServiceAdoption
 from agent.host.services.service_managers import ServiceManagers
 from tests.agent.host.services.fake_engine import FakeEngine, container_engine
+from tests.fleet.harness import wait_for
 
 SPEC = DaemonSpec(name="db", container="box", all=True)
 
@@ -154,6 +155,7 @@ def test_slow_start_is_no_end(tmp_path: Path, socket_folder: Path, monkeypatch: 
         there.may_start.clear()
         await node.db.start()
         there.tell("init")
+        await asyncio.to_thread(wait_for, lambda: there.asked, "the engine is asked")
         await asyncio.sleep(0.05)
         assert node.signals == [] and there.asked == ["start"]
         there.may_start.set()
