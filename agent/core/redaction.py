@@ -17,14 +17,14 @@ Redact = Callable[[Answer], Answer]
 OPS_WITH_COMMAND = ("run", "confirm", "job", "undo")
 """Ops whose result quotes a command line."""
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
-"""Prefixes of the kinds of events whose reason can quote a command line or a log."""
+"""Prefixes of the kinds of events whose reason or subject can quote a command line or a log."""
 LAST_SEEN_KEYS = ("processes", "commands", "lines")
 
 
 def event(found: Answer) -> Answer:
     """Redacts one event."""
     quotes = str(found.get("kind")).startswith(KINDS_WITH_QUOTE) or found.get("op") in OPS_WITH_COMMAND
-    return {**found, "reason": None} if quotes else found
+    return {**found, **dict.fromkeys(found.keys() & {"reason", "subject"})} if quotes else found
 
 
 def events(answer: Answer) -> Answer:

@@ -60,7 +60,7 @@ def test_logs_are_those_of_the_node_itself_and_its_daemons_in_any_mesh(fleet: Fl
     done = fleet.qd("logs", "dee/web", "--via", "gate")
     assert done.returncode == 4 and "needs role operate" in done.stderr, "another mesh only observes"
     done = fleet.qd("logs", "dee/web", "--via", "bee")
-    assert done.returncode == 2 and "web: no daemon of dee; it has none" in done.stderr
+    assert done.returncode == 2 and "dee/web: no such daemon, unit or container" in done.stderr
     spec = b'[[daemon]]\nname = "web"\ncommand = ["sh", "-c", "echo here on $QD_NODE"]\non = "node=dee"\n'
     assert apply_spec_bytes(fleet, bee, spec)["result"] == "done"
     wait_for(
