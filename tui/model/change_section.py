@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core.views.formatting import mappings, number
-from agent.core.views.safe_text import clean, wrap
+from agent.core.views.safe_text import clean
 from agent.core.views.spans import Line
 from agent.host.changes.hint import hint_text
+from tui.model.node_sections import wrapped
 
 SHOWN_MAX = 8
 
@@ -19,8 +20,7 @@ def changes_before(document: Mapping[str, Any], cells: int) -> list[Line]:
     lines: list[Line] = []
     for row in rows[:SHOWN_MAX]:
         text = clean(hint_text({**row, "text": row.get("text")}, round(number(row.get("before_ms")) or 0)))
-        for at, part in enumerate(wrap(text, max(8, cells - 4))):
-            lines.append([(" " if not at else "   ", "text"), (part, "text")])
+        lines += wrapped(text, cells)
     if len(rows) > SHOWN_MAX:
         lines.append([(f" and {len(rows) - SHOWN_MAX} more; `qd changes` lists them", "soft")])
     return lines

@@ -11,10 +11,11 @@ from agent.core.views.fleet import NodeRow
 from agent.core.views.formatting import list_of
 from agent.core.views.glyphs import Glyphs
 from agent.core.views.meshes import MeshRow
-from agent.core.views.safe_text import clean, wrap
+from agent.core.views.safe_text import clean
 from agent.core.views.spans import Line
 from tui.model.blast import forecast
 from tui.model.node_page import section
+from tui.model.node_sections import wrapped
 
 Pages = Mapping[str, Mapping[str, Any]]
 """Page of each node, by node id."""
@@ -108,22 +109,17 @@ def dependency_pane(
     if cut or why:
         lines += [[], section("disconnected", cells, glyphs)]
         sentences = [f"no connection between it and {name}, but both are alive" for name in cut] or [why]
-        lines += [line for text in sentences for line in _wrapped(text, cells, "hot")]
+        lines += [line for text in sentences for line in wrapped(text, cells, "hot")]
     if row.is_remote and mesh is not None and mesh.path_text():
         lines += [
             [],
             section("path", cells, glyphs),
-            *_wrapped(f"{mesh.path_text()} to its publisher", cells),
+            *wrapped(f"{mesh.path_text()} to its publisher", cells),
         ]
     lines += [[], section("depends on it", cells, glyphs)]
     return lines + (
-        [line for text in hangs for line in _wrapped(text, cells)] or _wrapped("nothing known", cells)
+        [line for text in hangs for line in wrapped(text, cells)] or wrapped("nothing known", cells)
     )
-
-
-def _wrapped(text: str, cells: int, role: str = "text") -> list[Line]:
-    parts = wrap(text, max(8, cells - 3))
-    return [[(" " if not at else "   ", "text"), (part, role)] for at, part in enumerate(parts)]
 
 
 def _some(names: Sequence[str]) -> str:

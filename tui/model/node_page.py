@@ -410,10 +410,7 @@ def _items(value: object, cells: int) -> list[Line]:
             )
         else:
             text = clean(item)
-        lines += [
-            [(" " if not at else "   ", "text"), (part, "text")]
-            for at, part in enumerate(wrap(text, cells - 4))
-        ]
+        lines += node_sections.wrapped(text, cells)
     return lines
 
 

@@ -32,7 +32,7 @@ def left_text(value: object, passed_ms: float) -> str:
     return f"in {formatting.countdown(left)}" if left > 0 else f"past by {formatting.age(-left)}"
 
 
-def _wrapped(text: str, cells: int, role: str = "text") -> list[Line]:
+def wrapped(text: str, cells: int, role: str = "text") -> list[Line]:
     parts = wrap(text, max(8, cells - _INDENT - 1))
     return [[(" " if not at else " " * _INDENT, "text"), (part, role)] for at, part in enumerate(parts)]
 
@@ -110,7 +110,7 @@ def maintenance(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
         )
         lines += _stands(head, drain, passed_ms, cells, "draining")
     elif isinstance(local, Mapping) and local.get("cordoned") is True and not lines:
-        lines += _wrapped("cordoned: takes no new work", cells)
+        lines += wrapped("cordoned: takes no new work", cells)
     return lines
 
 
@@ -124,7 +124,7 @@ def _stands(head: str, document: Doc, passed_ms: float, cells: int, role: str) -
         line.append((f"  past its deadline by {formatting.age(passed_ms - due_ms)}", "hot"))
     lines = [line]
     if reason:
-        lines += _wrapped(reason, cells)
+        lines += wrapped(reason, cells)
     left = document.get("left")
     items = (
         [clean(item) for item in left[:ITEMS_MAX] if not isinstance(item, Mapping)]
@@ -132,9 +132,9 @@ def _stands(head: str, document: Doc, passed_ms: float, cells: int, role: str) -
         else []
     )
     if items:
-        lines += _wrapped(f"left to do: {', '.join(items)}", cells)
+        lines += wrapped(f"left to do: {', '.join(items)}", cells)
         lines += _rest(left)
-    return lines + (_wrapped(f"by {by}", cells, "soft") if by else [])
+    return lines + (wrapped(f"by {by}", cells, "soft") if by else [])
 
 
 def wants(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
@@ -145,7 +145,7 @@ def wants(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
         what = clean(want.get("kind")).replace("_", " ")
         age = number(want.get("age_ms"))
         since = "" if age is None else f", wanted for {formatting.age(age + passed_ms)}"
-        lines += _wrapped(f"{what} {clean(want.get('target'))}".strip() + since, cells)
+        lines += wrapped(f"{what} {clean(want.get('target'))}".strip() + since, cells)
     return lines + _rest(given)
 
 
@@ -287,7 +287,7 @@ def avoided(doc: Doc, passed_ms: float, cells: int) -> list[Line]:
     for entry in _maps(given):
         left_ms = (number(entry.get("expires_in_ms")) or 0.0) - passed_ms
         ends = f"; ends in {formatting.countdown(left_ms)}" if left_ms > 0 else ""
-        lines += _wrapped(f"{clean(entry.get('peer'))}: {clean(entry.get('reason'))}{ends}", cells)
+        lines += wrapped(f"{clean(entry.get('peer'))}: {clean(entry.get('reason'))}{ends}", cells)
     return lines + _rest(given)
 
 
@@ -311,4 +311,4 @@ def stats(doc: Doc, cells: int) -> list[Line]:
                 [(" " + pad(name, name_cells), "soft"), (f"  {elide(text, cells - name_cells - 4)}", "text")]
             )
     none = ", ".join(name for name, value in found.items() if not value)
-    return lines + (_wrapped(f"0: {none}", cells, "soft") if none else [])
+    return lines + (wrapped(f"0: {none}", cells, "soft") if none else [])

@@ -80,10 +80,10 @@ def test_page_lists_waiting_work_before_facts() -> None:
 
 def test_page_begins_with_what_changed_before_the_trouble() -> None:
     change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
-    said = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
-    at = next(at for at, line in enumerate(said) if "changed shortly before, perhaps the cause" in line)
-    assert said[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is well"
-    assert any("and 3 more; `qd changes` lists them" in line for line in said)
+    printed = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
+    at = next(at for at, line in enumerate(printed) if "changed shortly before, perhaps the cause" in line)
+    assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is well"
+    assert any("and 3 more; `qd changes` lists them" in line for line in printed)
     assert not any("changed shortly" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
 
 
@@ -127,17 +127,17 @@ def test_repeated_failure_is_one_line_with_its_newest_age() -> None:
 
 
 def test_only_the_newest_failure_of_a_daemon_says_how_long_it_rests() -> None:
-    def said(*failures: dict[str, Any]) -> list[str]:
+    def printed(*failures: dict[str, Any]) -> list[str]:
         doc = {"recent_failures": [{**FAILED, **each} for each in failures]}
         return [line_text(line).strip() for line in node_sections.failures(doc, 1_000.0, 90, UNICODE)]
 
     first = {"reason": "exit status 1", "age_ms": 60_000, "until_in_ms": 240_000}
-    assert said(first, {"age_ms": 9_000, "until_in_ms": 21_000}) == [
+    assert printed(first, {"age_ms": 9_000, "until_in_ms": 21_000}) == [
         "10s crasher: exit status 3  rests 0:20",
         "1m crasher: exit status 1",
     ]
     copied = {"at_ms": 1_700_000_000_000, "age_ms": 9_000, "until_ms": 1_700_000_030_000}
-    assert said(copied) == ["10s crasher: exit status 3  rests 0:20"]
+    assert printed(copied) == ["10s crasher: exit status 3  rests 0:20"]
 
 
 def test_of_many_failures_the_newest_are_shown() -> None:
@@ -155,8 +155,8 @@ def test_peers_with_trouble_come_first() -> None:
 
 def test_page_names_the_code_that_runs_and_another_copy_beside_it() -> None:
     code = {"folder": "/srv/copy", "version": "0.3.0", "others": ["/opt/quarterdeck"]}
-    told = "\n".join(page({**DOC, "code": code}))
-    assert "/srv/copy, 0.3.0" in told and "another copy is installed in /opt/quarterdeck" in told
+    reported = "\n".join(page({**DOC, "code": code}))
+    assert "/srv/copy, 0.3.0" in reported and "another copy is installed in /opt/quarterdeck" in reported
     assert "another copy" not in "\n".join(page({**DOC, "code": {**code, "others": []}}))
 
 
