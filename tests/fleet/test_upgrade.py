@@ -118,6 +118,34 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
 
 
 @pytest.mark.soak
+def test_lists_have_the_same_rows_for_clients_and_agents_of_0_3_0_and_of_today(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
+    agents = [fleet.agent("new").start(), released_agent(fleet, "old", released["0.3.0"]).start()]
+    fleet.converged(agents)
+    spec = '[[daemon]]\nname = "web"\ncommand = ["sleep", "1000"]\nall = true\n'
+    (tmp_path / "spec.toml").write_text(spec + '[[alert]]\nname = "there"\nwhen = "fleet"\n')
+    assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+    assert fleet.qd("run", "--rolling", "old", "--", "true").returncode == 0
+    wait_for(lambda: [row["state"] for row in fleet.qd_json("alerts")].count("firing") == 2, "the alerts")
+
+    def same_for_all(command: str) -> bool:
+        found = []
+        for via in ("new", "old"):
+            rows = json.loads(
+                run_released_qd(released["0.3.0"], fleet, command, "--json", "--via", via).stdout
+            )
+            today = fleet.qd_json(command, "--via", via)
+            assert all(list(today[0])[: len(row)] == list(row) for row in rows[:1] if via == "old"), command
+            keys = ("node", "name", "id", "subject", "fingerprint")
+            found += [sorted(str([row.get(key) for key in keys]) for row in each) for each in (rows, today)]
+        return bool(found[0]) and all(each == found[0] for each in found)
+
+    for command in ("daemons", "services", "changes", "chains", "jobs", "specs", "operators", "alerts"):
+        wait_for(partial(same_for_all, command), f"the same {command}")
+
+
+@pytest.mark.soak
 def test_missing_hosts_and_workstations_beside_an_agent_of_0_2_0(fleet: Fleet, tmp_path: Path) -> None:
     """All daemons run, and none on the workstation. A host that doesn't come back counts as dead for the new agents."""
     soon = ("--back-within", "5s")

@@ -17,11 +17,11 @@ FIGURES = (
         field("node", priority=1, role="name"),
     ),
 )
-SERVICE = field("service", "", (8, 32), 2)
+SERVICE = field("service", "", (8, 32), 2, grows=(6,))
 
 VIEW = list_view(
     PROCESSES,
-    *(*FIGURES, field.mesh(), SERVICE, field("command", "", (16, 400), 0, cut=shorten, grows=(5,))),
+    *(*FIGURES, field.mesh(), SERVICE, field("command", "", (16, 32, 400), 0, cut=shorten, grows=(2, 7))),
     printed=(*FIGURES, SERVICE, field("command", "", (COMMAND_CELLS,), cut=shorten)),
     order=lambda row: (-(row.figure("cpu") or 0), -(row.figure("mem_bytes") or 0), row.id),
     noun=("process", "processes"),
