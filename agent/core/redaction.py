@@ -10,12 +10,11 @@ from collections.abc import Callable, Mapping
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
+from agent.core.ops.message import OPS_WITH_COMMAND
 
 Answer = Mapping[str, object]
 Redact = Callable[[Answer], Answer]
 
-OPS_WITH_COMMAND = ("run", "confirm", "job", "undo")
-"""Ops whose result quotes a command line."""
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
 """Prefixes of the kinds of events whose reason or subject can quote a command line or a log."""
 LAST_SEEN_KEYS = ("processes", "commands", "lines")

@@ -86,6 +86,11 @@ class ChangeMethods:
             members = [member for member in members if id_text(member.id) in query.nodes]
         old = [member for member in members if query.skip and not supports(member.record, SKIPPED_CHANGES)]
         found = await self._lists.ask(CHANGES, query, [member for member in members if member not in old])
+        # A host with a low `max_role` withholds command lines that a copy of its journal has.
+        whole = {(row["node_id"], row["at_ms"]) for row in found.rows if row["subject"] is not None}
+        found.rows = [
+            r for r in found.rows if r["subject"] is not None or (r["node_id"], r["at_ms"]) not in whole
+        ]
         found.missing.old.update(member.record.name for member in old)
         found.rows = sorted(
             found.rows[::-1] + ([] if query.skip else self.spec_rows(query)), key=lambda row: row["at_ms"]

@@ -9,7 +9,7 @@ from typing import Any
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
+from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Listing, Query, Report
 from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
 from agent.engine.node_chains import NodeChains
@@ -95,6 +95,9 @@ class FleetMethods:
         running = {row["name"] for row in found.rows if row["mesh"] == mesh}
         for node, answer in found.answers:
             found.rows += _valid(DAEMONS, answer, "absent", {"state": None, "mesh": node["mesh"]})
+        found.notes = [
+            note for note in found.notes if not query.all or note.code != AWAY
+        ]  # the rows say that
         if query.all and is_whole:
             found.rows += Listing.of(self._missing_daemons.unmet(running)).rows
         return found

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
+from agent.core.lists.listing import AWAY, CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
 from agent.core.node_context import NodeContext
 from agent.core.rights import require_max_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
@@ -103,6 +103,9 @@ class Lists:
             others.cancel()
         found = Reports(missing=answers.missing)
         found.answers = [*own, *((node_fields(member), answer) for member, answer in answers.given)]
+        if not about_others:
+            away = self._fanout.away_hosts(query.mesh, query.nodes)
+            found.notes += [Note(name, "away, so what is there now is not listed", AWAY) for name in away]
         for node, answer in found.answers:
             rows = rows_of(answer) if about_others else [{**row, **node} for row in rows_of(answer)]
             valid = [row for row in rows if spec.parse_one(row) is not None]

@@ -10,8 +10,9 @@ import msgspec
 
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import AWAY, Listing, Note, Query
 from agent.core.node_context import NodeContext
+from agent.core.ops.message import OPS_WITH_COMMAND
 from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
 from agent.daemons.log_query import LogQuery
 from agent.host.changes.change import Change, text_of
@@ -134,13 +135,23 @@ class SearchMethods:
             for row in found.rows
             if mesh in (None, row["mesh"]) and (names is None or row["node"] in names)
         ]
-        return {**found.answer(), "notes": []}
+        notes = [
+            Note(name, "away, so only copies were searched", AWAY)
+            for name in self._fanout.away_hosts(mesh, selected)
+        ]
+        if found.redacted:
+            notes.append(
+                Note(
+                    self._context.mesh, "logs and command lines need the role operate, and were not searched"
+                )
+            )
+        return {**found.answer(), "notes": msgspec.to_builtins(notes)}
 
     async def _add_changes(self, found: Hits) -> None:
         """Adds the changes of this host, and of those whose nodes are gone."""
 
         def matches(change: Change) -> bool:
-            if found.redacted and change.kind == "command":
+            if found.redacted and change.op in OPS_WITH_COMMAND:
                 return False
             return found.query.matches(change.at_ms, f"{text_of(change)}\n{change.kind}\n{change.by or ''}")
 
@@ -213,11 +224,13 @@ class _MergedHits:
 
 
 def _named(answer: Answer, node: str, mesh: str) -> Answer:
-    """Returns the valid hits and notes of an answer, put down to the node that gave it."""
+    """Returns the valid hits and notes of an answer, put down to the node that gave it. Only a change can be that of
+    another node, from a copy of its journal."""
     notes, boot = answer.get("notes"), answer.get("boot")
     return {
         "rows": [
-            {key: row.get(key) for key in HIT_KEYS} | {"node": node, "mesh": mesh}
+            {key: row.get(key) for key in HIT_KEYS}
+            | {"node": str(row.get("node") or node) if row["where"] == "change" else node, "mesh": mesh}
             for row in rows_of(answer)
             if _is_hit(row)
         ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -69,10 +70,30 @@ def test_more_changes_than_one_answer_holds_are_said_and_can_all_be_read(
         return {row["subject"] for row in json.loads(done.stdout) if "part-" in row["subject"]}, done.stderr
 
     newest, warning = wait_for(lambda: (found := listed())[1] and found, "more changes than are listed", 30)
-    assert f"{noting.name}: has more changes than the 2,000 that are listed" in warning
-    assert f"`qd changes {noting.name} --skip 2000`" in warning
-    earlier, warning = listed("--skip", "2000")
+    (skip,) = re.findall(rf"has more changes than .* `qd changes {noting.name} --skip (\d+)`", warning)
+    earlier, warning = listed("--skip", skip)
     assert len(newest | earlier) == 2100 and not newest & earlier and not warning
     file = str(tmp_path / "night.incident")
     assert fleet.qd("incident", "--since", "10m", "-o", file).returncode == 0
     assert "has more changes than" in fleet.qd("incident", "open", file, "--json").stderr
+
+
+def test_host_that_is_away_is_named_and_keeps_its_own_changes(fleet: Fleet) -> None:
+    holder, other, gone = fleet.boot("n1", "n2", "n3")
+    assert fleet.qd("tag", "n3", "rack=7").returncode == 0
+    assert fleet.qd("run", "n3", "--confirm", "1h", "--undo", "true", "--", "true").returncode == 0
+    wait_for(
+        lambda: all(b"rack" in stored_chains(fleet, each) for each in (holder, other)), "both have the record"
+    )
+    gone.stop()
+    holder.wait("node.evicted", node="n3")
+    for command in ("services", "top", "failures"):
+        done = fleet.qd(command, "--via", "n1")
+        assert done.returncode == 0 and "n3: away" in done.stderr, command
+    done = fleet.qd("search", "rack=7", "--json", "--via", "n1")
+    assert [hit["node"] for hit in json.loads(done.stdout) if hit["where"] == "change"] == ["n3"]
+    assert "n3: away" in done.stderr
+    done = fleet.qd("confirm", "--yes", "--via", "n1")
+    assert done.returncode == 3 and "n3" in done.stderr
+    assert fleet.qd("forget", "n3", "--yes", "--via", "n1").returncode == 0
+    wait_for(lambda: "n3" not in fleet.qd("services", "--via", "n1").stderr, "it is no longer missed")

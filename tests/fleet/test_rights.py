@@ -136,6 +136,10 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
         done = qd(mesh, line, "--json", *login, home=tmp_path / "home")
         shown = done.stdout.replace("MARK$(echo LOG)", "")  # the spec
         assert done.returncode == 0 and "MARK" not in shown, (line, shown, done.stderr)
+    assert mesh.qd("run", "admin", "--", "false").returncode == 1
+    for line, key, value in (("audit", "status", 1), ("changes", "text", "cordon")):
+        rows = json.loads(qd(mesh, line, "--json", *login, home=tmp_path / "home").stdout)
+        assert value in [row[key] for row in rows], line
     for line, role in (
         ("logs admin/everywhere", "operate"),
         ("logs admin/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),

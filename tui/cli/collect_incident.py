@@ -33,14 +33,11 @@ WINDOW_MS = 2 * 3_600_000
 """Longest span of one question about loads."""
 LINES_A_SERVICE, LINES_MAX = 2_000, 50_000
 LINE_MAX_CHARS = 1_000
-PROCESSES_A_NODE = 10
 PAGES_MAX = 200
 SIDE_BY_SIDE = 8
 LOG_TIMEOUT_S = 30.0
 SPECS_READ = 10
 """Number of the newest specs whose secrets are removed: a log may still have those of an earlier one."""
-COMMAND_CHANGES = ("command", "copy")
-"""Kinds of changes that are signed commands, too."""
 
 
 class IncidentCollector:
@@ -75,7 +72,7 @@ class IncidentCollector:
             to_ms=now_ms,
             frame=frame,
             events=self._in_span(events),
-            changes=[row for row in self._in_span(changes) if row.get("kind") not in COMMAND_CHANGES],
+            changes=self._in_span(changes),
             commands=self._in_span({"mesh": client.mesh, **row} for row in commands["rows"]),
             logs=[*logs, *reported_logs(pages, {(log.node_id, log.name) for log in logs})],
             loads=loads,
@@ -114,9 +111,7 @@ class IncidentCollector:
         return {**frame, "rows": rows, "more": False, "events": []}
 
     async def _rows(self, spec: ListSpec[Any]) -> list[Row]:
-        query = Query(
-            mesh=self._mesh, all=spec is DAEMONS, since_ms=max(0, self._from_ms), limit=PROCESSES_A_NODE
-        )
+        query = Query(mesh=self._mesh, all=spec is DAEMONS, since_ms=max(0, self._from_ms))
         asked = self._client.fetch(spec, query)
         # `processes` is refused to a key without the role that an incident needs.
         found: Listing = await (asked if spec is PROCESSES else self._or_missing(spec.name, asked, Listing()))

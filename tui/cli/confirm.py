@@ -14,6 +14,7 @@ from discovery.levels import too_old
 from discovery.wording import some_names
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.cli.send_op import print_failure
+from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
 
@@ -71,12 +72,20 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
     async with await attach_in_mesh(scope) as client:
         found = await client.fetch(UNCONFIRMED)
         waiting, missing = found.rows, found.missing
-        if not scope.more["dry_run"]:
-            missing.silent |= {
-                row["name"] for row in await client.nodes(client.mesh) if row["state"] == "dead"
-            }
+        # A host that was away before a change was made doesn't have it.
+        ages = [row["age_ms"] or 0 for row in waiting if not ids or row["id"] in ids]
+        missing.silent |= {
+            row["name"]
+            for row in (await all_nodes(client, client.mesh))["rows"]
+            if row["state"] in ("dead", "leaving")
+            and row["kind"] != "console"
+            and (row["since_ms"] or 0) < max(ages, default=DEADLINE_MAX_MS)
+        }
         for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
             say(f"{line}; changes that wait there are undone")
+        for note in found.notes:
+            if note.node not in missing.silent:
+                say(f"{note.node}: {note.text}")
         if missing.old:
             say(too_old(*missing.old, to="undo a change by itself"))
         if scope.more["dry_run"]:
@@ -136,7 +145,7 @@ def _lines(rows: Sequence[Row]) -> list[str]:
     for row in rows:
         changes.setdefault((row["id"], row["op"], str(row["what"] or ""), row["by"]), []).append(row)
     return [
-        f"{number}  {op} {what}, on {', '.join(sorted(str(row['node']) for row in there))}, by {by}: "
+        f"{number}  {op} {what or '(hidden)'}, on {', '.join(sorted(str(row['node']) for row in there))}, by {by}: "
         f"{countdown(min(row['left_ms'] for row in there))} left"
         for (number, op, what, by), there in changes.items()
     ]

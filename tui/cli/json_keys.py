@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from agent.core.lists import LISTS
+from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.services import SERVICES
 
@@ -31,6 +32,7 @@ UNITS = {"share": ", 0 to 1", "time": ", as Unix time in milliseconds", "size": 
 
 def _of_list(spec: ListSpec[Any]) -> Answer:
     commands = f"`qd {spec.command_name}`" + ("" if spec is SERVICES else f", `qd view {spec.name}`")
+    commands += "; `qd view services` adds units and containers in trouble" * (spec is DAEMONS)
     keys = {key: field.described(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
     return Answer(commands, MANY, keys)
 

@@ -15,7 +15,7 @@ from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
@@ -88,7 +88,9 @@ async def _ask_each(scope: Scope, nodes: Sequence[str], ask: Ask, *, own_mesh: b
     gone = [
         target.name for target in targets.values() if target.state in ("dead", "leaving") and not own_mesh
     ]
-    return Listing.join(*answers, {"silent": gone})
+    found = Listing.join(*answers, {"silent": gone})
+    found.notes = [note for note in found.notes if note.code != AWAY]  # selected ones are named as silent
+    return found
 
 
 async def _select(
@@ -197,7 +199,7 @@ def daemons(scope: Scope) -> int:
     default=0,
     metavar="N",
     envvar="QD_SKIP",
-    help="Leave out the newest N changes of each host. A host lists 2,000 at a time.",
+    help="Leave out the newest N changes of each host. A host lists up to 2,000 at a time.",
 )
 @scoped()
 def changes(scope: Scope, nodes: tuple[str, ...], since: int | None, skip: int) -> int:

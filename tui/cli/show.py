@@ -273,7 +273,8 @@ async def show_view(
         ) from why
     spec = VIEWS[locator.view or "fleet"]
     mesh, me = scope.mesh or locator.mesh, ""
-    if spec.name in LISTS and (spec.name != DAEMONS.name or scope.json):
+    # In JSON `daemons` has the rows of `qd daemons`, as scripts expect; by its other names the view has units, too.
+    if spec.name in LISTS and (spec.name != DAEMONS.name or (scope.json and text.split()[0] == DAEMONS.name)):
         answer = await read_list(scope, LISTS[spec.name], mesh=mesh)
     else:
         async with await scope.attach() as client:

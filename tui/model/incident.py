@@ -62,6 +62,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences about what could not be collected."""
 
     @property
+    def host_changes(self) -> list[Row]:
+        """Returns the changes that are not among the signed commands, too."""
+        return [row for row in self.changes if row.get("kind") not in ("command", "copy")]
+
+    @property
     def nodes(self) -> list[Row]:
         """Returns the rows of its nodes."""
         rows = self.frame.get("rows")
@@ -102,7 +107,7 @@ def _records(incident: Incident) -> Iterator[Row]:
     for count, event in enumerate(incident.events):
         if event.get("kind") not in COMMAND_EVENTS or clean(event.get("op_id")) not in known:
             yield from _record(event, "event", EventRow(event, count).sentence)
-    for change in incident.changes:
+    for change in incident.host_changes:
         yield from _record(change, "change", change_text(change))
     for command in incident.commands:
         yield from _record(command, "command", command_text(command))
@@ -174,7 +179,7 @@ def console_events(incident: Incident) -> list[Row]:
     """Returns the events for the console, with changes and errors in logs among them."""
     ids = {clean(row.get("name")): clean(row.get("id")) for row in incident.nodes}
     found = list(incident.events)
-    for change in incident.changes:
+    for change in incident.host_changes:
         found.append(_event(change, "change", change_text(change), ids))
     known = _op_ids(incident.events)
     for command in incident.commands:  # a dead node can't send its own events
@@ -219,7 +224,7 @@ def summary(incident: Incident) -> list[str]:
     loads = sum(len(samples_of(row)) for row in incident.loads)
     counts = (
         _count(incident.events, "event"),
-        _count(incident.changes, "change"),
+        _count(incident.host_changes, "change"),
         _count(incident.commands, "command"),
         f"{log_lines:,} log line{'s' * (log_lines != 1)} of {_count(incident.logs, 'service')}",
         f"{loads:,} load value{'s' * (loads != 1)}",

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 
 STATES = ("firing", "acked", "silenced", "pending", "over")
 """States of an alert, trouble first."""
-QUOTES = ("quotes", True)
+
+
+def _quotes(row: Row) -> bool:
+    return row.get("quotes") is True
 
 
 class ListedAlert(Listed, frozen=True, kw_only=True):
@@ -17,9 +20,9 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     node: Annotated[str | None, Doc("the node that it is about; null: none")] = None
     subject: Annotated[
-        str | None, Doc("the node, service, mesh or chain that it is about", "operate", QUOTES)
+        str | None, Doc("the node, service, mesh or chain that it is about", "operate", _quotes)
     ] = None
-    text: Annotated[str | None, Doc("what is wrong", "operate", QUOTES)] = None
+    text: Annotated[str | None, Doc("what is wrong", "operate", _quotes)] = None
     state: Annotated[str, Doc("a pending one hasn't lasted long enough yet", words=STATES)]
     since_ms: Annotated[int | None, Doc("time since it began, or since it was over")] = None
     told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None

@@ -6,13 +6,18 @@ from typing import Annotated
 
 import msgspec
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
+from agent.core.ops.message import OPS_WITH_COMMAND
 
 KINDS = (
     *("package", "boot", "kernel", "unit", "file", "image", "clock", "address", "disk", "agent", "spec"),
     *("command", "copy"),
 )
-COMMAND = ("kind", "command")
+
+
+def _quotes(row: Row) -> bool:
+    """Up to 0.3.0 a row doesn't say which command it is."""
+    return row.get("kind") == "command" and row.get("op") in (None, *OPS_WITH_COMMAND)
 
 
 class ListedChange(Listed, frozen=True, kw_only=True):
@@ -21,13 +26,14 @@ class ListedChange(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     kind: Annotated[str, Doc("what changed", words=KINDS)]
     subject: Annotated[
-        str | None, Doc("the package, unit, container, file or command line", "operate", COMMAND)
+        str | None, Doc("the package, unit, container, file or command line", "operate", _quotes)
     ]
     before: Annotated[str | None, Doc("the state before; null: it is new")] = msgspec.field(name="from")
     to: Annotated[str | None, Doc("the state afterwards; null: it is gone")]
     by: Annotated[str | None, Doc("the operator, for what came through Quarterdeck")] = None
-    text: Annotated[str | None, Doc("the change in words", "operate", COMMAND)]
+    text: Annotated[str | None, Doc("the change in words", "operate", _quotes)]
     node_id: NodeId
+    op: Annotated[str | None, Doc("for a command: `run`, `drain`, `undo` …", kind="word")] = None
 
 
 CHANGES = ListSpec(

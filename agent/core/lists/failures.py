@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 
-UNDO = ("source", "unconfirmed")
-"""A change that could not be undone is named by its command line."""
+
+def _quotes(row: Row) -> bool:
+    """A change that could not be undone is named by its command line."""
+    return row.get("source") == "unconfirmed"
 
 
 class ListedFailure(Listed, frozen=True, kw_only=True):
@@ -19,8 +21,8 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
         str | None, Doc("what failed: `action`, `daemon`, `probe`, `unit`, `container` …", kind="word")
     ] = None
     action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
-    target: Annotated[str | None, Doc("the service, file or node concerned", "operate", UNDO)] = None
-    reason: Annotated[str | None, Doc("why", "operate", UNDO)] = None
+    target: Annotated[str | None, Doc("the service, file or node concerned", "operate", _quotes)] = None
+    reason: Annotated[str | None, Doc("why", "operate", _quotes)] = None
     retry_after_ms: Annotated[int | None, Doc("the pause before the next attempt")] = None
     from_replica: Annotated[str | None, Doc("if its node is dead: the node whose copy reported it")] = None
     until_ms: Annotated[int | None, Doc("time until it is allowed again")] = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_args
@@ -22,8 +22,8 @@ class Doc(NamedTuple):
     about: str
     role: str = "observe"
     """Below this role the field is null."""
-    only: tuple[str, object] | None = None
-    """A key and a value, if only rows with these need that role."""
+    only: Callable[[Row], bool] | None = None
+    """Returns True for the rows in which it needs that role, if not all do."""
     kind: FieldKind | None = None
     """By default it follows from the field's type and the end of its name: `at_ms`, `_ms`, `_bytes`."""
     words: tuple[str, ...] = ()
@@ -53,7 +53,7 @@ class ListField(NamedTuple):
     key: str
     about: str
     role: str
-    only: tuple[str, object] | None
+    only: Callable[[Row], bool] | None
     kind: FieldKind
     words: tuple[str, ...]
 
@@ -61,8 +61,8 @@ class ListField(NamedTuple):
         """Returns what it means, with its unit or its values, and the role that it needs."""
         what, semicolon, more = self.about.partition("; ")
         words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
-        role = f"; null below the role `{self.role}`" if self.role != "observe" else ""
-        role += " if `{}` is `{}`".format(*self.only).lower() if self.only else ""
+        null = "null, if it quotes a command line," if self.only else "null"
+        role = f"; {null} below the role `{self.role}`" if self.role != "observe" else ""
         return f"{what}{unit}{words}{semicolon}{more}{role}"
 
 
@@ -124,8 +124,7 @@ class ListSpec(Generic[R]):
         """Returns the rows with null in the fields that this role may not see."""
         for key, field in self.fields.items():
             if not role_suffices(role, field.role):
-                only = field.only
-                rows = [row if only and row.get(only[0]) != only[1] else row | {key: None} for row in rows]
+                rows = [row if field.only and not field.only(row) else row | {key: None} for row in rows]
         return rows
 
     def unique(self, rows: Iterable[Row]) -> list[Row]:

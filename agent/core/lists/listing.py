@@ -18,8 +18,8 @@ PART_BYTES = 800_000
 """Size of the rows in one answer. A frame of a link may not exceed 1 MiB."""
 NAMED = 3
 """At most this many nodes are named that have the same note."""
-CUT, INVALID = "cut", "invalid"
-"""Codes of notes: a node has more rows than it listed; some of its rows could not be read."""
+CUT, INVALID, AWAY = "cut", "invalid", "away"
+"""Codes of notes: a node has more rows than it listed; some of its rows could not be read; it is dead or has left."""
 T = TypeVar("T", bound=Listed | Row, covariant=True)
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 

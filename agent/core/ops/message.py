@@ -44,6 +44,8 @@ ROLE_RIGHTS: dict[str, frozenset[str]] = {
 }
 """Roles in ascending order, each with the roles whose rights it includes."""
 ROLES: tuple[str, ...] = tuple(ROLE_RIGHTS)
+OPS_WITH_COMMAND = ("run", "confirm", "job", "undo")
+"""Ops whose records quote a command line."""
 
 NOT_AUTHORISED_CODES = frozenset(
     {

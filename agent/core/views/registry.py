@@ -106,7 +106,8 @@ VIEW_ALIASES = {
     **dict.fromkeys(("pods", "po", "services", "svc", "units", "containers", "daemon", "dp"), "daemons"),
     **dict.fromkeys(("ev", "event"), "events"),
     **dict.fromkeys(("artifacts", "chain", "pv", "pvc"), "chains"),
-    **dict.fromkeys(("log",), "logs"),
+    "log": "logs",
+    "top": "processes",
 }
 """Names that people know from k9s and other tools, with our view for each."""
 

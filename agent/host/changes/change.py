@@ -30,13 +30,14 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     """None for what is gone."""
     by: str | None = None
     """The operator, for what came through Quarterdeck."""
+    op: str | None = None
+    """The op of a command."""
 
 
 def record_bodies(changes: Iterable[Change]) -> Iterator[dict[str, Any]]:
     """Yields the bodies of the records that hold these changes."""
     short = [
-        Change(c.at_ms, c.kind, c.subject[:TEXT_MAX], _shorten(c.before), _shorten(c.after), c.by)
-        for c in changes
+        (c.at_ms, c.kind, c.subject[:TEXT_MAX], _shorten(c.before), _shorten(c.after), c.by) for c in changes
     ]
     for start in range(0, len(short), CHANGES_PER_RECORD):
         yield {"changes": msgspec.to_builtins(short[start : start + CHANGES_PER_RECORD])}
@@ -100,4 +101,5 @@ def row_of(change: Change) -> Row:
         "to": change.after,
         "by": change.by,
         "text": text_of(change),
+        "op": change.op,
     }

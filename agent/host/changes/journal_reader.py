@@ -68,13 +68,15 @@ def _command(at_ms: int, body: Mapping[str, Any]) -> Change | None:
         "copy" if name == "copy" else "command",
         subject or name,
         by=by if isinstance(by, str) else None,
+        op=name,
     )
 
 
 def _effect(at_ms: int, body: Mapping[str, object]) -> Change:
     """Returns the change that a job, an order or an undo made."""
-    words = ("" if body.get("op") == "run" else str(body.get("op")).replace("_", " "), body.get("command"))
-    return Change(at_ms, "command", " ".join(map(str, filter(None, words))), by=str(body.get("operator")))
+    op, by = str(body.get("op")), str(body.get("operator"))
+    words = ("" if op == "run" else op.replace("_", " "), body.get("command"))
+    return Change(at_ms, "command", " ".join(map(str, filter(None, words))), by=by, op=op)
 
 
 def _subject(message: Any) -> str:

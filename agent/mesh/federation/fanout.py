@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -59,6 +59,18 @@ class Fanout:
     def live_members(self) -> list[Member]:
         """Returns every other live node of this mesh."""
         return [m for m in self._swim.members.values() if m.present]
+
+    def away_hosts(self, mesh: str | None, nodes: Container[str] | None = None) -> list[str]:
+        """Returns the names of the hosts of this mesh that are dead or have left, if `mesh` and the ids in `nodes` include
+        them."""
+        records = (entry.record for entry in self._federation.inventory.away())
+        return sorted(
+            record.name
+            for record in records
+            if mesh in (None, record.mesh)
+            and not record.workstation
+            and (nodes is None or id_text(record.id) in nodes)
+        )
 
     async def ask(
         self,

@@ -214,6 +214,7 @@ def test_view_of_daemons_tells_people_of_failed_units_too(home: Home, qd: Qd) ->
         assert qd("view", "daemons") == 0 and "nginx.service" in qd.out and "web" in qd.out
         assert "beta.b.2" not in qd.err, "it told of its daemons, and its units are none of our business"
         assert [row["name"] for row in qd.json("view", "daemons")] == ["web"]
+        assert [row["name"] for row in qd.json("view", "services")] == ["nginx.service", "web"]
 
 
 def test_view_goes_by_the_names_that_the_console_takes(agent: CannedAgent, qd: Qd) -> None:

@@ -35,10 +35,10 @@ def test_commands_are_changes_by_their_operator() -> None:
         (6, "control.op", command("verb_of_a_later_build", "6")),
         (7, "control.op", command("tag", "7", message=b'{"args":{"add":{"zone":"b"},"remove":["rack"]}}')),
     ) == [
-        Change(1, "command", "apt upgrade", by="admin"),
-        Change(2, "command", "restart unit:nginx.service", by="admin"),
-        Change(3, "copy", "/etc/app.conf", by="admin"),
-        Change(7, "command", "tag zone=b, without rack", by="admin"),
+        Change(1, "command", "apt upgrade", by="admin", op="run"),
+        Change(2, "command", "restart unit:nginx.service", by="admin", op="restart"),
+        Change(3, "copy", "/etc/app.conf", by="admin", op="copy"),
+        Change(7, "command", "tag zone=b, without rack", by="admin", op="tag"),
     ]
 
 

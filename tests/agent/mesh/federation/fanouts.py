@@ -19,6 +19,9 @@ class FanoutOver(Fanout):
         super().__init__(cast(Any, None), cast(Any, None), cast(Any, SimpleNamespace(call=call)))
         self.members = members
 
+    def away_hosts(self, mesh: str | None, nodes: Any = None) -> list[str]:
+        return []
+
     def live_members(self) -> list[Any]:
         return list(self.members)
 
