@@ -524,3 +524,16 @@ def test_artifact_comes_from_standard_input_and_goes_to_standard_output(fleet: F
     got = piped("get", "blob", "--output", "-")
     assert (got.returncode, got.stdout) == (0, b"\x00\xffsome bytes") and b"verified" in got.stderr
     assert b"--name" in piped("put", "-", data=b"x").stderr
+
+
+def test_stored_file_is_announced_again_after_a_restart(fleet: Fleet, tmp_path: Path) -> None:
+    _, holder = fleet.boot("a", "b")
+    (tmp_path / "model").write_bytes(b"weights")
+    assert fleet.qd("put", str(tmp_path / "model"), "--replicas", "1", "--via", "b").returncode == 0
+    holder.stop()
+    holder.start().wait("node.ready")
+
+    def holders() -> list[list[str]]:
+        return [row["holders"] for row in fleet.qd_json("chains", "--via", "a") if row["name"] == "model"]
+
+    wait_for(lambda: holders() == [["b"]], "the other node knows that b has it", 30)

@@ -60,8 +60,6 @@ class ArtifactCopies:
         self._fetch_locks: dict[str, asyncio.Lock] = {}
         self.counters: Counter[str] = Counter()
         """`bad_put`: a holder showed no valid put; `bad_chunk`: it sent a damaged chunk; `taken_in`: artifacts fetched."""
-        for entry in store.complete_entries():
-            context.own_holdings.add(holding_of(entry))
 
     # --- ReplicaStore
 

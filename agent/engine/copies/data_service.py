@@ -155,6 +155,7 @@ class DataService:
         An artifact that this node has to hold but has only in part is fetched again by the engine's own PullReplica.
         """
         for entry in self.store.load().entries():
+            self.artifacts.update_holding(entry.name)
             if entry.replicas:
                 self._context.send_event(LocalReplicaIntent(entry.name, "hold"))
         self._own_holdings_changed()
