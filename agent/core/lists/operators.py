@@ -8,7 +8,6 @@ import msgspec
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
 from agent.core.ops.message import ROLES
-from agent.core.ops.operators_file import parse_operators
 
 
 class ListedOperator(Listed, frozen=True, kw_only=True):
@@ -28,6 +27,8 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
     @staticmethod
     def derived(row: Row) -> Row:
+        from agent.core.ops.operators_file import parse_operators  # late: loads cryptography
+
         for key in parse_operators(line)[0] if isinstance(line := row.get("line"), str) else ():
             until_ms = None if key.expires_s is None else round(key.expires_s * 1000)
             return {"expires_at_ms": until_ms, "from": None if key.sources is None else list(key.sources)}

@@ -141,7 +141,6 @@ VIEW = list_view(
     ),
     field("text", "", (14, 400), 0, cut=shorten_reason, grows=(2,)),
     hidden=(field.hidden("to"),),
-    key="0",
     model=Alerts,
     order=lambda alert: (alert.rank, alert.figure("since_ms") or 0.0, alert.id),
     lead=STATES.lead,

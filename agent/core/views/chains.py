@@ -244,7 +244,6 @@ VIEW = list_view(
         hidden("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
         hidden("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
     ),
-    key="5",
     model=Chains,
     order=lambda chain: (chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh),
     detail=ChainRow.detail,

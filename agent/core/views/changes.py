@@ -30,7 +30,6 @@ VIEW = list_view(
     CHANGES,
     *(field("at_ms", priority=1), NODE, field.mesh(), KIND, TEXT, BY),
     printed=(field("at_ms", "AT"), NODE, KIND, TEXT, or_blank(BY)),
-    key="H",
     model=lambda: FleetAnswers(lambda data, now: ChangeRow(CHANGES, data, now)),
     order=lambda row: (-(row.at_ms or 0.0), row.node, row.text("kind"), row.name),
     empty=("no changes in the last day", "`qd changes --since 7d` goes back further"),

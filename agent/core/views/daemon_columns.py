@@ -115,8 +115,6 @@ VIEW = list_view(
         hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
         hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.rank <= 3),
     ),
-    key="4",
-    title="Services",
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
     model=Daemons,
     order=daemon_key,

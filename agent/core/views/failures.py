@@ -133,7 +133,6 @@ VIEW = list_view(
         "the reason, and the node whose copy reported it", cut=shorten_reason, grows=(2, 3),
     ),
     hidden=(field.hidden("retry_after_ms", "retry"),),
-    key="6",
     model=Failures,
     order=lambda f: f.key,
     lead=failure_lead,

@@ -130,7 +130,6 @@ VIEW = list_view(
         "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
         cut=shorten, grows=(2,),
     ),
-    key="J",
     model=lambda: FleetAnswers(JobRow),
     order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),
     lead=STATES.lead,

@@ -196,7 +196,6 @@ def list_view(
 
     view = PolledView(
         name=spec.name,
-        title=spec.name.capitalize(),
         about=spec.about,
         of=spec,
         columns=columns,

@@ -32,10 +32,11 @@ from agent.core.views.events import EventRow
 from agent.core.views.fleet import NodeRow, node_rows
 from agent.core.views.list_view import list_view
 from agent.core.views.locator import Locator, LocatorError, check_columns, parse
+from agent.core.views.tabs import TABS
 from agent.core.views.view_spec import PolledView, ViewSpec
 
 _FLEET = ViewSpec(
-    name="fleet", key="1", title="Fleet", about="all nodes, trouble first",
+    name="fleet", about="all nodes, trouble first",
     columns=fleet_columns.FLEET, hidden=fleet_columns.FLEET_HIDDEN, values={"state": glyphs.STATES},
     items=node_rows, order=fleet_columns.node_key, facts=fleet_columns.fleet_facts, tags=lambda row: row.tags,
     detail=fleet_columns.node_detail, height=fleet_columns.node_height,
@@ -43,29 +44,28 @@ _FLEET = ViewSpec(
 _OTHERS = (
     _FLEET,
     replace(
-        _FLEET, name="map", key="2", title="Map", about="meshes and their nodes, with the round-trip times between them",
+        _FLEET, name="map", about="meshes and their nodes, with the round-trip times between them",
     ),
     ViewSpec(
-        name="meshes", key="3", title="Meshes",
-        about="all meshes: their state, their load, and the node that publishes each",
+        name="meshes", about="all meshes: their state, their load, and the node that publishes each",
         columns=mesh_columns.MESHES, hidden=mesh_columns.MESHES_HIDDEN, items=meshes.mesh_rows,
         order=mesh_columns.mesh_key, facts=lambda found, me: mesh_columns.mesh_facts(found),
         detail=meshes.MeshRow.detail, height=mesh_columns.mesh_height,
     ),
     ViewSpec(
-        name="events", key="7", title="Events", about="what happened, and the fleet as it was at that time",
+        name="events", about="what happened, and the fleet as it was at that time",
         columns=event_columns.EVENTS, hidden=event_columns.EVENTS_HIDDEN,
         items=lambda documents, now: [EventRow(document, at) for at, document in enumerate(documents)],
         order=lambda event: event.order, facts=lambda found, me: frozenset({"meshes"}),
     ),
     PolledView(
-        name="audit", key="8", title="Audit", about="all recorded commands, with their results and signatures",
+        name="audit", about="all recorded commands, with their results and signatures",
         columns=audit.AUDIT, hidden=audit.AUDIT_HIDDEN, items=audit.Audit.read, order=lambda entry: entry.key,
         facts=lambda found, me: audit.audit_facts(found), model=audit.Audit, noun=("command", "commands"), every_s=3,
         lead=audit.audit_lead,
     ),
     ViewSpec(
-        name="logs", key="9", title="Logs", about="logs of daemons, units, containers and nodes, merged by time",
+        name="logs", about="logs of daemons, units, containers and nodes, merged by time",
         columns=logs.LOGS, hidden=logs.LOGS_HIDDEN, items=logs.log_lines, order=lambda line: line.key,
         facts=lambda found, me: logs.log_facts(found),
     ),
@@ -93,13 +93,8 @@ LIST_VIEWS: dict[str, PolledView] = {
 
 SECOND_NAMES = {"services": "daemons"}
 """Names that are accepted everywhere beside the view's own."""
-KEYS = "1234567890JH"
-"""Keys of views, in the order of their tabs."""
-VIEWS: dict[str, ViewSpec] = {
-    view.name: view
-    for view in sorted((*_OTHERS, *LIST_VIEWS.values()), key=lambda view: (not view.key, KEYS.find(view.key)))
-    if view.name not in SECOND_NAMES
-}
+_BY_NAME = {view.name: view for view in (*_OTHERS, *LIST_VIEWS.values())}
+VIEWS: dict[str, ViewSpec] = {name: _BY_NAME[name] for name in (*TABS, *_BY_NAME) if name not in SECOND_NAMES}
 VIEW_ALIASES = {
     **dict.fromkeys(("nodes", "node", "no", "hosts"), "fleet"),
     **dict.fromkeys(("ns", "namespaces", "ctx", "contexts", "mesh"), "meshes"),

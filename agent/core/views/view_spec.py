@@ -11,6 +11,7 @@ from agent.core.views.fleet_answers import FleetAnswers
 from agent.core.views.locator import Locator, Schema, check_columns
 from agent.core.views.spans import Line, line_text
 from agent.core.views.table import CellContext, Column, Table
+from agent.core.views.tabs import TABS
 
 Docs = Iterable[Mapping[str, Any]]
 EXPLANATION = "REASON"
@@ -22,10 +23,7 @@ class ViewSpec:
     """The console, `qd view`, the commands that list, and alerts all use the same one."""
 
     name: str
-    title: str
     about: str
-    key: str = ""
-    """Its key in the console. A view without one is opened by its name."""
     columns: tuple[Column[Any], ...]
     hidden: tuple[Column[Any], ...] = ()
     values: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -39,6 +37,15 @@ class ViewSpec:
     detail: Callable[[Any, float], str] | None = None
     """Returns the line below a row, which explains its state."""
     height: Callable[[Any], int] = lambda item: 1
+
+    @property
+    def key(self) -> str:
+        """Its key in the console; empty if it has none."""
+        return TABS[self.name][0] if self.name in TABS else ""
+
+    @property
+    def title(self) -> str:
+        return TABS[self.name][1] if self.name in TABS else self.name.capitalize()
 
     @property
     def schema(self) -> Schema:
