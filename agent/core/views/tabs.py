@@ -1,0 +1,17 @@
+"""The views that have a key and a tab in the console. The first screen is drawn from this, before any view is imported."""
+
+TABS = {
+    "fleet": ("1", "Fleet"),
+    "map": ("2", "Map"),
+    "meshes": ("3", "Meshes"),
+    "daemons": ("4", "Services"),
+    "chains": ("5", "Chains"),
+    "failures": ("6", "Failures"),
+    "events": ("7", "Events"),
+    "audit": ("8", "Audit"),
+    "logs": ("9", "Logs"),
+    "alerts": ("0", "Alerts"),
+    "jobs": ("J", "Jobs"),
+    "changes": ("H", "Changes"),
+}
+"""Key and title by view. Any other view is opened by its name."""
