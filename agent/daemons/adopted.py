@@ -29,6 +29,8 @@ class AdoptedUnit(Protocol):
 
     spec: DaemonSpec
     up: bool
+    unknown_reason: str
+    """Says that its manager doesn't answer; empty while it does."""
 
     @property
     def stop_requested(self) -> bool:

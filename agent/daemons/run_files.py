@@ -5,7 +5,8 @@ agent that is killed in between leaves a file without a process. The next agent 
 environment. The lock makes that reliable: a forked child holds it until it has executed its program, and the next
 agent waits for it.
 
-Nothing here is flushed to the disk. A power failure may damage a file, but it also ends the process."""
+Nothing here is flushed to the disk. A power failure may damage a file, but it also ends the process. Where a
+file is damaged or missing and the process runs, `lost_runs` finds it."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -27,9 +28,10 @@ from agent.daemons.daemon_log import DaemonLog
 from agent.daemons.daemon_process import DaemonProcess
 from agent.daemons.exec_errors import resource_error
 from agent.daemons.exit_status import with_full_disk
-from agent.daemons.run_files import RunFile, SupervisorLock, fingerprint_of, read_run
+from agent.daemons.lost_runs import find_lost_runs
+from agent.daemons.run_files import RunFile, SupervisorLock, fingerprint_of, new_run, read_run
 from agent.daemons.supervisor_context import SupervisorContext
-from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run
+from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run, stat_of
 from agent.process.system.full_disk import FullDisk
 from discovery.topic import Topic
 
@@ -137,14 +139,17 @@ class Supervisor:
             run for run in runs if run.daemon not in self._processes
         ]  # an earlier try may have failed halfway
         await self._find_leaders([run for run in runs if run.leader is None])
+        lost = await self._recover_runs({*self._processes, *(run.daemon for run in runs)})
         ended = []
-        for run in runs:
+        for run in (*runs, *lost):
             self._starting[run.daemon] = run.spec
             process = DaemonProcess.adopt(self._context, run, self._open_log(run.daemon))
             del self._starting[run.daemon]
             if process is not None:
                 self._processes[run.daemon] = process
                 self._update_process(run.daemon)
+                if run in lost:  # the spec that it was started with is unknown
+                    process.stop(math.inf)
             else:
                 ended.append(run)
         if ended:
@@ -402,6 +407,34 @@ class Supervisor:
                 if run.leader is None:
                     run.leader = leader_among(found.get(run.id, ()))
 
+    async def _recover_runs(self, known: set[str]) -> list[RunFile]:
+        """Reports damaged and missing run files, and returns a new run for the oldest process of each such daemon.
+
+        Processes of other runs of that daemon are killed, and so are those of a run without a leader."""
+        context, runs = self._context, []
+        names = {*self._specs, *(path.name for path in context.folder.glob("[!.]*"))} - known
+        found = await asyncio.to_thread(find_lost_runs, context, names) if names else {}
+        for name in sorted(names):
+            path, run = context.run_file(name), None
+            is_damaged = os.path.lexists(path)
+            for run_id, pids in found.get(name, {}).items():
+                if run is None and (leader := leader_among(pids)) is not None:
+                    run = new_run(self._specs.get(name) or DaemonSpec(name=name))
+                    run.id, run.leader, run.ready = run_id or run.id, leader, True
+                    runs.append(run)
+                else:
+                    group = run and run.leader and run.leader.pid  # it ends with its leader
+                    kill_run(
+                        [p for p in pids if (stat := stat_of(p)) and stat.group != group], run_id or None
+                    )
+            if is_damaged or name in found:
+                with contextlib.suppress(OSError):
+                    path.parent.mkdir(exist_ok=True, mode=0o700)
+                    path.unlink()
+                left = "what was left of its last run is stopped" if name in found else "it was not running"
+                context.on_failure(name, f"{path} was {'damaged' if is_damaged else 'missing'}; {left}")
+        return runs
+
     async def _clean_up(self, runs: list[RunFile]) -> None:
         """Cleans up after daemons that ended while no agent ran: kills their other processes, publishes a crash.
 
@@ -471,5 +504,5 @@ def _unit_facts(name: str, unit: AdoptedUnit) -> DaemonFacts:
         adopted=True,
         status=unit.status,
         health=health if unit.up and (unit.health_known or reason) else None,
-        reason=reason,
+        reason=reason if unit.up else unit.unknown_reason,
     )

@@ -1,8 +1,8 @@
 """Identity of processes: a pid alone is reused, but a pid with its start time and its boot is unique.
 
 Signals are sent through a pidfd that is opened first and checked afterwards, so none reaches a process that reused a pid.
-The whole process table is read only as a last resort: when an earlier agent was killed between a fork and its note of the
-fork, and for the process groups of such daemons on kernels before 6.9.
+The whole process table is read only as a last resort: when an earlier agent has left no readable note of a daemon's
+process, and for the process groups of such daemons on kernels before 6.9.
 """
 
 from __future__ import annotations
@@ -149,15 +149,18 @@ def signal_one(fd: int, number: int) -> bool:
 
 
 def signal_group(leader_fd: int | None, leader: int, run: str, number: int) -> None:
-    """Signals every process of the group that `leader` leads or led. With the leader's pidfd the kernel selects them;
-    otherwise this signals the processes in a group of that number that have the mark of the run."""
+    """Signals every process of the group that `leader` leads or led. Where the kernel can't select them and the leader
+    is gone, this signals the processes in a group of that number that have the mark of the run."""
     if leader_fd is not None:
         try:
             signal.pidfd_send_signal(leader_fd, number, None, _GROUP)
         except ProcessLookupError:
             return
         except OSError:
-            pass
+            if signal_one(leader_fd, 0):  # while the leader exists, no other group can have its number
+                with contextlib.suppress(OSError):
+                    os.killpg(leader, number)
+                return
         else:
             return
     for pid in pids():
@@ -172,13 +175,13 @@ def any_of_groups(groups: Collection[int]) -> bool:
     return any(stat is not None and stat.group in groups and stat.state != "Z" for stat in stats)
 
 
-def kill_run(pids_of_run: Collection[int], run: str) -> None:
-    """Kills those of these processes that have the mark of the run."""
+def kill_run(pids_of_run: Collection[int], run: str | None) -> None:
+    """Kills those of these processes that have the mark of the run; for None, those without a mark."""
     for pid in pids_of_run:
         _signal_marked(pid, run, signal.SIGKILL)
 
 
-def _signal_marked(pid: int, run: str, number: int) -> None:
+def _signal_marked(pid: int, run: str | None, number: int) -> None:
     with contextlib.suppress(OSError):
         fd = os.pidfd_open(pid)
         try:
@@ -197,11 +200,13 @@ def pids() -> Iterator[int]:
 
 def run_id_of(pid: int) -> str | None:
     """Returns the run whose mark a process has; None if it has none or can't be read."""
-    mark = f"{RUN_MARK}=".encode()
-    for entry in _environ(pid).split(b"\0"):
-        if entry.startswith(mark):
-            return host_text(entry[len(mark) :])
-    return None
+    return environment_of(pid).get(RUN_MARK)
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """Returns the variables that begin with `QD_` among those that a process was started with."""
+    entries = (host_text(entry) for entry in _environ(pid).split(b"\0") if entry.startswith(b"QD_"))
+    return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
 
 
 def _environ(pid: int) -> bytes:

@@ -72,6 +72,7 @@ class AdoptedService:
         assert spec.adopts is not None
         self.spec = spec
         self.up = self.stopped_on_host = False
+        self.unknown_reason = ""
         self.observed: ObservedState | None = None
         self._context = context
         self._file = file
@@ -312,7 +313,7 @@ class AdoptedService:
                 if self.observed is None or self.observed.exists:  # its manager may only be busy
                     asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
                 continue
-            self._unanswered, self._retry_ms = 0, RETRY_MS[0]
+            self._unanswered, self._retry_ms, self.unknown_reason = 0, RETRY_MS[0], ""
             self._process_seen = _process_exists(observed.pid)
             self._apply_observation(observed)
             self._check_when_overdue(observed.job)
@@ -350,7 +351,8 @@ class AdoptedService:
             ended = self.observed._replace(state="failed", clean=False, pid=None, health=None)
             self._apply_observation(ended._replace(reason=f"it ended; {why}"))
         else:
-            self._health.reported = DaemonHealth.DEGRADED, f"its present state is unknown: {why}"
+            self.unknown_reason = f"its present state is unknown: {why}"
+            self._health.reported = DaemonHealth.DEGRADED, self.unknown_reason
             self._health.publish()
 
     def _apply_observation(self, observed: ObservedState) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
@@ -17,7 +18,8 @@ from agent.core.spec.spec_file import DaemonSpec, Resources
 from agent.daemons.supervisor import Supervisor
 from tests.fleet.harness import wait_for
 
-NODE = "00000000000000aa"
+NODE = f"{int(os.environ.get('PYTEST_XDIST_WORKER', 'gw0')[2:]):014x}aa"
+"""Differs between workers, because a supervisor stops the unknown daemons of its node."""
 TIMEOUT_S = 60.0
 
 

@@ -303,11 +303,51 @@ def test_second_supervisor_of_same_folder_is_refused(tmp_path: Path, monkeypatch
     asyncio.run(play())
 
 
-def test_run_file_that_is_damaged_is_ignored(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("content", "script", "is_in_spec"),
+    [
+        (b"", "exec sleep $TIME", True),
+        (b"\0" * 600, "exec sleep $TIME >/dev/null 2>&1", False),
+        (b'{"daemon": 1', "exec env -i sleep $TIME", True),
+        (None, "sleep $TIME & wait", True),
+        (None, "exec env -i sleep $TIME", False),
+    ],
+)
+def test_daemon_without_readable_run_file_is_stopped_and_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None, script: str, is_in_spec: bool
+) -> None:
+    argument, path = f"100.{os.getpid()}4", tmp_path / "own" / "d" / "run.json"
+    daemon = sh(script, env={"TIME": argument})
+    monkeypatch.setattr("agent.process.process_id._GROUP", 1 << 20)  # refused, as by Linux before 6.9
+
+    async def play() -> None:
+        async with (
+            supervised(tmp_path / "own", daemon) as first,
+            supervised(tmp_path / "copy", spec("sleep", "100")) as copy,
+        ):
+            await first.supervisor.start("d")
+            await copy.supervisor.start("d")
+            await wait_until(lambda: pids_with_argument(argument), "it runs")
+            await first.supervisor.close()
+            path.unlink() if content is None else path.write_bytes(content)
+            async with supervised(tmp_path / "own", *[daemon] * is_in_spec) as second:
+                assert second.supervisor.names() == ["d"], "no other one starts, and a drain waits"
+                await second.wait_for_event("exited_cleanly")
+                assert pids_with_argument(argument) == [] and is_alive(copy.pid())
+                state = "missing" if content is None else "damaged"
+                assert second.failures == [
+                    ("d", f"{path} was {state}; what was left of its last run is stopped")
+                ]
+
+    asyncio.run(play())
+
+
+def test_damaged_run_file_without_process_is_reported(tmp_path: Path) -> None:
     async def play() -> None:
         (tmp_path / "d").mkdir()
         (tmp_path / "d" / "run.json").write_bytes(b"\x00\x01")
         async with supervised(tmp_path, spec("sleep", "100")) as harness:
+            assert harness.failures == [("d", f"{tmp_path}/d/run.json was damaged; it was not running")]
             await harness.supervisor.start("d")
             assert environment_of(harness.pid())["QD_NODE"] == NODE
 

@@ -44,7 +44,7 @@ def test_daemon_without_notifications_is_started_at_once_and_stops(tmp_path: Pat
             assert os.getsid(pid) == pid
             environment = environment_of(pid)
             assert (environment["QD_NODE"], environment["QD_DAEMON"], environment["QD_MESH"]) == (
-                "00000000000000aa",
+                NODE,
                 "d",
                 "alpha",
             )
