@@ -21,7 +21,7 @@ def disk_check(folder: Path) -> dict[str, Any]:
         error = write_error(folder, flush=True) if nearest == folder else None
     except OSError as why:
         return _check(False, f"{folder}: not readable: {why.strerror}")
-    free = disk.f_frsize * (disk.f_bavail if os.geteuid() else disk.f_bfree)
+    free = disk.f_frsize * disk.f_bavail  # as `df` counts: without the blocks that are kept for root
     free_text = f"{size_text(free)} left on {mount}"
     if disk.f_files and not disk.f_ffree:
         return _check(

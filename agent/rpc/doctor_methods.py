@@ -15,6 +15,7 @@ from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
 from agent.engine.node_chains import NodeChains
 from agent.host.services.containers import Containers
+from agent.host.services.systemd_services import NO_SYSTEMD, SystemdServices
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts
@@ -35,6 +36,8 @@ from discovery.swim import Swim
 from discovery.wording import counted
 
 PAGE_TIMEOUT_S = 3.0
+NO_ANSWER = ": no answer"
+"""Part of each note on a service manager that is there and doesn't answer, also from older nodes."""
 SERVICES_NAMED = 10
 """At most this many failed services are named."""
 
@@ -68,9 +71,10 @@ class DoctorMethods:
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
-        way, failed, pages = await asyncio.gather(
+        way, failed, notes, pages = await asyncio.gather(
             check_members(others, self._swim.udp_unreachable, self._is_reachable),
             self._failed_services(),
+            self._service_notes(),
             self._fanout.ask(
                 others, "node", lambda member: {"id": id_text(member.id)}, PAGE_TIMEOUT_S, needs="daemons"
             ),
@@ -89,16 +93,17 @@ class DoctorMethods:
                 *with_host_text(await self._self_checks.run()),
                 way,
                 *self._name_conflicts.checks(),
-                *await self._adoption_checks(daemons),
+                *self._adoption_checks(daemons, [note for note in notes if NO_ANSWER not in note]),
                 *self._alert_checks(),
+                *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
                 *_service_checks(failed),
             ],
             "hosts": hosts,
             **pages.missing.fields(),
         }
 
-    async def _adoption_checks(self, daemons: list[Row]) -> list[dict[str, Any]]:
-        """Returns a check for each daemon that adopts a unit or container which no node has."""
+    def _adoption_checks(self, daemons: list[Row], notes: list[str]) -> list[dict[str, Any]]:
+        """Returns a check for each daemon that adopts a unit or container which no node has. `notes` may say why."""
         unmatched = unmatched_adoptions(self._chains.spec.daemon, {row.get("name") for row in daemons})
         checks = [
             {
@@ -111,22 +116,21 @@ class DoctorMethods:
             for daemon in unmatched
         ]
         if any(daemon.container for daemon in unmatched):
-            checks += await self._container_checks()
+            checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
 
-    async def _container_checks(self) -> list[dict[str, Any]]:
-        """Returns a warning for each host whose containers can't be read."""
-        others = self._fanout.live_members()
-        own = await Containers(dict, lambda name: None).rows()
-        found = [(self._swim.local.record.name, own.notes)]
-        for member, answer in (await self._fanout.ask(others, "own_services", {}, SERVICES.timeout_s)).given:
+    async def _service_notes(self) -> list[str]:
+        """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""
+        (_, of_units), containers, answers = await asyncio.gather(
+            SystemdServices(dict).rows(every=False),
+            Containers(dict, lambda name: None).rows(),
+            self._fanout.ask(self._fanout.live_members(), "own_services", {}, SERVICES.timeout_s),
+        )
+        found = [(self._swim.local.record.name, [*of_units, *containers.notes])]
+        for member, answer in answers.given:
             remote = answer.get("notes")
             found.append((member.record.name, remote if isinstance(remote, list) else []))
-        return [
-            {"what": "containers", "ok": None, "text": f"{node}: {note}"}
-            for node, notes in found
-            for note in notes
-        ]
+        return [f"{node}: {note}" for node, notes in found for note in notes if note != NO_SYSTEMD]
 
 
 def _other_copies(code: RunningCode) -> list[dict[str, Any]]:

@@ -71,6 +71,7 @@ class LocalNode:
                         key: daemon[key]
                         for key in ("name", "state", "health", "reason", "saturation", "restarts")
                     },
+                    "reason": (facts.adopted and not facts.ready and facts.reason) or daemon["reason"],
                     "health": _known_health(daemon["health"], facts),
                     "until_ms": daemon["until_in_ms"],
                     "pid": facts.pid,

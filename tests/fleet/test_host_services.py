@@ -4,6 +4,8 @@ real."""
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -97,6 +99,17 @@ def test_units_containers_and_daemons_are_listed_and_controlled_alike(
         processes = fleet.qd_json("top", "--by", "mem", "--limit", "500")
         assert all(set(row) >= PROCESS_KEYS for row in processes)
         assert [row["command"] for row in processes if row["service"] == "busy"] == ["sleep 1000"]
+
+        assert "no answer" not in doctor.stdout
+        ask("start", "n1/web")
+        os.kill(there.bus_pid, signal.SIGSTOP)
+        agent.process.kill()
+        agent.process.wait()
+        fleet.boot("n1")
+        assert "services: n1: systemd: no answer" in fleet.qd("doctor").stdout
+        unknown = "its present state is unknown: systemd doesn't answer over D-Bus"
+        wait_for(lambda: unknown in [row["reason"] for row in fleet.qd_json("daemons")], "web says why")
+        os.kill(there.bus_pid, signal.SIGCONT)
 
     asyncio.run(main())
 

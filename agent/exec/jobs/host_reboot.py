@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from agent.host.services.host_services import own_unit
+from agent.host.services.systemd_dbus import SILENT, is_systemd_silent
 from agent.process.host_text import host_text
 from agent.process.run_program import run_program
 from agent.process.system.path_calls import call_on_path
@@ -40,7 +41,16 @@ async def find_reboot_command(configured: Sequence[str]) -> Sequence[str]:
 async def _main_pid(unit: str) -> int | None:
     """Returns the main process of a systemd service. A process that the service started has another one."""
     status, output = await run_quietly(["systemctl", "show", "--property=MainPID", "--value", unit])
+    if status != 0 and await is_systemd_silent():
+        raise Refused("no_reboot", f"its host can't be rebooted: {SILENT}")
     return int(output) if status == 0 and output.strip().isdigit() else None
+
+
+async def with_cause(failure: str) -> str:
+    """Returns the text of a failed reboot with its cause, as far as that is known."""
+    if await is_systemd_silent():
+        return f"{failure}; {SILENT}, see `systemctl status dbus` on the host"
+    return failure
 
 
 async def reboot_reason(root: Path = Path("/")) -> str | None:

@@ -22,7 +22,7 @@ from agent.core.node_context import NodeContext
 from agent.core.reconciler.inputs import AdminOp
 from agent.core.reconciler.node_lifecycle import refusal
 from agent.engine.engine import Engine
-from agent.exec.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly
+from agent.exec.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
 from agent.exec.jobs.job_state import HostStep, Stage
 from agent.exec.remote_command import CommandRecord, RemoteCommand
 from agent.exec.running_commands import describe, keep_last_lines, node_variables
@@ -264,10 +264,12 @@ class HostRound:
         self._record(job, "reboot", None)
         status, output = await run_quietly(words)
         if status != 0:
-            failure = RoundFailed("refused", f"{words[0]} failed: {last_line(output) or f'exit {status}'}")
+            text = f"{words[0]} failed: {last_line(output) or f'exit {status}'}"
+            failure = RoundFailed("refused", await with_cause(text))
         else:
             await asyncio.sleep(DOWN_S)
-            failure = RoundFailed("timed_out", f"it did not go down within {DOWN_S:g} s after `{words[0]}`")
+            text = f"it did not go down within {DOWN_S:g} s after `{words[0]}`"
+            failure = RoundFailed("timed_out", await with_cause(text))
         state.boot = ""
         self._record(job, "reboot", "refused", str(failure))
         raise failure

@@ -20,10 +20,21 @@ from agent.host.services.host_services import own_unit
 from agent.host.services.journalctl import FailureMessages, with_message
 from agent.host.services.manager_watch import ManagerWatch, ServiceManager
 from agent.host.services.service import check_not_protected, unit_reason, unit_state
-from agent.host.services.systemd_dbus import MANAGER, PROPERTIES, ROOT, SystemdConnection, connect, find_buses
+from agent.host.services.systemd_dbus import (
+    MANAGER,
+    PROPERTIES,
+    ROOT,
+    SILENT,
+    SystemdConnection,
+    connect,
+    find_buses,
+)
 from agent.host.services.unit_details import active_triggers, read_job, unmet_condition
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused, Unreachable
+
+PING_EVERY_S = 30.0
+"""A bus that hangs keeps its connections open, and looks like one without news."""
 
 
 class SystemdManager(ManagerWatch):
@@ -56,11 +67,14 @@ class SystemdManager(ManagerWatch):
                 await self._update_matches(manager)
                 self._manager = manager
                 self._notify_all()
-                await asyncio.wait(
-                    [closed, changed_watches := asyncio.ensure_future(self._watches_changed.wait())],
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
-                changed_watches.cancel()
+                news = [closed, changed_watches := asyncio.ensure_future(self._watches_changed.wait())]
+                try:
+                    while not (
+                        await asyncio.wait(news, timeout=PING_EVERY_S, return_when=asyncio.FIRST_COMPLETED)
+                    )[0]:
+                        await manager.ping()
+                finally:
+                    changed_watches.cancel()
         finally:
             closed.cancel()
             self._manager = None
@@ -101,7 +115,7 @@ class SystemdManager(ManagerWatch):
 
     def _connected(self) -> SystemdConnection:
         if self._manager is None:
-            raise Unreachable("systemd: not connected")
+            raise Unreachable(SILENT)
         return self._manager
 
     async def observe(self, name: str) -> ObservedState:

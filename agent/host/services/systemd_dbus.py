@@ -25,6 +25,7 @@ MANAGER = f"{NAME}.Manager"
 UNIT = f"{NAME}.Unit"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 SOCKETS = "a folder of D-Bus"
+SILENT = "systemd doesn't answer over D-Bus"
 CONNECT_TIMEOUT_S = 3.0
 CALL_TIMEOUT_S = 10.0
 PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-[0-9a-f]+)?\.service")
@@ -167,6 +168,11 @@ class SystemdConnection:
         (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
         return str(path)
 
+    async def ping(self) -> None:
+        """Unreachable if systemd or its bus doesn't answer."""
+        with contextlib.suppress(Refused):
+            await self.call(ROOT, "org.freedesktop.DBus.Peer", "Ping")
+
     async def keep_loaded(self, name: str) -> None:
         """Has systemd remember how a unit ended as long as this connection is open. Otherwise it forgets a unit that does
         not run and that no other unit needs.
@@ -254,3 +260,15 @@ async def open_systemd(bus: Bus) -> AsyncIterator[SystemdConnection]:
         yield manager
     finally:
         manager.close()
+
+
+async def is_systemd_silent() -> bool:
+    """Returns True if this host has a system bus, and no answer of systemd comes over it."""
+    try:
+        for bus in await find_buses():
+            if not bus.own:
+                async with open_systemd(bus) as manager:
+                    await manager.ping()
+    except Unreachable:
+        return True
+    return False

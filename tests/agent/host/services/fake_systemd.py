@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import subprocess
 from collections.abc import AsyncIterator
 from fnmatch import fnmatch
@@ -46,6 +47,7 @@ class FakeSystemd:
         self.hang: set[str] = set()
         """Names of services that go on stopping until the test ends them."""
         self.bus: MessageBus | None = None
+        self.bus_pid = 0
 
     def add(self, name: str, active: str = "active", **more: Any) -> None:
         self.units[name] = {
@@ -156,6 +158,7 @@ async def systemd(place: Path) -> AsyncIterator[tuple[FakeSystemd, str]]:
     daemon = await asyncio.create_subprocess_exec(*argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     assert daemon.stdout is not None
     stand_in = FakeSystemd()
+    stand_in.bus_pid = daemon.pid
     try:
         assert await daemon.stdout.readline()
         stand_in.bus = await MessageBus(bus_address=address).connect()
@@ -166,4 +169,5 @@ async def systemd(place: Path) -> AsyncIterator[tuple[FakeSystemd, str]]:
         if stand_in.bus is not None:
             stand_in.bus.disconnect()
         daemon.terminate()
+        daemon.send_signal(signal.SIGCONT)
         await daemon.wait()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -15,7 +17,8 @@ import pytest
 from agent.core.reconciler.actions import DispatchError
 from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec
-from agent.host.services import systemd_services
+from agent.exec.jobs.host_reboot import with_cause
+from agent.host.services import manager_watch, service_managers, systemd_dbus, systemd_services
 from agent.host.services.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption
 from agent.host.services.adoption_rules import AdoptionNote
 from agent.host.services.service_managers import ServiceManagers
@@ -182,6 +185,32 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
             end()
             assert "left as it is" in await engine.hears("released")
         assert there.asked == [] and there.units[NGINX]["ActiveState"] == "active"
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_managers, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(manager_watch, "RETRY_S", (0.05, 0.05))
+
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX, MainPID=0)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        assert await with_cause("failed") == "failed"
+        os.kill(there.bus_pid, signal.SIGSTOP)
+        with monkeypatch.context() as short:
+            short.setattr(systemd_dbus, "CALL_TIMEOUT_S", 0.1)
+            short.setattr(systemd_dbus, "CONNECT_TIMEOUT_S", 0.1)
+            await until(lambda: "systemd doesn't answer" in adopted.condition[1])
+            assert (await with_cause("failed")).startswith("failed; systemd doesn't answer")
+        os.kill(there.bus_pid, signal.SIGCONT)
+        await until(lambda: not adopted.unknown_reason and not adopted.condition[1])
 
     run_scenario(socket_folder, monkeypatch, scenario)
 

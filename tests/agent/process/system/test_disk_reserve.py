@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -49,6 +50,12 @@ def test_doctor_names_the_full_disk_and_the_space_left(disk: Path) -> None:
     )
     filler.unlink()
     assert disk_check(node)["ok"]
+
+
+def test_doctor_leaves_out_the_blocks_kept_for_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = os.statvfs_result((4096, 1 << 20, 900, 220, 70, 9, 9, 9, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: disk)
+    assert ": 70M left on " in disk_check(tmp_path)["text"]
 
 
 def reserved_bytes(disk: Path) -> int:
