@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 import msgspec
 
 from agent.process.host_text import host_text
-from discovery.identity import id_text
 
 Event = dict[str, Any]
 
@@ -73,6 +72,8 @@ class EventLog:
         writer: Callable[[bytes], None] | None = None,
         ring: int = RING_EVENTS,
     ) -> None:
+        from discovery.identity import id_text  # loads cryptography, which the SDK doesn't need
+
         self._name, self._id, self._mesh = name, id_text(node), mesh
         self._clock_ms = clock_ms
         self._form = form
