@@ -90,6 +90,13 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         assert here.order("stand")["done"]["row"]["build"] == second["done"]["build"]
         check = last_self_test(here)
         assert check["ok"] is None and "/nowhere.py" in check["text"] and "runs now" in check["text"]
+
+        home.mesh_key_file("lab").write_text("")
+        assert here.order("damaged_keys", version="3-c", mesh="lab")["done"] == [
+            str(home.mesh_key_file("lab"))
+        ]
+        refused = here.order("run", version="3-c", **reported)
+        assert "mesh.key" in refused["failed"] and "went back" not in refused["failed"]
     finally:
         assert here.order("remove") == {"done": {"there": True}}
     wait_for(lambda: not Path(f"/proc/{began}").exists(), "its process is gone")

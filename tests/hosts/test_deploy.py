@@ -72,6 +72,19 @@ def test_people_who_log_in_to_a_host_use_qd_there(hosts: list[NspawnHost]) -> No
     host.ssh("userdel -r ops1; userdel -r ops2")
 
 
+def test_deploy_repairs_code_python_and_keys_and_keeps_the_node(
+    operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    host, config = hosts[1], "/var/lib/quarterdeck/config"
+    kept = f"cat /var/lib/quarterdeck/state/lab/web-2/identity_ed25519 {config}/meshes/lab/identity_ed25519"
+    before = host.output(f"{kept} {config}/authorized_operators")
+    files = "$(find /opt/quarterdeck/ -name _rust.abi3.so -o -name '_ssl.*.so')"
+    host.output(f"systemctl stop quarterdeck; truncate -s 0 {files} {config}/meshes/lab/mesh.key")
+    (row,) = operator.deploy(f"root@{host.addr}")
+    assert row["result"] == "done" and operator.sees("web-2"), row
+    assert host.output(f"{kept} {config}/authorized_operators") == before
+
+
 def test_host_that_was_switched_off_is_passed_over_and_comes_back(
     operator: Operator, hosts: list[NspawnHost]
 ) -> None:
@@ -131,6 +144,21 @@ def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: li
     assert hosts[0].ssh("find ~ops1 -newer ~ops1/.ssh/authorized_keys -type f").stdout == ""
     hosts[0].output("loginctl disable-linger ops1")
     wait_for(lambda: not hosts[0].ssh("pgrep -u ops1").stdout, "the user's own service manager has ended", 60)
+
+
+def test_advice_for_a_damaged_node_key_works_on_its_host(hosts: list[NspawnHost]) -> None:
+    host = hosts[2]
+    host.output(
+        "systemctl stop quarterdeck; truncate -s 0 /var/lib/quarterdeck/state/lab/web-3/identity_ed25519"
+    )
+    advice = host.ssh("qd doctor").stdout
+    assert (
+        "`qd rekey web-3`" in advice
+        and "`systemctl start quarterdeck`" in advice
+        and "qd agent" not in advice
+    )
+    host.output("qd rekey web-3 && systemctl start quarterdeck")
+    wait_for(lambda: "web-1" in host.ssh("qd nodes").stdout, "it is in the mesh again", 60)
 
 
 def test_undeploy_leaves_nothing_on_the_disk(operator: Operator, hosts: list[NspawnHost]) -> None:

@@ -267,7 +267,9 @@ def _plan(work: HostTask) -> str:
     assert host is not None and settings is not None
     what = f"{host.facts['os']}, {host.machine}"
     if not _is_new(work):
-        return f"{what}: node {settings.name} has version {host.number} and will be upgraded"
+        same = work.bundle is not None and host.stand["version"] == work.bundle.version
+        verb = "repaired" if same and (_load(work) or not host.stand["row"]) else "upgraded"
+        return f"{what}: node {settings.name} has version {host.number} and will be {verb}"
     whose = f"a service of user {host.facts['user']}" if host.place.user else "a system service"
     if host.sudo_obstacle:
         whose += f", because {host.sudo_obstacle}; log in as root for a system service"
@@ -302,13 +304,16 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
     host, new = work.host, work.bundle
     assert host is not None and work.settings is not None and new is not None
     if host.has(new, work.settings) and (row := host.stand["row"]):
-        await _remember(work, membership, row)
-        work.step = "self-test"
-        await host.self_test()
-        work.end("unchanged", version=new.number, build=row["build"])
         work.tell(f"has {new.version} already")
+        repaired = await _repair_keys(work, membership)
+        if await _meet(work, membership, row):
+            work.step = "self-test"
+            await host.self_test()
+            work.end("done" if repaired else "unchanged", version=new.number, build=row["build"])
         return
     work.step = "copy"
+    if host.stand["version"] == new.version and host.stand["damaged"]:
+        work.tell(f"its copy of {new.version} is damaged: {host.stand['damaged']}")
     if load := _load(work):
         work.tell(load.removeprefix("; "))
     await host.bring_python()
@@ -316,6 +321,40 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
         work.fail(why)
         return
     await host.put(new)
+    if not _is_new(work):
+        await _repair_keys(work, membership)
+
+
+async def _repair_keys(work: HostTask, membership: MeshMembership) -> bool:
+    """Has a host join again whose keys of the mesh are damaged. Returns True if there were any."""
+    from tui.deploy.ssh_login import HostError
+
+    host, new, mesh = work.host, work.bundle, membership.mesh
+    assert host is not None and work.settings is not None and new is not None
+    if not (damaged := await host.damaged_keys(new, mesh)):
+        return False
+    work.step = "join"
+    what = f"{', '.join(damaged)}: missing or damaged"
+    if work.settings.name not in await membership.names():  # this may be another mesh of the same name
+        raise HostError(
+            f"{what}, and no node of {mesh} that answers knows this host; run `qd undeploy {work.to}`, which deletes "
+            "its state, and deploy it again"
+        )
+    work.tell(f"{what}; joining {mesh} again")
+    await host.join(new, mesh, await membership.token(host.ssh), damaged)
+    return True
+
+
+async def _meet(work: HostTask, membership: MeshMembership, row: NodeRow, daemons: int = 0) -> bool:
+    """Returns True once the mesh sees the running node, with that many daemons. Else the host has failed."""
+    work.step = "meet"
+    await _remember(work, membership, row)
+    if await membership.sees(str(row["id"]), daemons):
+        return True
+    work.fail(
+        f"its agent runs, but no other node of {membership.mesh} can reach it; open port {work.port}, TCP and UDP"
+    )
+    return False
 
 
 async def _begin(work: HostTask, membership: MeshMembership, ready: Awaitable[None]) -> None:
@@ -366,16 +405,10 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
     before = None if host.node is None else await membership.row(host.node)
     row = await host.run(new, work.settings)
     work.row |= {"version": new.number, "build": row["build"]}
-    work.step = "meet"
-    addr = await _remember(work, membership, row)
     daemons = int(((before or {}).get("daemons") or {}).get("running") or 0)
     if row.get("max_role") not in (None, "admin"):
         daemons = 0
-    if not await membership.sees(str(row["id"]), daemons):
-        port = addr[1] if addr else str(row["addr"]).rpartition(":")[2]
-        work.fail(
-            f"its agent runs, but no other node of {membership.mesh} can reach it; open port {port}, TCP and UDP"
-        )
+    if not await _meet(work, membership, row, daemons):
         return
     if _is_new(work):  # an upgrade has passed it on the host, which goes back by itself
         work.step = "self-test"
@@ -395,7 +428,7 @@ async def _change_tags(scope: Scope, work: HostTask, membership: MeshMembership)
     work.tell("has other tags now")
 
 
-async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) -> Any:
+async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) -> None:
     """Stores the agent's address and host key, which came over ssh."""
     import base64
 
@@ -407,4 +440,3 @@ async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) ->
     addr = await address_of(await work.host.ssh.hostname(), port)
     if addr is not None and (pub := row.get("pub")):
         membership.met(addr, base64.b64decode(pub)[-32:])
-    return addr

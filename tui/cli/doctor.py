@@ -10,14 +10,15 @@ import socket
 import stat
 import struct
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
-from agent.process.home import Home, RunEntry, read_identity, read_secret
+from agent.process.home import Home, RunEntry, read_identity
+from agent.process.home.host_home import deployed_home
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.wording import counted
@@ -151,7 +152,7 @@ def local_checks(home: Home, entries: list[RunEntry]) -> list[Check]:
         checks.append(
             _check(
                 "nodes",
-                None,
+                False if home == deployed_home() else None,
                 no_agent_text(home, "start one with `qd agent`; with `--kind console` it runs no daemons"),
             )
         )
@@ -159,7 +160,10 @@ def local_checks(home: Home, entries: list[RunEntry]) -> list[Check]:
 
 
 def _key_checks(home: Home) -> list[Check]:
-    meshes = home.meshes()
+    from tui.deploy.key_check import key_files
+
+    deployed = home == deployed_home()
+    meshes = sorted(path.name for path in home.config.glob("meshes/*")) if deployed else home.meshes()
     if not meshes:
         return [
             _check(
@@ -168,23 +172,26 @@ def _key_checks(home: Home) -> list[Check]:
                 f"no mesh in {home.config}; create one with `qd init --mesh NAME`, or add hosts with `qd deploy`",
             )
         ]
-    wanted: list[tuple[str, Path, Callable[[Path, str], object]]] = [
-        ("backbone key", home.backbone_key_file, read_secret),
-        ("client key", home.client_key_file, read_identity),
-        ("operator key", home.operator_key_file, _readable),
-    ]
-    for mesh in meshes:
-        wanted.append((f"key of mesh {mesh}", home.mesh_key_file(mesh), _key_ring))
-        wanted.append((f"identity of mesh {mesh}", home.mesh_identity_file(mesh), read_identity))
+    wanted = key_files(home, meshes)
+    wanted.insert(2, ("operator key", home.operator_key_file, _readable))
     checks = []
     for what, path, read in wanted:
         try:
             read(path, what)
         except LocalError as why:
             missing = not path.exists() and what == "operator key"
-            checks.append(_check(what, None if missing else False, str(why)))
+            text = str(why)
+            if deployed and what != "operator key":
+                text = f"{text.rpartition('; ')[0] or text}; run `qd deploy` for this host, from your own machine"
+            checks.append(_check(what, None if missing else False, text))
         else:
             checks.append(_check(what, True, f"{path}, mode {stat.S_IMODE(path.stat().st_mode):04o}"))
+    for path in sorted(home.state.glob("*/*/identity_ed25519")):
+        node = path.parent.name
+        try:
+            read_identity(path, "node key", f"restore it from a copy, or run `qd rekey {node}`")
+        except LocalError as why:
+            checks.append(_check("node key", False, str(why), node))
     return checks
 
 
@@ -205,13 +212,6 @@ def _disk(home: Home) -> Check:
     from agent.rpc.disk_check import disk_check
 
     return {**disk_check(home.state), "node": None}
-
-
-def _key_ring(path: Path, what: str) -> object:
-    from agent.mesh.admission.keyring import KeyFile
-    from agent.process.event_log import wall_ms
-
-    return KeyFile(path, path.parent.name).read(wall_ms())
 
 
 def _readable(path: Path, what: str) -> object:

@@ -6,6 +6,7 @@ import shlex
 
 import click
 
+from agent.process.home import Home
 from tui.cli.common import Scope, document, out, scoped
 from tui.exit_codes import USAGE, Fail
 
@@ -16,8 +17,8 @@ from tui.exit_codes import USAGE, Fail
 def rekey(scope: Scope, node: str) -> None:
     """Give a node on this machine a new key, while its agent is stopped.
 
-    Use it when one disk was copied to two hosts, so that both have the same key, or when other nodes refuse the
-    records of this node.
+    Use it when one disk was copied to two hosts, so that both have the same key, when its key is damaged, or
+    when other nodes refuse the records of this node.
 
     NODE: its --name, or its kind if it has none. Other nodes see a new node with the same name; a cordon or drain
     stays.
@@ -27,9 +28,13 @@ def rekey(scope: Scope, node: str) -> None:
       qd rekey gateway
     """
     from agent.mesh.admission.rekey import rekey as give_new_key
+    from agent.process.home.host_home import deployed_home, service_command
     from tui.model.did_you_mean import suggest
 
-    found = {(path.parts[-3], path.parts[-2]) for path in scope.home.state.glob("*/*/identity_ed25519")}
+    home, deployed = scope.home, deployed_home()
+    if deployed and home.root is None and all(name != node for _, name in _nodes(home)):
+        home = deployed
+    found = _nodes(home)
     meshes = sorted(mesh for mesh, name in found if name == node and scope.mesh in (None, mesh))
     if not meshes:
         near = suggest(node, {name for _, name in found})
@@ -40,12 +45,18 @@ def rekey(scope: Scope, node: str) -> None:
         )
     if len(meshes) > 1:
         raise Fail(USAGE, f"{node}: is in several meshes, {', '.join(meshes)}; name one with --mesh")
-    done = give_new_key(scope.home, meshes[0], node)
+    done = give_new_key(home, meshes[0], node)
     if scope.json:
         document({"node": node, "mesh": meshes[0], "before": done.before, "id": done.after})
         return
     was = f"; it was {done.before}" if done.before else ""
-    out(f"{node}: has a new key, and the id {done.after}{was}. Start its agent now")
+    how = f": `{service_command('systemctl', 'start')}`" if home == deployed else ""
+    out(f"{node}: has a new key, and the id {done.after}{was}. Start its agent now{how}")
+
+
+def _nodes(home: Home) -> set[tuple[str, str]]:
+    """Returns mesh and folder name of each node of a home."""
+    return {(path.parts[-3], path.parts[-2]) for path in home.state.glob("*/*/identity_ed25519")}
 
 
 def _there(node: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
-from agent.process.home.host_home import GROUP, SOCKETS
+from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
 from agent.process.home.other_agents import other_agents, starting_agent
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
@@ -211,6 +211,11 @@ def no_agent_text(home: Home, start: str) -> str:
     command `start`."""
     if (pid := starting_agent(home)) is not None:
         return f"the agent on this machine (process {pid}) is still starting; try again in a moment"
+    if home == deployed_home():
+        return (
+            f"the agent of this host doesn't run; `{service_command('journalctl', '-u')}` says why, and "
+            f"`{service_command('systemctl', 'start')}` starts it. `qd deploy` from your own machine repairs its files"
+        )
     others = other_agents(home)
     if not others:
         return f"no agent runs on this machine; {start}"

@@ -63,6 +63,7 @@ class Systemd:
     def __init__(self, units: Path, user: bool) -> None:
         self.unit = units / UNIT
         self._user = user
+        self.log_command = f"journalctl {'--user ' * user}-u quarterdeck"
 
     def _control(self, *words: str, timeout: float = 30.0) -> Any:
         return ran(["systemctl", *(["--user"] if self._user else []), *words], timeout=timeout)
@@ -127,6 +128,7 @@ class Loop:
     def __init__(self, code: Path) -> None:
         self.unit = code / "keep"
         self._log = code / "agent.log"
+        self.log_command = f"tail {shlex.quote(str(self._log))}"
 
     def install(self, text: str) -> None:
         """Takes the command from a systemd unit for the loop."""

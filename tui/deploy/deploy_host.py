@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -186,10 +186,10 @@ class DeployHost:
         return found
 
     def has(self, parcel: Bundle, settings: Settings) -> bool:
-        """Returns True if exactly this version runs there with these settings."""
+        """Returns True if exactly this version runs there, undamaged, with these settings."""
         row = self.stand["row"]
         return (
-            self.stand["version"] == parcel.version
+            not self.missing(parcel)
             and not self.stand["trial"]
             and row is not None
             and row["state"] in ("alive", "degraded", "draining")
@@ -204,7 +204,7 @@ class DeployHost:
         found = []
         if self.python.archive is not None and not self._has(self.python):
             found.append((f"Python {self.python.number}", self.python.archive.path.stat().st_size))
-        if self.stand["version"] != parcel.version:
+        if self.stand["version"] != parcel.version or self.stand["damaged"]:
             found.append((f"Quarterdeck {parcel.version}", parcel.archive.stat().st_size))
         return found
 
@@ -227,8 +227,13 @@ class DeployHost:
         """Copies a version to the host, beside the running one."""
         await self._order("put", parcel.archive, version=parcel.version, programs=PROGRAMS)
 
-    async def join(self, parcel: Bundle, mesh: str, token: str) -> None:
-        await self._order("join", token.encode() + b"\n", version=parcel.version, mesh=mesh)
+    async def damaged_keys(self, parcel: Bundle, mesh: str) -> list[str]:
+        """Returns the paths of the mesh's keys that are missing or damaged there."""
+        return list(await self._order("damaged_keys", version=parcel.version, mesh=mesh))
+
+    async def join(self, parcel: Bundle, mesh: str, token: str, damaged: Sequence[str] = ()) -> None:
+        """Joins the mesh; with `damaged` again, to replace these key files."""
+        await self._order("join", token.encode() + b"\n", version=parcel.version, mesh=mesh, damaged=damaged)
 
     async def run(self, parcel: Bundle, settings: Settings) -> NodeRow:
         """Starts a version and returns its node's row. HostError if the node isn't alive in time, or an upgrade
@@ -273,6 +278,7 @@ class DeployHost:
             "meshes": [record["mesh"]] if record else [],
             "foreign": False,
             "configured": False,
+            "damaged": "",
             "others": [],
         }
 

@@ -6,11 +6,13 @@ This module is sent to the host with `on_host`, so it uses the standard library 
 from __future__ import annotations
 
 import itertools
+import json
 import pwd
+import zlib
 from pathlib import Path
 from typing import TypedDict
 
-from tui.deploy.agent_service import processes, ran
+from tui.deploy.agent_service import processes, ran, read
 
 LEAST = (3, 11)
 """The oldest Python that an agent runs on."""
@@ -20,6 +22,8 @@ USER_CODE = ".local/share/quarterdeck"
 """Where the code of an agent is: of the system's, and of a user's, below the home folder."""
 RECORD = "deployed.json"
 """The file beside the code with what `qd deploy` has set up."""
+CHECKSUMS = "checksums.json"
+"""The file in the folder of a version with a checksum of each file that was unpacked."""
 CERTIFICATES = (
     *("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"),
     *("/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
@@ -81,7 +85,30 @@ class Installed(TypedDict):
     meshes: list[str]
     foreign: bool
     configured: bool
+    damaged: str
     others: list[OtherAgent]
+
+
+def write_checksums(folder: Path) -> None:
+    files = (path for path in folder.rglob("*") if not path.is_dir() and path.suffix != ".pyc")
+    sums = {str(path.relative_to(folder)): _checksum(path) for path in files}
+    (folder / CHECKSUMS).write_text(json.dumps(sums), encoding="utf-8")
+
+
+def damaged_file(folder: Path) -> str:
+    """Returns the first file of a version that is no longer as it was unpacked; else an empty string."""
+    sums = read(folder / CHECKSUMS, dict)
+    if not isinstance(sums, dict):
+        return CHECKSUMS
+    return next((name for name, wanted in sums.items() if _checksum(folder / name) != wanted), "")
+
+
+def _checksum(path: Path) -> int | None:
+    try:
+        data = bytes(path.readlink()) if path.is_symlink() else path.read_bytes()
+        return zlib.crc32(data, path.lstat().st_mode & 0o100)
+    except OSError:
+        return None
 
 
 def unknown_certificates(python: Path) -> str:

@@ -24,10 +24,20 @@ NARROW = {"x86_64": "i686", "aarch64": "armv7l"}
 _SAY = f"""\
 say() {{ printf '{MARK}%s=%s\\n' "$1" "$(printf %s "$2" | tr '\\n' ' ')"; }}
 """
+_INTACT = f"""\
+checksum() (
+  cd "$1" && find . -type f ! -name '*.pyc*' ! -path ./{BROUGHT_MARK} -exec cksum {{}} + | LC_ALL=C sort | cksum
+)
+intact() {{
+  if [ -s "$1/{BROUGHT_MARK}" ]; then [ "$(checksum "$1")" = "$(cat "$1/{BROUGHT_MARK}")" ]
+  else [ "$("$1/bin/python3" -I -c 'import ctypes, sqlite3, ssl; print(1)')" = 1 ]; fi
+}} 2>/dev/null
+"""
+"""`intact FOLDER` succeeds for a Python that is as it was unpacked. One that 0.3.0 has brought has no checksum."""
 _MINORS = " ".join(f"python3.{minor}" for minor in range(NEWEST_MINOR, LEAST[1] - 1, -1))
 
 LOOK = f"""\
-{_SAY}
+{_SAY}{_INTACT}
 uid=$(id -u)
 folder=$(getent passwd "$uid" 2>/dev/null | cut -d: -f6)
 [ -n "$folder" ] || folder=$HOME
@@ -68,9 +78,14 @@ try() {{
   done
 }}
 key=python; try python3 {_MINORS}
-key=brought; try "$folder/{USER_CODE}"/python/*/bin/python3 {SYSTEM_CODE}/python/*/bin/python3
-say has_system "$(ls {SYSTEM_CODE}/python 2>/dev/null)"
-say has_user "$(ls "$folder/{USER_CODE}/python" 2>/dev/null)"
+pythons() {{
+  names=
+  for each in "$2"/python/*; do
+    if intact "$each"; then names="$names ${{each##*/}}"; try "$each/bin/python3"; fi
+  done
+  say "$1" "$names"
+}}
+key=brought; pythons has_system {SYSTEM_CODE}; pythons has_user "$folder/{USER_CODE}"
 say done yes
 """
 
@@ -89,7 +104,9 @@ mkdir "$new" && output=$({ $unpack | tar -x -f - -C "$new"; } 2>&1) || {
 [ -x "$new/python/bin/python3" ] || fail "$code: {NOEXEC}"
 "$new/python/bin/python3" -c 'import ctypes, sqlite3, ssl' || exit 1
 command -v restorecon >/dev/null && restorecon -R "$code" 2>/dev/null
+checksum "$new/python" >"$new/python/$whole" 2>/dev/null
 sync
+[ ! -d "$code/python/$name" ] || intact "$code/python/$name" || mv "$code/python/$name" "$new/damaged" || exit 1
 [ -d "$code/python/$name" ] || mv "$new/python" "$code/python/$name" || exit 1
 say done yes
 """.replace("{NOEXEC}", NOEXEC)
@@ -124,7 +141,7 @@ class Facts(TypedDict):
 def unpack_script(code: str, name: str, gzip: bool) -> str:
     """Returns the script that unpacks a Python from stdin into its folder below `code`, completely or not at all."""
     values = {"code": code, "name": name, "whole": BROUGHT_MARK, "unpack": "gzip -dc" if gzip else "cat"}
-    return _SAY + "".join(f"{key}={quote(value)}\n" for key, value in values.items()) + _UNPACK
+    return _SAY + _INTACT + "".join(f"{key}={quote(value)}\n" for key, value in values.items()) + _UNPACK
 
 
 def read_facts(values: Mapping[str, str]) -> Facts:

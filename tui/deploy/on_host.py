@@ -28,7 +28,16 @@ from typing import IO, Any, TypedDict, cast
 from agent.process.system.textfiles import decode_text
 from tui.deploy.agent_service import Loop, Systemd, put, ran, read
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
-from tui.deploy.host_facts import RECORD, Installed, NodeRow, Record, others, unknown_certificates
+from tui.deploy.host_facts import (
+    RECORD,
+    Installed,
+    NodeRow,
+    Record,
+    damaged_file,
+    others,
+    unknown_certificates,
+    write_checksums,
+)
 from tui.deploy.needrestart import exempt_agent, remove_exemption
 
 MARK = "quarterdeck "
@@ -66,6 +75,7 @@ class Order(Record, total=False):
     programs: dict[str, str]
     leaves: bool
     max_role: str | None
+    damaged: list[str]
 
 
 class Trial(TypedDict):
@@ -150,11 +160,12 @@ class Here:
                 "meshes": self.meshes(),
                 "foreign": self.foreign(),
                 "configured": self.config() == self.wanted_config(),
+                "damaged": damaged_file(self.current) if self.version() else "",
                 "others": others(self.code),
             }
 
     def put(self, payload: IO[bytes]) -> None:
-        """Unpacks a version beside the others, completely or not at all."""
+        """Unpacks a version beside the others, completely or not at all. It replaces a damaged copy of itself."""
         versions = self.code / "versions"
         versions.mkdir(parents=True, exist_ok=True)
         if os.getuid() == 0:
@@ -166,27 +177,47 @@ class Here:
             for left in versions.glob(".*"):
                 shutil.rmtree(left, ignore_errors=True)
             target = versions / self.order["version"]
-            if target.is_dir():
+            if target.is_dir() and not damaged_file(target):
                 return
             new = versions / f".{target.name}"
             try:
                 self.unpack(payload, new)
                 os.sync()  # a name that is there after a power cut stands for a version that is whole
+                if target.is_dir():
+                    target.rename(new.with_name(".damaged"))
                 new.rename(target)
             except OSError:
                 self.discard(new)
                 raise
             finally:
-                shutil.rmtree(new, ignore_errors=True)
+                for left in versions.glob(".*"):
+                    shutil.rmtree(left, ignore_errors=True)
+
+    def damaged_keys(self, _: Any) -> list[str]:
+        """Returns the key files that another `join` would repair; none if the version can't tell."""
+        asked = self.python(self.order["version"], "tui.deploy.key_check", str(self.home), self.order["mesh"])
+        return [] if asked.returncode else list(json.loads(asked.stdout))
 
     def join(self, payload: IO[bytes]) -> None:
         """Joins a mesh. The token comes on stdin, so it appears in no command line and in no file."""
         token = payload.readline()
         with Alone(self, mend=True):
-            if self.order["mesh"] in self.meshes():
+            damaged = [Path(path) for path in self.order.get("damaged", ())]
+            if self.order["mesh"] in self.meshes() and not damaged:
                 return
             self.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            key = self.home / "config" / "meshes" / self.order["mesh"] / "mesh.key"
+            former = {path: path.rename(f"{path}.former") for path in {key, *damaged} if path.exists()}
+            operators = self.home / "config" / "authorized_operators"
+            allowed = operators.read_bytes() if damaged and operators.exists() else b""
             asked = self.qd(self.order["version"], "join", "-", "--json", input=token, timeout=60)
+            if allowed and allowed != operators.read_bytes():
+                operators.write_bytes(allowed)  # a repair gives nobody access
+            for path, aside in former.items():
+                if path.exists():
+                    aside.unlink()
+                else:
+                    aside.rename(path)
             if asked.returncode:
                 raise Trouble(last(asked.stderr) or f"qd join: exit {asked.returncode}")
 
@@ -295,6 +326,7 @@ class Here:
         if file := unknown_certificates(new / "bin" / "python3"):
             text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
             (site / "sitecustomize.py").write_text(text, encoding="utf-8")
+        write_checksums(new)
 
     def discard(self, folder: Path) -> None:
         """Removes a version that the disk can't take, and the Python that an upgrade has brought for it."""
@@ -342,6 +374,14 @@ class Here:
         self.keeper.guard(before, self.current)
         say(step="starting the new version")
         self.point(record["version"])
+        went_back = f"went back to {before}" + ("" if row else ", which didn't answer either")
+        if before == record["version"]:
+            changed = was["unit"] != record["unit"] or config != self.config()
+            went_back = "went back to the settings before" if changed else ""
+        if row is None:  # no checksum covers compiled files
+            for folder in [*self.current.rglob("__pycache__")]:
+                shutil.rmtree(folder, ignore_errors=True)
+        after = "; ".join(filter(None, (went_back, f"`{self.keeper.log_command}` there shows more")))
         why, in_place = "", row is not None and was["unit"] == record["unit"] and pid > 0
         max_role = (row and row.get("max_role")) or "admin"
         if max_role == "observe" or self.order.get("max_role") not in (None, max_role):
@@ -356,13 +396,13 @@ class Here:
         found = None if why else self.up_within(TRIAL_S, record, company, 0 if in_place else pid)
         if found is None:
             why = why or f"the agent was not alive within {TRIAL_S:g} s{self.last_words()}"
-            self.back()
-            raise Trouble(f"{why}; went back to {before}")
+            self.back(wait=row is not None or before != record["version"])
+            raise Trouble(f"{why}; {after}")
         if why := self.self_test_failure(record):
             self.back(restart=True)
             if was["row"] and found["build"] == was["row"]["build"]:
                 self.self_test_failure(was)  # or `qd doctor` would take the failure for that of what runs now
-            raise Trouble(f"the self-test failed: {why}; went back to {before}")
+            raise Trouble(f"the self-test failed: {why}; {after}")
         write(self.record_file, {**record, "row": found})
         self.settled()
         for folder in (self.code / "versions").iterdir():
@@ -425,9 +465,10 @@ class Here:
                 )
         return last(asked.stderr) or f"qd doctor: exit {asked.returncode}"
 
-    def back(self, restart: bool = False) -> None:
+    def back(self, restart: bool = False, wait: bool = True) -> None:
         """Restores the version before. Restarts nothing if that one never stopped; otherwise its daemons go on.
-        `restart`: the new version is known to run. Its build may be the same, as with only another Python."""
+        `restart`: the new version is known to run. Its build may be the same, as with only another Python.
+        `wait`: the version before can be expected to come alive."""
         trial = read(self.trial_file, Trial)
         if trial is None:
             return
@@ -441,7 +482,7 @@ class Here:
             self.keeper.kill()  # a goodbye would end its daemons
             time.sleep(0.5)
             self.keeper.restart()
-            self.up_within(TRIAL_S, record)
+            self.up_within(TRIAL_S if wait else 0, record)
         self.settled()
 
     def settled(self) -> None:
@@ -541,11 +582,15 @@ class Here:
         return cast(NodeRow, {**summary, "others": others, "pub": self.entry().get("pub")})
 
     def qd(self, version: str, *words: str, **how: Any) -> Any:
-        """Runs the `qd` of that version in the agent's home, or of the ordered one if the Python of that version is gone."""
+        """Runs the `qd` of that version in the agent's home."""
+        return self.python(version, "tui.cli", *words, "--home", str(self.home), **how)
+
+    def python(self, version: str, module: str, *words: str, **how: Any) -> Any:
+        """Runs a module of that version, or of the ordered one if the Python of that version is gone."""
         env = {key: value for key, value in os.environ.items() if not key.startswith(("QD_", "PYTHON"))}
         versions = (self.code / "versions" / each for each in (version, self.order.get("version", version)))
         program = next((path for each in versions if (path := each / "bin" / "python3").exists()), "python3")
-        return ran([str(program), "-P", "-m", "tui.cli", *words, "--home", str(self.home)], env=env, **how)
+        return ran([str(program), "-P", "-m", module, *words], env=env, **how)
 
 
 class Alone:

@@ -210,7 +210,8 @@ class KeyFile:
         try:
             return parse_key_file(data.decode("ascii"), self.mesh).without_retired(now_ms)
         except (ValueError, RemoteError) as why:
-            raise LocalError(f"{what} {self.path}: {why}; restore it from a copy, or join again") from why
+            cure = "restore it from a copy, run `qd deploy` for this host, or move it away and join again"
+            raise LocalError(f"{what} {self.path}: {why}; {cure}") from why
 
     def version(self) -> tuple[int, ...] | None:
         """Returns a value that differs after every change of the file, or None if there is no file."""

@@ -21,8 +21,18 @@ def host_home(own: Home) -> Home | None:
     if there is no such agent, or if the user has keys in a home of their own."""
     if own.root is not None or own.meshes() or own.operator_key_file.exists():
         return None
+    return deployed_home()
+
+
+def deployed_home() -> Home | None:
+    """Returns the home of the agent that `qd deploy` has set up here for this user, also if its keys are lost."""
     found = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
     try:
-        return found if found.meshes() else None
+        return found if any(found.config.glob("meshes/*")) else None
     except OSError:
         return None
+
+
+def service_command(program: str, verb: str) -> str:
+    """Returns a command of `systemctl` or `journalctl` for the service of this user's deployed agent."""
+    return f"{program} {'--user ' if os.geteuid() else ''}{verb} quarterdeck"

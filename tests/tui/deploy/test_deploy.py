@@ -3,6 +3,7 @@ unit."""
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
 import io
 import os
@@ -15,6 +16,7 @@ import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -24,7 +26,7 @@ from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import archive_of
-from tui.cli.deploy import _plan
+from tui.cli.deploy import _plan, _prepare
 from tui.cli.host_tasks import HostTask
 from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
@@ -157,6 +159,13 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     folder = tmp_path / "code" / "versions" / parcel.version
     assert not [*folder.parent.iterdir()]
     assert here.order("put", data, **more) == {"done": None}
+    (here.code / "current").symlink_to(folder)
+    library = next(folder.rglob("_rust*.so"))
+    library.write_bytes(b"")
+    assert here.order("stand")["done"]["damaged"] == str(library.relative_to(folder))
+    assert here.order("put", data, **more) == {"done": None}
+    assert library.stat().st_size and not here.order("stand")["done"]["damaged"]
+    assert [*folder.parent.iterdir()] == [folder]
     if os.geteuid() == 0:
         for path in (here.code, *here.code.rglob("*")):
             assert path.is_symlink() or path.name == ".lock" or path.stat().st_mode & 0o055 >= 0o044, path
@@ -356,6 +365,17 @@ def test_plan_names_the_nodes_that_the_host_has_already(
     work.settings = Settings("lab", "web-2", "compute")
     _, _, found = _plan(work).partition(". It will be one more node beside ")
     assert found == beside
+
+
+def test_host_that_is_up_to_date_fails_if_no_node_reaches_it() -> None:
+    row = {"id": "1", "addr": "127.0.0.1:7420", "build": "a"}
+    host: Any = AsyncMock(has=lambda *_: True, stand={"row": row})
+    host.damaged_keys.return_value, host.ssh.hostname.return_value = [], "127.0.0.1"
+    membership: Any = AsyncMock(mesh="lab")
+    membership.sees.return_value = False
+    work = HostTask("web", host, Settings("lab", "web", "compute"), packages.Bundle("1", "1-a", Path()))
+    asyncio.run(_prepare(work, membership))
+    assert work.status and work.row["reason"].endswith("can reach it; open port 7420, TCP and UDP")
 
 
 def test_typed_tags_add_to_those_of_a_node() -> None:

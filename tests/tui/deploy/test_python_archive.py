@@ -260,6 +260,9 @@ def test_shell_unpacks_a_python_completely_or_not_at_all(tmp_path: Path, zipped:
     for _ in range(2):
         done = unpack({**files, "python/whole": b""})
         assert done.stdout == b"quarterdeck done=yes\n", done.stderr
+    (code / "python/3.11.9-0a/lib/data").write_bytes(b"")
+    assert unpack({**files, "python/whole": b""}).returncode == 0
+    assert (code / "python/3.11.9-0a/lib/data").read_bytes() == files["python/lib/data"]
     assert [path.name for path in (code / "python").iterdir()] == ["3.11.9-0a"]
     assert (code / "python/3.11.9-0a/bin/python3").read_bytes() == program
 
