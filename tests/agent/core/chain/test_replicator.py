@@ -90,7 +90,7 @@ def test_operator_revoked_while_cut_off_keeps_signing_and_is_void_everywhere(tmp
                 state = node.admin.state()
                 assert list(state.nodes) == [id_text(NODES[3].id)]
                 void = [verdict for _, verdict in await node.admin.verdicts() if verdict]
-                assert len(void) == 5 and all(v.startswith("revoked: ") for v in void)
+                assert len(void) == 5 and all(v.code == "revoked" for v in void)
                 with pytest.raises(Refused) as refused:
                     await node.commit(node_op("drain", 99, NODES[1], net.now_ms), OPS2)
                 assert refused.value.code == "revoked"
