@@ -1,4 +1,4 @@
-"""Who may call which method of a node, and what a host's `max_role` takes away from that.
+"""The role that each method of a node requires, and how a host's `max_role` limits it.
 
 `agent.mesh.access.guard` applies the table to every method that a node serves. A signed op has a role of its own, which
 stands in its `Verb`. Pure.

@@ -146,7 +146,7 @@ def _load_modules() -> None:
     }
     for module in sorted((commands | lazy) - {"tui.cli.console", "demo_fleet"}):
         importlib.import_module(module)
-    Identity.generate()  # OpenSSL sets itself up at its first use. Each fork seeds its random numbers anew.
+    Identity.generate()  # OpenSSL sets itself up at its first use. Each fork seeds its random numbers again.
     build_id.running_build()
     engine.EngineConfig = functools.partial(engine.EngineConfig, late_tick_ms=600_000)
 

@@ -76,7 +76,7 @@ class ListSpec(Generic[R]):
     identity: tuple[str, ...] = ()
     """Keys whose values tell a row from all others. A row that several nodes report is listed once."""
     asks: Literal["hosts", "nodes", "nobody"] = "hosts"
-    """Who reports rows of its own: each node but consoles, or each node. `nobody`: one node has the whole list."""
+    """The nodes to ask for rows: all but consoles (`hosts`), all (`nodes`), or none, as each has the whole list."""
     role: str = "observe"
     other_meshes: str | None = "operate"
     """Role that another mesh needs. None: only the nodes of a mesh answer for it."""

@@ -1,10 +1,10 @@
-"""What a node answers to an op, as it is on the wire. Pure."""
+"""Wire types of a node's answers to an op. Pure."""
 
 from typing import NotRequired, TypedDict
 
 
 class Challenge(TypedDict):
-    """What a signer has to know of the target. `wall_ms` is the target's clock, which dates the op."""
+    """Facts about the target that are needed to sign an op. `wall_ms` is the target's clock, which dates the op."""
 
     nonce: str
     wall_ms: int

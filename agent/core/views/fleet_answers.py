@@ -95,7 +95,7 @@ class FleetAnswers(Generic[T]):
         self.silent: tuple[str, ...] = ()
         """Names of the nodes that were missing in the last answer."""
         self._gaps = Listing()
-        """What the last answer lacks."""
+        """Missing nodes and cut rows of the last answer."""
         self._most: int | None = ROWS_MAX
         self._left_out = 0
         self.answered_by = ""

@@ -96,7 +96,7 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     signature: str | None = None
     fields: dict[str, Any] = {}
     defect: tuple[str, str] | None = None
-    """Code and reason why the record can't count, whoever signed it, or None if its bytes and signatures are valid."""
+    """Code and reason if the record is malformed or a signature is wrong; otherwise None."""
 
 
 def read_event(
