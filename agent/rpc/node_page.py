@@ -5,6 +5,7 @@ It is built from gossip, the engine and the journal as they are at that moment.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -122,40 +123,38 @@ class NodePages:
         return [{**row, "held": sum(holder in counted for holder in row["holders"])} for row in replicas]
 
     async def page_of_gone(self, text: str) -> dict[str, Any]:
-        """Returns the page of a dead node that is out of view, while its tombstone is kept. `text` is its name or id,
-        or the beginning of one. Raises Refused `unknown` without such a node, and `gone` if no node holds its chain."""
-        tombstones = [stone for stone in self._swim.tombstones.values() if not stone.has_left]
-        candidates = sorted(
-            tombstones, key=lambda stone: (text in (stone.name, id_text(stone.record.id)), stone.at)
-        )
-        named = [s for s in candidates if s.name.startswith(text) or id_text(s.record.id).startswith(text)]
-        if not text or not named:
-            raise Refused("unknown", f"{text}: no node of that name died in the view of {self._context.name}")
-        latest = named[-1]
-        member = Member(
-            latest.record,
-            latest.signed,
-            State.DEAD,
-            latest.at,
-            latest.at,
-            latest.at,
-            latest.evidence,
-            latest.by,
-        )
+        """Returns the page of a dead node that is out of view. `text` is its name or id, or the beginning of one. Raises
+        Refused `unknown` without such a node, and `gone` if no node has its chain or its last report."""
+        member = self._resolver.dead_member(text)
         page = await self.page_of_dead(member)
-        if "last_vitals" not in page and (why := self._resolver.departure(member.id)):
+        if "last_seen" not in page and (why := self._resolver.departure(member.id)):
             raise why
         return page
 
     async def page_of_dead(self, member: Member) -> dict[str, Any]:
-        """Returns the page of a dead node from a replica of its chain."""
-        page, text = self.page(member), id_text(member.id)
-        try:
+        """Returns the page of a dead node from a replica of its chain and from its last report. The two travel apart, so
+        either may be missing."""
+        page = self.page(member)
+        node_fields = {"node": member.record.name, "node_id": id_text(member.id), "mesh": self._context.mesh}
+        post_mortem: Mapping[str, Any] = {}
+        with contextlib.suppress(Refused):
             latest = await self._chains.replicas.postmortem(member.id)
-        except Refused:
-            return page
-        post_mortem, source = latest["page"], self._name_of(int(latest["source"], 16))
-        node_fields = {"node": page["node"].get("name"), "node_id": text, "mesh": self._context.mesh}
+            post_mortem = latest["page"]
+            self._add_post_mortem(page, post_mortem, node_fields)
+            page["answered_by"] = page["told_by"] = self._name_of(int(latest["source"], 16))
+            page["age_ms"] = latest["age_ms"]
+        seen = await last_seen(self._last_copies, member.id, node_fields, post_mortem)
+        if member.record.max_role == OBSERVE:  # its last report may be older than the setting
+            seen |= {"processes": None, "lines": None}
+        if post_mortem or seen["age_ms"] is not None:
+            page["last_seen"] = seen
+        return page
+
+    @staticmethod
+    def _add_post_mortem(
+        page: dict[str, Any], post_mortem: Mapping[str, Any], node_fields: Mapping[str, str]
+    ) -> None:
+        """Adds the daemons, failures and changes of state that a dead node has recorded to its page."""
         now = wall_ms()
         page["daemons"] = [
             {**dict.fromkeys(DAEMON_LIVE_KEYS), **daemon, **node_fields}
@@ -169,15 +168,9 @@ class NodePages:
             "kind": "node.state_changed",
             "node": node_fields["node"],
             "mesh": node_fields["mesh"],
-            "id": text,
+            "id": node_fields["node_id"],
         }
         transitions = [{**dict.fromkeys(KEYS), **move, **transition_fields} for move in post_mortem["trail"]]
         seen = [e for e in page["why"] if e["kind"] not in STATE_KINDS or e["to"] == State.DEAD.word]
         page["why"] = sorted([*transitions, *seen], key=lambda event: event["at_ms"])[-EVENTS_MAX:]
         page["last_vitals"] = post_mortem["vitals"]
-        page["last_seen"] = await last_seen(self._last_copies, member.id, node_fields, post_mortem)
-        if member.record.max_role == OBSERVE:  # its last report may be older than the setting
-            page["last_seen"] |= {"processes": None, "lines": None}
-        page["answered_by"] = page["told_by"] = source
-        page["age_ms"] = latest["age_ms"]
-        return page

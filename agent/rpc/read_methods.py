@@ -106,7 +106,7 @@ class ReadMethods:
         return page
 
     async def last(self, link: Link, params: Any) -> Any:
-        """Returns the page of a dead node whose row is gone, from the replicas of its chain."""
+        """Returns the page of a dead node whose row is gone, from the copies that others keep."""
         return await self._pages.page_of_gone(text_of(params, "name"))
 
     async def daemon_log(self, link: Link, params: Any) -> AsyncIterator[Any]:

@@ -16,7 +16,7 @@ from discovery.directory import RemoteNode
 from discovery.errors import Refused
 from discovery.host_facts import HostFacts, matches_host
 from discovery.identity import id_text
-from discovery.lifecycle import EVIDENCE_TEXT, Evidence
+from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record
 from discovery.swim import Swim
 from discovery.wording import some_names
@@ -161,6 +161,28 @@ class NodeResolver:
                     "alive", f"{name} is running; `qd kill {name}` stops it, and it won't be listed as away"
                 )
         raise Refused("unknown", f"{text}: no such node in the view of {self._context.name}")
+
+    def dead_member(self, text: str) -> Member:
+        """Returns a dead node of this mesh that is out of view, by its name or id or the beginning of one: the exact match,
+        else the latest to die. The inventory has those that died before this node started. Raises Refused `unknown`."""
+        now, now_ms = time.monotonic(), wall_ms()
+        dead = {}
+        for entry in self._inventory.away():
+            if (gone := entry.known.gone) is not None and gone.evidence is not Evidence.LEFT:
+                at = now - (now_ms - gone.at_ms) / 1000
+                dead[entry.id] = Member(
+                    entry.record, entry.known.record, State.DEAD, at, at, at, gone.evidence
+                )
+        for node, stone in self._swim.tombstones.items():
+            if not stone.has_left:
+                at = stone.at
+                dead[node] = Member(
+                    stone.record, stone.signed, State.DEAD, at, at, at, stone.evidence, stone.by
+                )
+        named = [m for m in dead.values() if m.record.name.startswith(text) or id_text(m.id).startswith(text)]
+        if not text or not named:
+            raise Refused("unknown", f"{text}: no node of that name died in the view of {self._context.name}")
+        return max(named, key=lambda m: (text in (m.record.name, id_text(m.id)), m.since))
 
     def _machine(self, member: Member) -> HostFacts | None:
         return member.machine if isinstance(member, RemoteNode) else self._inventory.machine(member.id)
