@@ -39,6 +39,7 @@ from agent.core.reconciler.inputs import (
     Started,
     Stopping,
 )
+from agent.core.reconciler.maintenance_state import MaintenanceState
 from agent.core.reconciler.node_lifecycle import Transition
 from agent.core.reconciler.snapshot import Snapshot
 from agent.core.reconciler.tuning import EngineConfig
@@ -447,8 +448,8 @@ class Engine:
             causes += [Cause(CauseCode.STOPPING)] if life.stopping else []
             if left := ", ".join(state.remaining_work()):
                 deadline_at_ms = life.empty_by_ms
-                # the reason of a failed drain names what was left already
-                reason = reason if left in reason else f"{reason}: {left}"
+                if maintenance.state is not MaintenanceState.DRAIN_FAILED:  # its reason names what was left
+                    reason = f"{reason}: {left}"
             elif life.drain and not life.stopping and not life.after_failed_update:
                 reason, causes = "drained", [Cause(CauseCode.DRAINED)]
         wanted: dict[str, Any] = {

@@ -310,11 +310,11 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
         cordoned = "" if stands else row.cordon_text(now)
         return "; ".join(part for part in (row.reason, stands, cordoned) if part)
     if row.state in ("draining", "updating") or row.maintenance:
-        explanation = row.reason if stands in row.reason else ": ".join(filter(None, (stands, row.reason)))
-        head, _, rest = explanation.partition(": ")
-        running = row.daemons[0] if row.daemons else 0
-        if running and row.state == "draining" and "daemon" not in rest:
-            rest = ", ".join(filter(None, (rest, f"{counted(running, 'daemon')} to stop")))
+        # The reason of a draining node begins with its state of maintenance.
+        own = row.reason if row.state == "draining" else ""
+        head, _, rest = (own or ": ".join(filter(None, (stands, row.reason)))).partition(": ")
+        if row.state == "draining" and not rest and row.daemons and row.daemons[0]:
+            rest = f"{counted(row.daemons[0], 'daemon')} to stop"
         left = row.left_ms(now)
         count = ""
         if left is not None:  # first, because the end of the line may be cut

@@ -328,7 +328,7 @@ def test_fleet_at_80_cells_tells_maintenance_and_cordon_below_the_row() -> None:
         async with console() as here:
             changed = [
                 row("alpha.broker.0ad412", 0x0AD412, state="draining", maintenance="entering_maintenance",
-                    maintenance_until_ms=552_900, reason="1 daemon to stop"),
+                    maintenance_until_ms=552_900, reason="entering maintenance: 1 daemon running (web)"),
                 row("alpha.compute.e91b04", 0xE91B04, cordoned=True),
             ]  # fmt: skip
             here.client.put(delta(changed))

@@ -304,9 +304,9 @@ def test_found_text_is_highlighted_everywhere() -> None:
 @pytest.mark.parametrize(
     ("changes", "printed"),
     [
-        ({"state": "draining", "maintenance": "entering_maintenance", "reason": "1 daemon to stop",
+        ({"state": "draining", "maintenance": "entering_maintenance", "daemons": {"running": 1, "total": 1},
           "maintenance_until_ms": 260_000}, "entering maintenance, 4:20 left: 1 daemon to stop"),
-        ({"state": "draining", "maintenance": "drain_failed", "reason": "slow still runs",
+        ({"state": "draining", "maintenance": "drain_failed", "reason": "drain failed: slow still runs",
           "maintenance_until_ms": -12_000}, "drain failed, past its deadline by 12s: slow still runs"),
         ({"maintenance": "recovery", "maintenance_until_ms": 60_000}, "recovery, 1:00 left"),
         ({"state": "draining", "maintenance": "entering_maintenance", "maintenance_until_ms": 260_000,
