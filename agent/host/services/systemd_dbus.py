@@ -27,6 +27,8 @@ PROPERTIES = "org.freedesktop.DBus.Properties"
 SOCKETS = "a folder of D-Bus"
 SILENT = "systemd doesn't answer over D-Bus"
 CONNECT_TIMEOUT_S = 3.0
+CALLS_AT_ONCE = 64
+"""Open calls on one connection. More can fill the socket, which dbus-fast takes for a lost connection."""
 CALL_TIMEOUT_S = 10.0
 PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-[0-9a-f]+)?\.service")
 """Names of the units that run the health checks of Podman's containers."""
@@ -108,6 +110,7 @@ class SystemdConnection:
     def __init__(self, bus: Bus, connection: Any) -> None:
         self.bus = bus
         self._connection = connection
+        self._slots = asyncio.Semaphore(CALLS_AT_ONCE)
         self.signal_handlers: list[SignalHandler] = []
 
     async def call(
@@ -132,7 +135,7 @@ class SystemdConnection:
             body=list(body),
         )
         try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
+            async with asyncio.timeout(CALL_TIMEOUT_S), self._slots:
                 answer = await self._connection.call(message)
         except (TimeoutError, EOFError, OSError) as why:
             raise Unreachable(f"systemd: no answer to {member} over D-Bus", maybe_arrived=True) from why
