@@ -230,7 +230,7 @@ class NodeMethods:
         async def unconfirmed(query: Query) -> Report[Row]:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
 
-        serve(SERVICES, lambda query: workload.host_services.services(query.all))
+        serve(SERVICES, lambda query: workload.host_services.services(query.all), fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)
         serve(DAEMONS, fleet.own_daemons, fleet.daemons)

@@ -20,6 +20,7 @@ from agent.engine.node_chains import NodeChains
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import limit_of, mapping
 from agent.rpc import chain_rows
+from agent.rpc.lists import ONLY_COPIES
 from discovery.links import Link
 
 AUDIT_MAX = 10_000_000
@@ -69,7 +70,8 @@ class AuditMethods:
         self._add_job_ends(
             [row for row in answer["rows"] if row["op"] == "job" and row["result"] == "accepted"]
         )
-        return answer | missing.fields()
+        away = self._fanout.away_notes(ONLY_COPIES, None)
+        return answer | missing.fields() | {"notes": msgspec.to_builtins(away)}
 
     def _add_job_ends(self, rows: list[Row]) -> None:
         """Gives the rows that started a job the state of that job, once it has stopped."""

@@ -4,7 +4,9 @@ answer."""
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import count
 from typing import Any
 
 import msgspec
@@ -74,8 +76,7 @@ class ChangeMethods:
         nodes. `well` is true if this node has no trouble."""
         if query.nodes is None or id_text(self._context.id) in query.nodes:
             await self._check_now()
-        rows = await self.known_rows(query)
-        return Report(sorted(rows, key=lambda row: row["at_ms"])[::-1], more={"well": await self._is_well()})
+        return Report(interleaved(await self.known_rows(query)), more={"well": await self._is_well()})
 
     async def changes(self, query: Query) -> Listing:
         """Returns the changes of all nodes of this mesh, or of the selected ones, oldest first."""
@@ -192,6 +193,14 @@ async def _read(source: Source, feed: Feed, query: Query, wanted: Wanted) -> lis
         else:
             found.add(record)
     return found.changes()[: -query.skip or None]
+
+
+def interleaved(rows: Iterable[Row]) -> list[Row]:
+    """Returns the newest change of each node, then the one before of each, and so on. So where an answer is cut, a node with
+    many changes doesn't push out those of another."""
+    places: defaultdict[str, count[int]] = defaultdict(count)
+    newest_first = sorted(rows, key=lambda row: row["at_ms"])[::-1]
+    return sorted(newest_first, key=lambda row: next(places[row["node_id"]]))
 
 
 def _since_ms(query: Query) -> int:

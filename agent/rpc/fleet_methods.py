@@ -9,7 +9,8 @@ from typing import Any
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Listing, Query, Report
+from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Listing, Note, Query, Report
+from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
 from agent.engine.node_chains import NodeChains
@@ -30,8 +31,8 @@ SERVICE_KINDS = ("unit", "container")
 
 
 class FleetMethods:
-    """The lists `daemons` and `failures`, and the method `past`. `changes()`: changes of this host before its present
-    trouble."""
+    """The lists `daemons`, `services` and `failures`, and the method `past`. `changes()`: changes of this host before
+    its present trouble."""
 
     def __init__(
         self,
@@ -100,6 +101,19 @@ class FleetMethods:
         ]  # the rows say that
         if query.all and is_whole:
             found.rows += Listing.of(self._missing_daemons.unmet(running)).rows
+        return found
+
+    async def services(self, query: Query) -> Listing:
+        """Returns the services of hosts. A daemon that runs on too few of them has no row there, so a note names it."""
+        found, mesh = await self._lists.ask(SERVICES, query), self._context.mesh
+        if query.mesh in (None, mesh) and query.nodes is None:
+            found.notes += [
+                Note(
+                    mesh,
+                    f"daemon {each.name} runs on {each.placed} of {each.wanted} nodes; `qd daemons` says why",
+                )
+                for each in self._missing_daemons.unplaced()
+            ]
         return found
 
     async def failures(self, query: Query) -> Listing:

@@ -14,7 +14,7 @@ import msgspec
 
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import AWAY, CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
+from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
 from agent.core.node_context import NodeContext
 from agent.core.rights import require_max_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
@@ -27,6 +27,7 @@ from discovery.member import Member
 Read = Callable[[Query], Awaitable[Report[Any]]]
 Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
+ONLY_COPIES = "only what other nodes have copied of it is listed"
 
 
 @dataclass
@@ -72,6 +73,10 @@ class Lists:
                 "unknown_mesh", f"{me.name} is a node of mesh {me.mesh} and knows only its {spec.name}"
             )
         found = await self._gatherers[spec.name](query)
+        if spec.asks == "nobody" and self._fanout.is_cut_off():
+            found.notes.append(
+                Note(me.name, "sees no other host, so what they have recorded lately may be missing")
+            )
         return Listing(spec.unique(found.rows), found.missing, found.notes, me.name, found.more)
 
     async def ask(
@@ -103,9 +108,8 @@ class Lists:
             others.cancel()
         found = Reports(missing=answers.missing)
         found.answers = [*own, *((node_fields(member), answer) for member, answer in answers.given)]
-        if not about_others:
-            away = self._fanout.away_hosts(query.mesh, query.nodes)
-            found.notes += [Note(name, "away, so what is there now is not listed", AWAY) for name in away]
+        lacks = ONLY_COPIES if about_others else "what is there now is not listed"
+        found.notes += self._fanout.away_notes(lacks, query.mesh, query.nodes)
         for node, answer in found.answers:
             rows = rows_of(answer) if about_others else [{**row, **node} for row in rows_of(answer)]
             valid = [row for row in rows if spec.parse_one(row) is not None]

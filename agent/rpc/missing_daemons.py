@@ -35,9 +35,10 @@ class MissingDaemons:
     def rows(self) -> list[Row]:
         """Returns the rows. Their `state` is None, because it is unknown. `last_state` is the last report of the
         daemon's node, `age_ms` its age. A daemon that runs nowhere has `wanted` and `placed` instead."""
-        return Listing.of([*self._unplaced(), *self._daemons_of_dead()]).rows
+        return Listing.of([*self.unplaced(), *self._daemons_of_dead()]).rows
 
-    def _unplaced(self) -> list[ListedDaemon]:
+    def unplaced(self) -> list[ListedDaemon]:
+        """Returns a row for each daemon that fewer nodes run than the spec wants."""
         plan = self._assignments.plan
         if plan is None:
             return []

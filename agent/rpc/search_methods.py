@@ -10,7 +10,7 @@ import msgspec
 
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import AWAY, Listing, Note, Query
+from agent.core.lists.listing import Listing, Note, Query
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import OPS_WITH_COMMAND
 from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
@@ -135,10 +135,7 @@ class SearchMethods:
             for row in found.rows
             if mesh in (None, row["mesh"]) and (names is None or row["node"] in names)
         ]
-        notes = [
-            Note(name, "away, so only copies were searched", AWAY)
-            for name in self._fanout.away_hosts(mesh, selected)
-        ]
+        notes = self._fanout.away_notes("only copies were searched", mesh, selected)
         if found.redacted:
             notes.append(
                 Note(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import signal
@@ -10,8 +11,11 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.listing import AWAY
+from agent.core.lists.services import SERVICES
 from tests.fleet.harness import Fleet, wait_for
 from tests.fleet.node_files import stored_chains
+from tui.client import incident_file, recorded_agent
 
 pytestmark = pytest.mark.fleet
 
@@ -87,13 +91,22 @@ def test_host_that_is_away_is_named_and_keeps_its_own_changes(fleet: Fleet) -> N
     )
     gone.stop()
     holder.wait("node.evicted", node="n3")
-    for command in ("services", "top", "failures"):
-        done = fleet.qd(command, "--via", "n1")
+    for command in ("services", "top", "failures", "changes", "audit", "view services", "view audit"):
+        done = fleet.qd(*command.split(), "--via", "n1")
         assert done.returncode == 0 and "n3: away" in done.stderr, command
     done = fleet.qd("search", "rack=7", "--json", "--via", "n1")
     assert [hit["node"] for hit in json.loads(done.stdout) if hit["where"] == "change"] == ["n3"]
     assert "n3: away" in done.stderr
     done = fleet.qd("confirm", "--yes", "--via", "n1")
     assert done.returncode == 3 and "n3" in done.stderr
+    file = str(fleet.home / "night.incident")
+    assert fleet.qd("incident", "--since", "10m", "-o", file, "--via", "n1").returncode == 0
+    recorded = asyncio.run(recorded_agent.connect(incident_file.read(Path(file)).incident, file))
+    assert [note.node for note in asyncio.run(recorded.fetch(SERVICES)).notes if note.code == AWAY] == ["n3"]
     assert fleet.qd("forget", "n3", "--yes", "--via", "n1").returncode == 0
     wait_for(lambda: "n3" not in fleet.qd("services", "--via", "n1").stderr, "it is no longer missed")
+    other.stop()
+    wait_for(
+        lambda: "n1: sees no other host" in fleet.qd("orders", "--via", "n1").stderr,
+        "it says that it is alone",
+    )

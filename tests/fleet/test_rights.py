@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.fleet
 SPEC = """
 [[daemon]]
 name = "everywhere"
-command = ["sh", "-c", "echo MARK$(echo LOG); exec sleep 1000"]
+command = ["sh", "-c", "echo QUOTED$(echo LOG); exec sleep 1000"]
 all = true
 
 [[daemon]]
@@ -69,6 +70,7 @@ def qd(fleet: Fleet, line: str, *more: str, home: Path | None = None) -> subproc
         ("logs operate/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),
         ("cordon observe", "observe"),
         ("logs observe/everywhere", "admin"),
+        ("logs name:observe/everywhere", "admin"),
         ("top observe", "admin"),
         ("top observe", "observe"),
         ("reach ADDR observe", "admin"),
@@ -93,19 +95,31 @@ def test_spec_leaves_limited_hosts_out_and_misses_nothing_there(mesh: Fleet) -> 
         ("three", None),
     }
     assert 'observe has max_role = "observe"' in next(row["reason"] for row in daemons if row["node"] is None)
+    assert "daemon three runs on 1 of 3 nodes" in qd(mesh, "services --via admin").stderr
+    assert 'refuses it: has max_role = "observe"' in qd(mesh, "drain observe --dry-run").stdout
+
+
+def test_view_of_processes_says_that_it_is_cut_and_filters_more_than_it_shows(mesh: Fleet) -> None:
+    with contextlib.ExitStack() as stack:
+        for _ in range(25):
+            sleeper = stack.enter_context(subprocess.Popen(["sleep", "1000"]))
+            stack.callback(sleeper.kill)
+        assert "has more processes than the 20" in qd(mesh, "view processes --via admin").stderr
+        assert "has more" not in qd(mesh, "top --via admin").stderr
+        assert len(mesh.qd_json("view", "processes node:admin", "--via", "admin")) > 25
 
 
 def test_limited_host_still_does_what_it_allows_and_passes_calls_on(mesh: Fleet) -> None:
     assert qd(mesh, "cordon operate").returncode == 0
     assert mesh.rows("operate")["operate"]["cordoned"] is True
-    assert "MARKLOG" in qd(mesh, "logs admin/everywhere --via observe").stdout
+    assert "QUOTEDLOG" in qd(mesh, "logs admin/everywhere --via observe").stdout
     qd(mesh, f"reach {mesh.addr(mesh.agents['admin'])} operate")
     audit = [(row["op"], row["target"], row["result"]) for row in mesh.qd_json("audit", "--via", "admin")]
     assert {("reach", "operate", "done"), ("cordon", "observe", "refused")} <= set(audit)
 
 
 def test_filter_of_a_job_leaves_limited_hosts_out_and_names_them(mesh: Fleet) -> None:
-    done = qd(mesh, "run --rolling --json kind:compute -- true MARKJOB")
+    done = qd(mesh, "run --rolling --json kind:compute -- true QUOTEDJOB")
     assert done.returncode == 0 and [row["node"] for row in json.loads(done.stdout)] == ["admin"], done.stderr
     assert "observe, operate" in done.stderr and "max_role" in done.stderr
 
@@ -117,11 +131,13 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
     key = tmp_path / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "eye", "-f", key], check=True)
     assert mesh.qd("operators", "grant", f"{key}.pub", "--role", "observe", "--via", "admin").returncode == 0
-    waiting = mesh.qd("run", "--json", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKRUN")
+    waiting = mesh.qd(
+        "run", "--json", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "QUOTEDRUN"
+    )
     assert mesh.qd("confirm", json.loads(waiting.stdout)[0]["confirm_id"], "--yes").returncode == 0
-    mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "MARKWAITING")
+    mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "QUOTEDWAITING")
     login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
-    wait_for(lambda: "MARKJOB" in qd(mesh, "alerts --json").stdout, "the alert about the job")
+    wait_for(lambda: "QUOTEDJOB" in qd(mesh, "alerts --json").stdout, "the alert about the job")
     for line in (
         "alerts",
         "audit",
@@ -129,13 +145,13 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
         "node admin",
         "changes",
         "jobs",
-        "search MARK",
+        "search QUOTED",
         "confirm --dry-run",
     ):
-        assert "MARK" in qd(mesh, line, "--json", "--via", "admin").stdout, line
+        assert "QUOTED" in qd(mesh, line, "--json", "--via", "admin").stdout, line
         done = qd(mesh, line, "--json", *login, home=tmp_path / "home")
-        shown = done.stdout.replace("MARK$(echo LOG)", "")  # the spec
-        assert done.returncode == 0 and "MARK" not in shown, (line, shown, done.stderr)
+        shown = done.stdout.replace("QUOTED$(echo LOG)", "")  # the spec
+        assert done.returncode == 0 and "QUOTED" not in shown, (line, shown, done.stderr)
     assert mesh.qd("run", "admin", "--", "false").returncode == 1
     for line, key, value in (("audit", "status", 1), ("changes", "text", "cordon")):
         rows = json.loads(qd(mesh, line, "--json", *login, home=tmp_path / "home").stdout)

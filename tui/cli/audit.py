@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.listing import Listing
 from agent.core.lists.operators import OPERATORS
 from agent.core.unanswered import Unanswered
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, say, scoped
-from tui.cli.lists import print_list, read_list
+from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
 
@@ -58,6 +59,7 @@ async def _audit(scope: Scope, place: Path | None) -> None:
     rows = answer["rows"]
     for line in Unanswered.read(answer).lines():
         say(f"{line}; what was run, copied or refused there may be missing")
+    say_missing(Listing(notes=Listing.join(answer).notes))
     if place is not None:
         from agent.core.chain.admin.audit_rows import export
 

@@ -48,6 +48,7 @@ class IncidentCollector:
         self._mesh = mesh
         self._from_ms = from_ms
         self._missing: dict[str, None] = {}
+        self._gaps: dict[str, Row] = {}
         self._slots = asyncio.Semaphore(SIDE_BY_SIDE)
 
     async def collect(self) -> Incident:
@@ -78,6 +79,7 @@ class IncidentCollector:
             loads=loads,
             pages=pages,
             answers=answers,
+            gaps=self._gaps,
             missing=list(self._missing),
         )
         return msgspec.convert(remove(msgspec.to_builtins(incident)), Incident)
@@ -115,6 +117,7 @@ class IncidentCollector:
         asked = self._client.fetch(spec, query)
         # `processes` is refused to a key without the role that an incident needs.
         found: Listing = await (asked if spec is PROCESSES else self._or_missing(spec.name, asked, Listing()))
+        self._gaps[spec.name] = next(Listing(missing=found.missing, notes=found.notes).parts(0))
         lines = [f"{name} did not answer" for name in sorted(found.missing.silent)]
         found.missing.silent.clear()
         self._missing |= dict.fromkeys(f"missing: {line}" for line in (*lines, *found.lines()))

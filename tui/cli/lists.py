@@ -118,14 +118,13 @@ async def _select(
 
 
 async def daemons_and_trouble(client: Client, mesh: str | None) -> Listing:
-    """Returns all daemons, and the units and containers that are in trouble, as the console's view shows them. It names
-    the nodes that didn't report their daemons; a node of another mesh may keep its units to itself."""
-    from agent.core.views.services import with_services
+    """Returns all daemons, and the units and containers that are in trouble, as the console's view shows them."""
+    from agent.core.views.services import gaps_of, with_services
 
     found, services = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), Listing()
     with contextlib.suppress(QuarterdeckError):  # 0.1.0 knows only daemons
         services = await client.fetch(SERVICES, Query(mesh=mesh))
-    return with_services(found, services.rows)
+    return Listing.join(with_services(found, services.rows), gaps_of(services))
 
 
 def print_list(

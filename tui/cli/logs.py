@@ -19,7 +19,7 @@ from tui.cli.follow import EVENTS_KEPT
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting
-from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
 
 if TYPE_CHECKING:
     from agent.daemons.log_query import LogQuery
@@ -247,7 +247,8 @@ class _NodeEvents:
 
 
 async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
-    """Prints the logs of several programs, sorted by time. Returns 1 if some could not be read."""
+    """Prints the logs of several programs, sorted by time. Returns 1 if some could not be read, or 4 if for lack of
+    rights."""
     from tui.ops.sender import TargetResolver
 
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
@@ -265,6 +266,8 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
 
 async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
     """Returns the programs that `qd services` lists on the selected nodes, or those of one name."""
+    from agent.core.views.services import gaps_of
+    from tui.cli.lists import say_missing
     from tui.ops.sender import target_of
 
     if words:
@@ -283,7 +286,8 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     for client in {id(target.client): target.client for target in targets}.values():
         ids = [target.id for target in targets if target.client is client]
         query = Query(mesh=scope.mesh, nodes=tuple(ids) if words else None, all=scope.more["all"])
-        for row in (await client.fetch(SERVICES, query)).rows:
+        say_missing(gaps_of(listed := await client.fetch(SERVICES, query)))
+        for row in listed.rows:
             if row.get("wanted_as"):
                 continue  # the daemon that adopts it has the same log
             target = by_id.get(str(row.get("node_id")))
@@ -297,7 +301,8 @@ async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], quer
     """Prints what the logs have now."""
     turns = asyncio.Semaphore(SIDE_BY_SIDE)
     found: list[tuple[float, int, dict[str, Any]]] = []
-    notes: list[str] = []
+    notes: dict[str, int] = {}
+    """Lines for stderr, each with its exit status."""
 
     async def read(number: int, program: Program) -> None:
         count, at_ms = 0, 0.0
@@ -308,9 +313,11 @@ async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], quer
                     found.append((at_ms, number, item))
                     count += 1
         except QuarterdeckError as why:
-            notes.append(f"{program.label}: {why}")
+            notes[f"{program.label}: {why}"] = NOT_AUTHORISED if status_of(why) == NOT_AUTHORISED else FAILED
         if count == LINES_OF_ONE != query.limit:
-            notes.append(f"{program.label}: more than {count:,} lines; `qd logs {program.label}` prints all")
+            notes[f"{program.label}: more than {count:,} lines; `qd logs {program.label}` prints all"] = (
+                FAILED
+            )
 
     await asyncio.gather(*(read(number, program) for number, program in enumerate(programs)))
     found.sort(key=lambda line: line[0])
@@ -318,7 +325,7 @@ async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], quer
         logs[number].show(programs[number].target, item)
     for text in sorted(notes):
         say(text)
-    return FAILED if notes else OK
+    return max(notes.values(), default=OK)
 
 
 async def _follow(resolver: TargetResolver, program: Program, log: _ProgramLog) -> None:

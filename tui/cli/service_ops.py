@@ -129,13 +129,17 @@ async def _daemon(target: Target, name: str) -> Mapping[str, Any] | None:
 
 async def _foresee(verb: str, targets: Sequence[Target], called: Mapping[str, str]) -> Forecast:
     """Returns the forecast for each daemon, from what its node reports now."""
-    from tui.model.service_ref import forecast_services, service_effect
+    from tui.model.service_ref import forecast_services, is_named, service_effect
 
     async def one(target: Target) -> tuple[str, str]:
         name = called[target.name]
         printed_row = f"{target.name.partition('/')[0]}/{name}"
         try:
-            return printed_row, service_effect(verb, await _daemon(target, name))
+            row = await _daemon(target, name)
+            if row is None:  # a node tells the full name of a unit only to those who may act on it
+                listed = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
+                row = next((each for each in listed.rows if is_named(each, name)), None)
+            return printed_row, service_effect(verb, row)
         except QuarterdeckError as why:
             return printed_row, f"not known: {why}"
 

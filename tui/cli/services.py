@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 import click
 
 from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import CUT
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
@@ -108,6 +109,7 @@ def top(scope: Scope, nodes: tuple[str, ...], by: str) -> int:
     found = run(read_list(scope, PROCESSES, nodes, by=by, limit=min(limit, LIMIT_MAX)))
     key = "mem_bytes" if by == "mem" else "cpu"
     found.rows = sorted(PROCESSES.unique(found.rows), key=lambda row: -(row[key] or 0))[:limit]
+    found.notes = [note for note in found.notes if note.code != CUT or limit > LIMIT_MAX]  # as it was asked
     return print_list(scope, PROCESSES, found, by_name=bool(nodes))
 
 

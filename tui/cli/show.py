@@ -275,7 +275,7 @@ async def show_view(
     mesh, me = scope.mesh or locator.mesh, ""
     # In JSON `daemons` has the rows of `qd daemons`, as scripts expect; by its other names the view has units, too.
     if spec.name in LISTS and (spec.name != DAEMONS.name or (scope.json and text.split()[0] == DAEMONS.name)):
-        answer = await read_list(scope, LISTS[spec.name], mesh=mesh)
+        answer = await read_list(scope, LISTS[spec.name], **locator.query(mesh).params())
     else:
         async with await scope.attach() as client:
             answer, me = await _read_view(scope, client, locator, mesh), client.id
@@ -338,9 +338,14 @@ async def _lines(client: Client, locator: Locator) -> list[dict[str, Any]]:
             "daemon": daemon,
         }
         if daemon:
-            found += [
+            lines = [
                 {**item, **whose} async for item in client.daemon_log(str(target["id"]), daemon, BACKLOG)
             ]
         else:
-            found += [{**whose, "event": event} for event in await client.events(BACKLOG, str(target["id"]))]
+            lines = [{**whose, "event": event} for event in await client.events(BACKLOG, str(target["id"]))]
+        if len(lines) == BACKLOG:
+            say(
+                f"{name}: only its last {BACKLOG} lines are looked at; `qd logs {name} --since 1h` prints more"
+            )
+        found += lines
     return found

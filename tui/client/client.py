@@ -160,8 +160,8 @@ class Client:
     async def audit(
         self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False
     ) -> dict[str, Any]:
-        """Returns `{"rows","answered_by"}` and the keys of `Unanswered`: ops and refusals on record in this agent's mesh,
-        oldest first, from row `offset` on. Refused `unknown_mesh` for another mesh."""
+        """Returns `{"rows","notes","answered_by"}` and the keys of `Unanswered`: ops and refusals on record in this agent's
+        mesh, oldest first, from row `offset` on. Refused `unknown_mesh` for another mesh."""
         answer: Row = {}
         rows: list[Row] = []
         at: int | None = offset
@@ -172,7 +172,8 @@ class Client:
             if following is not None and not (isinstance(following, int) and following > at):
                 raise RemoteError(f"audit: {self.name} sent an invalid answer; does it run another version?")
             at = following
-        return {"rows": rows, **Unanswered.read(answer).fields(), "answered_by": self.name}
+        gaps = {**Unanswered.read(answer).fields(), "notes": _rows(answer.get("notes", []))}
+        return {"rows": rows, **gaps, "answered_by": self.name}
 
     async def spec_text(self, op_id: str, mesh: str | None = None) -> str:
         """Returns the text of a spec as it was applied."""

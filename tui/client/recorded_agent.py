@@ -113,7 +113,7 @@ class RecordedLink:
         rows = self._incident.changes if spec is CHANGES else self._incident.answers.get(spec.name)
         if rows is None:
             raise Refused("not_held", f"the file has no {spec.name}: the version that wrote it left them out")
-        return {spec.single_key or "rows": rows}
+        return {**self._incident.gaps.get(spec.name, {}), spec.single_key or "rows": rows}
 
     def _page(self, node: str) -> Row:
         if (page := self._incident.pages.get(node)) is None:

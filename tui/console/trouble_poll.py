@@ -25,7 +25,7 @@ from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.core.views.fleet import NodeRow
 from agent.core.views.fleet_answers import SILENT_KEPT_S
 from agent.core.views.logs import LogSource, item_text
-from agent.core.views.services import with_services
+from agent.core.views.services import gaps_of, with_services
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.model.last_seen import short_text
@@ -62,6 +62,7 @@ class ServicePoll(Poll):
         self._came = came
         self._rows: list[tuple[float, Row]] | None = None
         """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
+        self._gaps = Listing()
         self.every = False
         """Load all units and containers, not only those in trouble."""
 
@@ -69,14 +70,15 @@ class ServicePoll(Poll):
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         self.run(every_s, lambda: self._ask(client, mesh))
         daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
-        return with_services(daemons, [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()])
+        services = [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()]
+        return Listing.join(with_services(daemons, services), self._gaps)
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
         first = self._rows is None
         rows, silent = list[Row](), None
         try:
             found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=self.every))
-            rows, silent = found.rows, set(found.missing.names)
+            rows, silent, self._gaps = found.rows, set(found.missing.names), gaps_of(found)
             silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
         except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
             pass
@@ -92,7 +94,7 @@ class ServicePoll(Poll):
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
-        self._rows = None
+        self._rows, self._gaps = None, Listing()
         self.stop()
 
 

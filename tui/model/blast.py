@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from agent.core.ops.message import VERBS
+from agent.core.ops.message import VERBS, role_suffices
+from agent.core.rights import max_role_for
 from agent.core.views import formatting
 from agent.core.views.chains import ChainRow
 from agent.core.views.fleet import NodeRow
@@ -265,6 +266,8 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
         return "is in an unreachable mesh: may not receive the command"
     if row.state == "leaving":
         return "is already leaving"
+    if (max_role := row.text("max_role")) and not role_suffices(max_role, max_role_for(verb)):
+        return f'refuses it: has max_role = "{max_role}"'
     running = _running(row, names)
     named = f" ({_some(names)})" if names else ""
     daemons = f"{counted(running, 'daemon')} stop" + "s" * (running == 1) + named if running else ""

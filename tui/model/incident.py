@@ -58,6 +58,8 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """The page of each node, by id."""
     answers: dict[str, list[Row]] = {}
     """Rows of each list but `changes`, by its name."""
+    gaps: dict[str, Row] = {}
+    """Nodes and rows that are missing in each list, by its name, as in the answer of an agent."""
     missing: list[str] = []
     """Sentences about what could not be collected."""
 

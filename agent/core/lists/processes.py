@@ -34,4 +34,5 @@ PROCESSES = ListSpec(
     identity=("host", "boot", "pid"),
     role="operate",
     command="top",
+    rest=f"a filter or `qd top --limit` looks at the {LIMIT_MAX} busiest",
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.core.lists.listing import Listing
 from agent.core.views import formatting
 from agent.core.views.command_outcome import exit_status, failure_text
 from agent.core.views.fleet_answers import ROWS_MAX, STALE_S, FleetAnswers
@@ -138,8 +139,8 @@ class AuditHistory:
         self.rows: list[Mapping[str, Any]] = []
         self.answered_by = ""
         """Name of the node that answered. Offsets are valid only for that node."""
-        self.missing: Mapping[str, object] = {}
-        """The keys of `Unanswered` in the last answer."""
+        self.gaps = Listing()
+        """The nodes that were missing in the last answer."""
         self._dropped = 0
         """Number of older rows that are no longer held."""
 
@@ -208,9 +209,9 @@ class Audit(FleetAnswers[AuditRow]):
             self.answered_at is not None
             and rows == self._order
             and names == self._names
-            and not fields.get("silent")
+            and not (fields.get("silent") or fields.get("notes") or self.missing_text())
         ):
-            self.answered_at, self.error, self.silent = now, "", ()
+            self.answered_at, self.error = now, ""
             return
         self._order, self._names = rows, names
         super().fold({**fields, "rows": with_names(reversed(rows), names)}, now)

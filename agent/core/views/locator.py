@@ -18,6 +18,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from agent.core.lists.listing import ROWS_PER_NODE, Query
 from agent.core.quantities import duration_ms
 
 Kind = Literal["text", "word", "number", "share", "duration", "flag"]
@@ -66,6 +67,10 @@ class Locator:
 
     def with_sort(self, *sort: tuple[str, bool]) -> Locator:
         return replace(self, sort=sort)
+
+    def query(self, mesh: str | None) -> Query:
+        """Returns the question for the rows that this selects from. A filter needs all that nodes can list."""
+        return Query(mesh=mesh, limit=ROWS_PER_NODE if self.terms else None)
 
     def filter_text(self) -> str:
         """Returns the conditions alone, as `/` edits them."""

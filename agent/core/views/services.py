@@ -9,6 +9,7 @@ from typing import Any
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.services import KINDS, SERVICES, STATES
+from agent.core.unanswered import Unanswered
 from agent.core.views import formatting
 from agent.core.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.core.views.safe_text import clean
@@ -51,6 +52,13 @@ def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
         if row.get("kind") in ("unit", "container") and not row.get("wanted_as")
     ]
     return replace(daemons, rows=rows)
+
+
+def gaps_of(services: Listing) -> Listing:
+    """Returns what a view of daemons and services says of the services that it lacks: hosts that are silent or away, and
+    cut rows. A node of another mesh may refuse, and a host may hide some containers for good; `qd services` says that."""
+    notes = [note for note in services.notes if note.code is not None]
+    return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes)
 
 
 def once_per_host(rows: Sequence[Row]) -> list[Row]:

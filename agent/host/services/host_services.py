@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Query, Report
+from agent.core.lists.listing import CUT, Query, Report
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.core.spec.unit_names import possible_names
@@ -129,7 +129,8 @@ class HostServices:
             for process in largest
         ]
         unnamed = any(process.container is not None and process.container not in ids for process in largest)
-        return Report(rows, notes if unnamed else [])
+        cut = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
+        return Report(rows, notes if unnamed else [], cut)
 
     async def failed_units(self) -> list[Service]:
         """Returns the systemd services that have failed."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import ROWS_PER_NODE
+from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Note
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import mapping
@@ -60,17 +60,21 @@ class Fanout:
         """Returns every other live node of this mesh."""
         return [m for m in self._swim.members.values() if m.present]
 
-    def away_hosts(self, mesh: str | None, nodes: Container[str] | None = None) -> list[str]:
-        """Returns the names of the hosts of this mesh that are dead or have left, if `mesh` and the ids in `nodes` include
-        them."""
+    def is_cut_off(self) -> bool:
+        """Returns True if this node sees no other node, and misses one."""
+        return not self.live_members() and bool(self._federation.inventory.away())
+
+    def away_notes(self, lacks: str, mesh: str | None, nodes: Container[str] | None = None) -> list[Note]:
+        """Returns a note for each host of this mesh that is dead or has left, if `mesh` and the ids in `nodes` include it.
+        `lacks` says what this means for the answer."""
         records = (entry.record for entry in self._federation.inventory.away())
-        return sorted(
-            record.name
-            for record in records
+        return [
+            Note(record.name, f"away, so {lacks}", AWAY)
+            for record in sorted(records, key=lambda record: record.name)
             if mesh in (None, record.mesh)
             and not record.workstation
             and (nodes is None or id_text(record.id) in nodes)
-        )
+        ]
 
     async def ask(
         self,

@@ -12,7 +12,7 @@ from agent.core.lists.listing import Query
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.mesh.federation.fanout import Answers
 from agent.process.event_log import wall_ms
-from agent.rpc.change_methods import ChangeMethods
+from agent.rpc.change_methods import ChangeMethods, interleaved
 from discovery.identity import id_text
 from tests.agent.core.chain.feed_stores import ME, OTHER, copied, opened
 
@@ -63,3 +63,10 @@ def make_methods(store: Any) -> Methods:
         is_well=cast(Any, None),
         is_reporter=lambda: True,
     )
+
+
+def test_node_with_many_changes_does_not_push_out_older_ones_of_another():
+    rows = [{"node_id": "dead", "at_ms": at} for at in (1, 2)] + [
+        {"node_id": "busy", "at_ms": at} for at in range(3, 9)
+    ]
+    assert [row["at_ms"] for row in interleaved(rows)] == [8, 2, 7, 1, 6, 5, 4, 3]

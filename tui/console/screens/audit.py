@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.core.unanswered import Unanswered
+from agent.core.lists.listing import Listing
 from agent.core.views import audit
 from agent.core.views.audit import AuditHistory, merge_histories
 from agent.core.views.chains import mesh_source
@@ -37,12 +37,10 @@ class AuditView(ListView):
         answers, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
         held = [record for mesh, record in self._records.items() if mesh in answers or mesh in quiet]
         by = next(iter(answers.values())).answered_by if len(answers) == 1 else ""
-        missing = Unanswered.read(
-            {"silent": [*map(mesh_source, quiet)]}, *(record.missing for record in held)
-        )
+        gaps = Listing.join({"silent": [*map(mesh_source, quiet)]}, *(record.gaps for record in held))
         return {
+            **next(gaps.parts(1)),
             "rows": merge_histories(held),
-            **missing.fields(),
             "answered_by": by,
             "names": names,
         }
@@ -51,7 +49,7 @@ class AuditView(ListView):
         record = self._records.setdefault(mesh, AuditHistory(mesh))
         offset = record.next_offset(client.name)
         answer = await client.audit(mesh, offset)
-        record.missing = Unanswered.read(answer).fields()
+        record.gaps = Listing.join({**answer, "rows": []})
         if not record.apply(client.name, offset, answer["rows"]):
             record.apply(client.name, 0, (await client.audit(mesh))["rows"])
         return record

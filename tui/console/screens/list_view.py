@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
-from agent.core.lists.listing import Query
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.locator import Locator
@@ -71,7 +70,7 @@ class ListView(TableBased):
     async def ask(self, client: Any) -> Any:
         """Returns the next answer."""
         assert self.spec.of is not None
-        return await ask_list(self.app, client, self.spec.of, Query(mesh=self._mesh()))
+        return await ask_list(self.app, client, self.spec.of, self.table.locator.query(self._mesh()))
 
     def _mesh(self) -> str | None:
         """Returns the mesh to ask, if only one is shown."""

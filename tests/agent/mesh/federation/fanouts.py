@@ -19,7 +19,10 @@ class FanoutOver(Fanout):
         super().__init__(cast(Any, None), cast(Any, None), cast(Any, SimpleNamespace(call=call)))
         self.members = members
 
-    def away_hosts(self, mesh: str | None, nodes: Any = None) -> list[str]:
+    def is_cut_off(self) -> bool:
+        return False
+
+    def away_notes(self, lacks: str, mesh: str | None, nodes: Any = None) -> list[Any]:
         return []
 
     def live_members(self) -> list[Any]:
