@@ -14,7 +14,7 @@ from typing import TypedDict, cast
 
 from agent.process.system.interpreter import BROUGHT_MARK
 from tui.deploy.host_facts import LEAST, NEWEST_MINOR, RECORD, SYSTEM_CODE, USER_CODE, PythonRecord, Record
-from tui.deploy.on_host import MARK, NOEXEC
+from tui.deploy.host_order import MARK, NOEXEC
 
 ADMINS = ("sudo", "wheel", "admin")
 """Groups whose members may use sudo on common distributions."""

@@ -26,7 +26,7 @@ from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import Addr, addr_text
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
-from tui.deploy import on_host
+from tui.deploy.host_order import MARK
 from tui.deploy.login_key import LoginKey, find_login_key, without_debug
 
 DESTINATION = re.compile(r"(?:([^@\s-][^@\s]*)@)?([^@\s-][^@\s]*)")
@@ -107,7 +107,10 @@ SENT = (
     *("discovery.errors", "agent.process.host_text", "agent.process.system.textfiles"),
     *(
         f"tui.deploy.{name}"
-        for name in ("agent_service", "host_command", "host_facts", "needrestart", "on_host")
+        for name in (
+            *("agent_service", "host_command", "host_facts", "needrestart", "host_order", "host_config"),
+            *("installation", "version_files", "version_trial", "on_host"),
+        )
     ),
 )
 """Modules that run on the host. Each imports only the standard library and those before it."""
@@ -205,7 +208,7 @@ class Ssh:
         Python that runs it there."""
         size, program = _program()
         # sent over stdin, so that neither the token nor the order stands in a list of processes
-        greet = f'print("\\n{on_host.MARK}{{\\"{GREETING}\\": 1}}", flush=True)'
+        greet = f'print("\\n{MARK}{{\\"{GREETING}\\": 1}}", flush=True)'
         run = f"{python} -I -c 'import sys; {greet}; exec(sys.stdin.buffer.read({size}))'"
         head = program + json.dumps(what).encode() + b"\n"
         async with contextlib.aclosing(self._run(run, head, payload, sudo=sudo)) as lines:
@@ -225,13 +228,13 @@ class Ssh:
         """Runs a shell script of `host_scripts` on the host, with the payload on its stdin, and returns the values that it
         prints. HostError when it failed. `unzip`: the host can't do that itself."""
         # `dd` reads the script and no byte more; some shells would read on into the payload
-        greet = f'printf "\\n{on_host.MARK}{{\\"{GREETING}\\": 1}}\\n"'
+        greet = f'printf "\\n{MARK}{{\\"{GREETING}\\": 1}}\\n"'
         run = f"sh -c '{greet}; eval \"$(dd bs=1 count={len(text.encode())} 2>/dev/null)\"'"
         found: dict[str, str] = {}
         async with contextlib.aclosing(self._run(run, text.encode(), payload or b"", unzip, sudo)) as lines:
             async for line in lines:
-                key, sep, value = line.rstrip("\n").removeprefix(on_host.MARK).partition("=")
-                if line.startswith(on_host.MARK) and sep:
+                key, sep, value = line.rstrip("\n").removeprefix(MARK).partition("=")
+                if line.startswith(MARK) and sep:
                     found[key] = value.strip()
                 if "done" in found:
                     return found
@@ -400,10 +403,10 @@ def _not_begun(status: int, stderr: str) -> HostError:
 
 def _answer(line: str) -> dict[str, object] | None:
     """Returns the answer in a line; None for other output of the login."""
-    if not line.startswith(on_host.MARK):
+    if not line.startswith(MARK):
         return None
     try:
-        found = json.loads(line[len(on_host.MARK) :])
+        found = json.loads(line[len(MARK) :])
     except ValueError:
         return None
     return found if isinstance(found, dict) else None

@@ -32,13 +32,14 @@ from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, ran
 from tui.deploy.deploy_host import DeployHost, Settings, node_name
+from tui.deploy.host_config import with_ssh_port
 from tui.deploy.host_scripts import ssh_port
-from tui.deploy.on_host import first_lines, with_ssh_port
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import own_python
 from tui.deploy.replica_check import handed_on, lost
 from tui.deploy.ssh_login import _why, destination
+from tui.deploy.version_files import first_lines
 
 OLD = Platform((3, 11), "x86_64", ("glibc", 2, 31))
 NEW = Platform((3, 13), "x86_64", ("glibc", 2, 41))

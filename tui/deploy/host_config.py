@@ -1,0 +1,68 @@
+"""The settings that `qd deploy` writes into the config.toml of a host's agent.
+
+This module is sent to the host with `on_host`, so it uses only the standard library and `ssh_login.SENT`.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from pathlib import Path
+
+from agent.process.system.textfiles import decode_text
+from tui.deploy.host_order import Order, Trouble
+
+SSH_PORT = 22
+OWN_PORT_LINE = re.compile(r"^ssh_port = (\d+)  # from qd deploy\n", re.MULTILINE)
+PORT_SET = re.compile(r"^\s*[\"']?ssh_port\b", re.MULTILINE)
+MAX_ROLE_LINE = re.compile(r"^[ \t]*[\"']?max_role[\"']?[ \t]*=.*\n?", re.MULTILINE)
+
+
+class ConfigFile:
+    """The agent's config.toml, and the order that says what it shall have."""
+
+    def __init__(self, file: Path, order: Order) -> None:
+        self.file = file
+        self.order = order
+
+    def read(self) -> str:
+        """Returns the agent's config.toml."""
+        try:
+            return decode_text(self.file.read_bytes())
+        except FileNotFoundError:
+            return ""
+        except ValueError as why:
+            raise Trouble(f"{self.file}: {why}") from why
+
+    def wanted(self) -> str:
+        """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is
+        open: sshd may have several. It also has the ordered `max_role`."""
+        config = with_max_role(self.read(), self.order.get("max_role"))
+        before = OWN_PORT_LINE.search(config)
+        if before and is_open(int(before[1])):
+            return config
+        return with_ssh_port(config, self.order.get("ssh_port"))
+
+
+def is_open(port: int) -> bool:
+    """Returns True if something listens at the port of this host's loopback address."""
+    with socket.socket() as sock:
+        sock.settimeout(1.0)
+        return sock.connect_ex(("127.0.0.1", port)) == 0
+
+
+def with_ssh_port(config: str, port: int | None) -> str:
+    """Returns the text of a config.toml with this port for `qd ssh`. A port that somebody else has set there stays, and
+    None changes nothing."""
+    rest = OWN_PORT_LINE.sub("", config)
+    if port is None or PORT_SET.search(rest):
+        return config if port is None else rest
+    return rest if port == SSH_PORT else f"ssh_port = {port}  # from qd deploy\n{rest}"
+
+
+def with_max_role(config: str, max_role: str | None) -> str:
+    """Returns the text of a config.toml with this `max_role`. None changes nothing."""
+    if max_role is None:
+        return config
+    line = f'max_role = "{max_role}"\n'
+    return MAX_ROLE_LINE.sub(line, config) if MAX_ROLE_LINE.search(config) else line + config
