@@ -23,6 +23,9 @@ from agent.core.spec.spec_file import (
 from discovery.wording import counted, some_names
 
 TABLES = ("daemon", "chain", "artifact", "alert")
+VALUE_CHARS = 80
+CONTEXT_CHARS = 20
+"""Equal characters that are shown on each side of a change within a long value."""
 
 Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec
 
@@ -126,7 +129,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
                 if entry.what == "added" and entry.name in self.needs:
                     where += f", needs {needs_text(self.needs[entry.name])}"
             lines.append(f"{mark} {entry.table} {entry.name}{where}")
-            lines += [f"    {c.key}: {_shown(c.key, c.old)} → {_shown(c.key, c.new)}" for c in entry.changes]
+            lines += [f"    {c.key}: {_change_text(c)}" for c in entry.changes]
         same = sum(entry.what == "unchanged" for entry in self.entries)
         if same:
             lines.append(f"= {same} unchanged")
@@ -298,10 +301,32 @@ def _listed(names: Iterable[str], most: int = 6) -> str:
     return some_names(names, most) or "no node"
 
 
+def _change_text(change: Change) -> str:
+    """Returns `old → new`. Long values are cut around the part that differs, which stays whole."""
+    old, new = _shown(change.key, change.old), _shown(change.key, change.new)
+    if max(len(old), len(new)) <= VALUE_CHARS:
+        return f"{old} → {new}"
+    if change.old is None or change.new is None:
+        return " → ".join(
+            text if len(text) <= VALUE_CHARS else text[: VALUE_CHARS - 1] + "…" for text in (old, new)
+        )
+    same_start = _same_start(old, new)
+    same_end = _same_start(old[same_start:][::-1], new[same_start:][::-1])
+    start, end = max(0, same_start - CONTEXT_CHARS), max(0, same_end - CONTEXT_CHARS)
+    return " → ".join(
+        "…" * bool(start) + text[start : len(text) - end] + "…" * bool(end) for text in (old, new)
+    )
+
+
+def _same_start(one: str, other: str) -> int:
+    """Returns the number of characters with which both texts begin."""
+    pairs = enumerate(zip(one, other, strict=False))
+    return next((at for at, (mine, theirs) in pairs if mine != theirs), min(len(one), len(other)))
+
+
 def _shown(key: str, value: Any) -> str:
     if value is None:
         return "none"
     if key == "resources.memory":
         return size_text(value)
-    text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-    return text if len(text) <= 80 else text[:79] + "…"
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()

@@ -121,6 +121,20 @@ def test_lines_list_entries_nodes_and_shortfalls_in_order() -> None:
     ]
 
 
+def test_long_value_is_cut_around_the_part_that_changed() -> None:
+    def line(old: str, new: str) -> str:
+        before, after = (
+            read_spec(f'[[daemon]]\nname = "web"\ncommand = ["web"]\nenv = {{ ARGS = "{text}" }}\n')
+            for text in (old, new)
+        )
+        return next(line for line in diff_specs(before, after, NODES).lines() if "ARGS" in line).strip()
+
+    same, shown = "x" * 100, "x" * 20
+    assert line(f"{same}1{same}", f"{same}22{same}") == f"env.ARGS: …{shown}1{shown}… → …{shown}22{shown}…"
+    assert line(same, f"{same}x -v") == f"env.ARGS: …{shown} → …{shown}x -v"
+    assert line(f"1{same}1", f"2{same}2") == f"env.ARGS: 1{same}1 → 2{same}2"
+
+
 def test_document_is_json_with_every_key() -> None:
     document = diff_specs(read_spec(OLD), read_spec(NEW), NODES).document()
     again = msgspec.json.decode(msgspec.json.encode(document))
