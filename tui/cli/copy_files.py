@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import posixpath
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ import click
 
 from agent.core.ops.exec_args import NEW_FILE_MODE
 from agent.process.host_text import host_text, is_text
+from discovery.identity import NODE_NAME
 from discovery.levels import KEEPING_COPIES, supports, too_old
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
@@ -144,10 +146,15 @@ def _usage_hint(sources: Sequence[str], to: str) -> str:
     """Returns why there is nothing to copy, or no place for it, and what to write."""
     node, mark, path = sources[0].partition(":/") if sources else ("", "", "")
     if mark and not Path(sources[0]).exists():
-        return f"files are copied to nodes only; to fetch one, write `qd ssh {node} cat /{path} > FILE`"
-    node, mark, path = to.partition(":")
+        node = node if NODE_NAME.fullmatch(node.rpartition("@")[2]) else "NODE"  # `qd ssh` takes no filter
+        fetch = shlex.join(
+            ["qd", "ssh", node, "cat", shlex.quote(f"/{path}")]
+        )  # the host's shell reads it again
+        return f"files are copied to nodes only; to fetch one, write `{fetch} > FILE`"
+    node, mark, path = to.rpartition(":")
     if sources and node.strip() and mark:
-        return f"no absolute path; write {node}:/{path.removeprefix('~/') or 'DIR/'}"
+        is_home = not path or path.startswith(("~", "."))
+        return f"no absolute path; write {shlex.quote(node + ':/' + ('DIR/' if is_home else path))}"
     return "no file or no destination; write `qd copy FILE NODE:/DIR/`"
 
 

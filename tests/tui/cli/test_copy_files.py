@@ -45,6 +45,9 @@ def test_earlier_build_is_asked_in_its_own_words(
         (["file", "web-1"], "NODE:/DIR/"),
         (["file", ":/etc/"], "NODE:/DIR/"),
         (["file", "web-1:etc"], "write web-1:/etc"),
+        (["file", "kind:compute:etc"], "write kind:compute:/etc"),
+        (["file", "web-1:~/bin"], "write web-1:/DIR/"),
+        (["kind:compute:/etc/motd", "."], "`qd ssh NODE cat /etc/motd > FILE`"),
         (["web-1:/etc/motd", "."], "qd ssh web-1 cat /etc/motd > FILE"),
     ],
 )
