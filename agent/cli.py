@@ -21,8 +21,9 @@ with StartupInterrupt():
     from agent.core.settings.options import AGENT_OPTIONS, click_options
     from agent.process import pid1
     from agent.process.home import Home
+    from agent.process.home.host_home import LOST_KEYS, has_lost_keys
     from agent.process.host_text import error_text
-    from discovery.errors import QuarterdeckError
+    from discovery.errors import LocalError, QuarterdeckError
 
 USAGE_ERROR = 2
 FAILED = 1
@@ -47,6 +48,8 @@ def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
     """
     try:
         home = Home.open(flags.get("home"))
+        if has_lost_keys(home):
+            raise LocalError(f"{home.root}: {LOST_KEYS}")
         settings = load(flags, home.config)
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as why:

@@ -17,6 +17,7 @@ from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from tests.fleet.harness import copy_code, wait_for
 from tests.hosts.local_host import LocalHost
+from tui.deploy.version_trial import write
 
 pytestmark = pytest.mark.fleet
 
@@ -75,7 +76,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         refused = here.order(
             "run", version=install_version(here, "2-b", "raise RuntimeError('not today')"), **reported
         )
-        assert "not today" in refused["failed"] and "went back to 1-a" in refused["failed"]
+        assert "not today" in refused["failed"] and "went back to version 1;" in refused["failed"]
         assert (here.code / "current").readlink().name == "1-a" and pid() == began
         second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **reported)
         assert second["done"]["build"] != first["done"]["build"] and pid() == began
@@ -83,10 +84,16 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         assert here.order("self_test") == {"done": None}
         assert last_self_test(here)["ok"] is True
 
+        (here.code / "deployed.json").write_text("")
+        found = here.order("stand")["done"]
+        assert found["damaged"] == "deployed.json" and found["record"]["row"]["id"] == second["done"]["id"]
+
+        write(here.code / "deployed.json", {**found["record"], **reported})
+
         no_commands = "import agent.exec.command_monitor as monitor; monitor.__file__ = '/nowhere.py'"
         refused = here.order("run", version=install_version(here, "4-d", no_commands), **reported)
         assert "self-test failed" in refused["failed"] and "/nowhere.py" in refused["failed"]
-        assert "went back to 3-c" in refused["failed"]
+        assert "went back to version 3;" in refused["failed"]
         assert here.order("stand")["done"]["row"]["build"] == second["done"]["build"]
         check = last_self_test(here)
         assert check["ok"] is None and "/nowhere.py" in check["text"] and "runs now" in check["text"]

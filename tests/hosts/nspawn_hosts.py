@@ -33,14 +33,20 @@ class NspawnHost:
         self.addr = f"10.98.0.1{number}"
         self.folder = network.folder / f"host-{number}"
         self.upper, self.root = self.folder / "upper", self.folder / "root"
+        self._template = template
+        self._keeper: subprocess.Popen[bytes] | None = None
+        self._login: subprocess.Popen[bytes] | None = None
+        self._install()
+
+    def _install(self) -> None:
         for path in (self.upper, self.folder / "work", self.root):
-            path.mkdir(parents=True)
-        layers = f"lowerdir={template},upperdir={self.upper},workdir={self.folder / 'work'}"
+            path.mkdir(parents=True, exist_ok=True)
+        layers = f"lowerdir={self._template},upperdir={self.upper},workdir={self.folder / 'work'}"
         subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, self.root], check=True)
-        self.write("etc/hostname", f"{name}\n")
+        self.write("etc/hostname", f"{self.name}\n")
         self.write("etc/machine-id", "")
         self.write("etc/resolv.conf", "")
-        self.write("root/.ssh/authorized_keys", (network.folder / "key.pub").read_text())
+        self.write("root/.ssh/authorized_keys", (self.network.folder / "key.pub").read_text())
         net = f"[Match]\nName=host0\n[Network]\nAddress={self.addr}/24\nGateway=10.98.0.1\n"
         self.write("etc/systemd/network/10.network", net)
         wants = self.root / "etc/systemd/system/multi-user.target.wants/systemd-networkd.service"
@@ -51,8 +57,22 @@ class NspawnHost:
         self.write(
             "etc/systemd/system.conf.d/tests.conf", "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100\n"
         )
-        self._keeper: subprocess.Popen[bytes] | None = None
-        self._login: subprocess.Popen[bytes] | None = None
+
+    def reinstall(self) -> None:
+        """Switches the host off and gives it a fresh system, with new ssh host keys."""
+        known = (self.root / "etc/hosts").read_text()
+        self.close()
+        self._install()
+        self.write("etc/hosts", known)
+        for key in self.root.glob("etc/ssh/ssh_host_*"):
+            key.unlink()
+        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.root / "etc/ssh/ssh_host_ed25519_key")
+
+    def allow_sudo(self, password: str, settings: str = "") -> None:
+        """Lets the user run everything with sudo, which asks for this password. `settings` are lines of sudoers."""
+        self.write("etc/sudoers.d/tests", settings + "\n")
+        command = self.ssh_command(f"usermod -aG sudo {USER} && chpasswd")
+        subprocess.run(command, input=f"{USER}:{password}\n".encode(), check=True)
 
     def write(self, name: str, text: str) -> None:
         """Writes a file of the host. `name` is relative to its root."""

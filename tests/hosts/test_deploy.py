@@ -1,5 +1,5 @@
-"""Tests of `qd deploy` on real Debian hosts: first deployment, power failure, upgrade, interrupted upgrade and
-undeploy.
+"""Tests of `qd deploy` on real Debian hosts: first deployment, power failure, upgrade, interrupted upgrade, a
+reinstalled host, sudo with a password, and undeploy.
 
 Each test continues with the hosts of the one before, so their order matters.
 """
@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.fleet.harness import wait_for
 from tests.hosts.downloads import ROOT
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
+from tests.hosts.nspawn_hosts import USER, HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator, build_wheel
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
+PASSWORDS = {"web-2": "pä$s 'w\"ö\\rd%p#2", "web-3": "another-one-3"}
 SPEC = '[[daemon]]\nname = "sleeper"\ncommand = ["sleep", "100000"]\non = "kind=compute"\nall = true\n'
 
 
@@ -80,6 +82,7 @@ def test_deploy_repairs_code_python_and_keys_and_keeps_the_node(
     before = host.output(f"{kept} {config}/authorized_operators")
     files = "$(find /opt/quarterdeck/ -name _rust.abi3.so -o -name '_ssl.*.so')"
     host.output(f"systemctl stop quarterdeck; truncate -s 0 {files} {config}/meshes/lab/mesh.key")
+    host.output("truncate -s 0 /opt/quarterdeck/deployed.json")
     (row,) = operator.deploy(f"root@{host.addr}")
     assert row["result"] == "done" and operator.sees("web-2"), row
     assert host.output(f"{kept} {config}/authorized_operators") == before
@@ -134,11 +137,11 @@ def test_trial_that_is_cut_short_by_the_line_or_the_plug_ends_with_the_version_b
 def test_user_without_root_has_an_agent_of_his_own(operator: Operator, hosts: list[NspawnHost]) -> None:
     make = "useradd -m ops1 && mkdir ~ops1/.ssh && cp ~/.ssh/authorized_keys ~ops1/.ssh && chown -R ops1 ~ops1/.ssh"
     assert hosts[0].ssh(make).returncode == 0
-    done = operator.qd("deploy", f"ops1@{hosts[0].addr}", "--json")
-    (row,) = json.loads(done.stdout)
+    (row,) = operator.deploy(f"ops1@{hosts[0].addr}")
+    assert row["result"] == "failed" and "`loginctl enable-linger ops1`" in row["reason"]
+    hosts[0].output("test ! -e ~ops1/.local && loginctl enable-linger ops1")
+    (row,) = operator.deploy(f"ops1@{hosts[0].addr}")
     assert (row["node"], row["result"]) == ("web-1-2", "done")
-    assert "loginctl enable-linger ops1" in done.stderr
-    hosts[0].output("loginctl enable-linger ops1")
     wait_for(lambda: operator.sees("web-1", "web-1-2"), "it runs while its user is logged out", 60)
     assert operator.deploy(f"ops1@{hosts[0].addr}", verb="undeploy")[0]["result"] == "done"
     assert hosts[0].ssh("find ~ops1 -newer ~ops1/.ssh/authorized_keys -type f").stdout == ""
@@ -161,8 +164,50 @@ def test_advice_for_a_damaged_node_key_works_on_its_host(hosts: list[NspawnHost]
     wait_for(lambda: "web-1" in host.ssh("qd nodes").stdout, "it is in the mesh again", 60)
 
 
+def test_reinstalled_host_is_refused_until_the_printed_line_has_removed_its_key(
+    operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    host = hosts[2]
+    host.reinstall()
+    host.begin()
+    host.wait()
+    (row,) = operator.deploy(f"root@{host.addr}", "--ssh-option", "StrictHostKeyChecking=no")
+    assert row["step"] == "connect" and f"host key of {host.addr} has changed" in row["reason"]
+    operator.output(row["reason"].split("`")[1])
+
+
+def test_hosts_without_their_state_come_back_under_their_names_by_sudo_with_passwords(
+    operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    hosts[0].allow_sudo("never needed", f"{USER} ALL=(ALL) NOPASSWD: ALL\nDefaults log_input, !compress_io")
+    hosts[1].allow_sudo(PASSWORDS["web-2"], "Defaults lecture=always, log_input, !compress_io")
+    hosts[2].allow_sudo(PASSWORDS["web-3"], "Defaults requiretty, use_pty")
+    hosts[1].output("systemctl stop quarterdeck; rm -r /var/lib/quarterdeck")
+    wait_for(lambda: not operator.sees("web-2") and not operator.sees("web-3"), "both are missed", 60)
+    with operator.terminal(f"qd deploy --yes {' '.join(host.addr for host in hosts)}") as terminal:
+        terminal.shows(f"sudo's password for {USER}@{hosts[1].addr}, {USER}@{hosts[2].addr}:")
+        terminal.keys(PASSWORDS["web-2"], "Enter")
+        terminal.shows(f"sudo's password for {USER}@{hosts[2].addr} (")
+        terminal.keys(PASSWORDS["web-3"], "Enter")
+        screen = terminal.shows("LEFT", timeout_s=300)
+    assert "LEFT 0" in screen and not any(password in screen for password in PASSWORDS.values()), screen
+    rows = [row for row in operator.ask("nodes", "--all") if row["name"].startswith("web-")]
+    assert sorted((row["name"], row["away"], row["tags"]["zone"]) for row in rows) == [
+        (host.name, False, "a") for host in hosts
+    ]
+    assert hosts[2].output("journalctl -t sudo | grep -c 'pam_unix.*authentication failure'") == "1\n"
+    for machine in (*hosts, operator.machine):
+        for password in PASSWORDS.values():
+            search = ["grep", "-rlFD", "skip", "--exclude-dir=opt", "--", password, machine.upper]
+            assert subprocess.run(search, capture_output=True).stdout == b""
+
+
 def test_undeploy_leaves_nothing_on_the_disk(operator: Operator, hosts: list[NspawnHost]) -> None:
-    rows = operator.deploy(*(f"root@{host.addr}" for host in hosts), verb="undeploy")
+    operator.write("password", f"\ufeff{PASSWORDS['web-2']}\r\n")
+    refused = operator.qd("undeploy", hosts[2].addr, "--sudo-password-file", "password")
+    assert refused.returncode == 4 and "sudo refused the password" in refused.stderr
+    where = (hosts[0].addr, hosts[1].addr, f"root@{hosts[2].addr}")
+    rows = operator.deploy(*where, "--sudo-password-file", "password", verb="undeploy")
     assert {row["result"] for row in rows} == {"done"}
     for host in hosts:
         written = [path for path in host.upper.rglob("*quarterdeck*") if path.exists()]

@@ -208,6 +208,14 @@ def test_host_is_limited_until_a_deploy_lifts_that(user: User, operator: Operato
     assert operator.qd("run", "db-1", "--", "true").returncode == 0
 
 
+def test_user_whose_sudo_asks_for_a_password_deploys(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    hosts[0].allow_sudo("open sesame")
+    operator.write("password", "open sesame\n")
+    assert "web-1  unchanged" in user.types("qd deploy ann@web-1 --sudo-password-file FILE", FILE="password")
+
+
 def test_doctor_shows_passed_self_tests_and_no_failed_service(user: User) -> None:
     findings = user.types("qd doctor").splitlines()
     passed = [line for line in findings if "self-test: started a program" in line]

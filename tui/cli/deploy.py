@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tui.cli.common import Scope, must_confirm, run, say, scoped
+from tui.cli.deploy_settings import KIND, choose_settings, forget_former, obstacle
 from tui.cli.host_tasks import HostTask, host_tasks, hosts_argument, inspect_hosts, print_results
 from tui.cli.tag import tag_node, typed_tags
 from tui.exit_codes import FAILED, USAGE, Fail
@@ -18,8 +19,6 @@ if TYPE_CHECKING:
     from tui.cli.deploy_mesh import MeshMembership
     from tui.deploy.host_facts import NodeRow
     from tui.deploy.packages import Bundle
-
-KIND = "compute"
 
 
 @click.command()
@@ -57,7 +56,7 @@ KIND = "compute"
     "missing or too old.",
 )
 @scoped(
-    *("ssh_option", "wheels", "dry_run", "yes"),
+    *("ssh_option", "sudo_password_file", "user_service", "wheels", "dry_run", "yes"),
     reach=("home", "mesh", "operator_key", "json"),
     mesh="Mesh that HOSTs join. It is created if it doesn't exist. Default: the only mesh that you have.",
 )
@@ -72,6 +71,8 @@ def deploy(
     python: str | None,
 ) -> int:
     """Add HOSTs to a mesh over your own ssh, or upgrade them to the version that is installed here.
+
+    Log in as root or as a user with sudo, whose password is asked once and stored nowhere.
 
     A host needs sshd and systemd, but no Python and no internet access. Port 7420, TCP and UDP, has to be open between
     the hosts.
@@ -124,7 +125,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             return print_results(scope, works)
         membership = MeshMembership(scope, _mesh(scope, there))
         stack.push_async_callback(membership.close)
-        await _choose_settings(there, membership, given)
+        await choose_settings(there, membership, given)
         there = [work for work in there if not work.status]
         pythons = PythonChooser(python, scope.home, say)
         parcels: dict[str, asyncio.Task[Bundle]] = {}
@@ -153,7 +154,9 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         for work in there:
             host = work.host
             if asks or (
-                _is_new(work) and host is not None and (host.facts["sudo_asks"] or host.other_nodes())
+                _is_new(work)
+                and host is not None
+                and (host.sudo_obstacle or host.other_nodes() or work.former)
             ):
                 work.tell(f"{_plan(work)}{_load(work)}")
         if asks:
@@ -203,63 +206,8 @@ def _mesh(scope: Scope, there: Sequence[HostTask]) -> str:
     raise Fail(USAGE, "deploy: no mesh given; name it with --mesh, and it is created if it doesn't exist")
 
 
-async def _choose_settings(
-    there: Sequence[HostTask], membership: MeshMembership, given: dict[str, Any]
-) -> None:
-    """Decides the settings of each node. A host keeps its earlier settings unless new ones were typed."""
-    from tui.deploy.deploy_host import Settings, node_name
-
-    taken = await membership.names()
-    places: dict[tuple[str, str], HostTask] = {}
-    for work in there:
-        host = work.host
-        assert host is not None
-        record = host.record or {}
-        first = places.setdefault((host.facts["id"], host.place.code), work)
-        if first is not work:
-            work.fail(f"is the same host as {first.to}; name only one of them")
-        elif why := _obstacle(work, membership.mesh):
-            work.fail(why)
-        elif given["name"] and record.get("name", given["name"]) != given["name"]:
-            work.fail(
-                f"is node {record['name']} already, and a node can't be renamed; remove it first with "
-                f"`qd undeploy {work.to}`"
-            )
-        elif node := host.needs_password(membership.mesh):
-            work.fail(
-                f"node {node} of {membership.mesh} runs there as a system service, which {host.facts['user']} can't change, "
-                f"as {host.sudo_obstacle}; log in as root"
-            )
-        else:
-            name = given["name"] or record.get("name") or node_name(host.hostname, taken)
-            if name in taken and name != record.get("name"):
-                work.fail(
-                    f"{name}: another node of {membership.mesh} has that name; choose another one with --name"
-                )
-                continue
-            taken.add(name)
-            work.add, work.remove = given["tag"], given["untag"]
-            tags = record.get("tags") or {}
-            if _is_new(work):
-                tags = work.tags(tags)  # of a running node they change without a restart, by `_change_tags`
-            kind = given["kind"] or record.get("kind") or KIND
-            work.settings = Settings(membership.mesh, name, kind, tags, given["max_role"])
-            work.row["node"] = name
-
-
-def _obstacle(work: HostTask, mesh: str) -> str:
-    """Returns why the host can't join the mesh because of what is installed there; else an empty string."""
-    assert work.host is not None
-    if work.host.stand["foreign"]:
-        return "its quarterdeck.service was not written by qd deploy; remove it there first"
-    others = [other for other in work.host.stand["meshes"] if other != mesh]
-    if others:
-        return f"is in mesh {', '.join(others)} already; remove it first with `qd undeploy {work.to}`"
-    return ""
-
-
 def _is_new(work: HostTask) -> bool:
-    return work.host is None or work.host.stand["version"] is None or not (work.host.record or {}).get("row")
+    return work.host is None or work.host.is_new
 
 
 def _plan(work: HostTask) -> str:
@@ -272,8 +220,10 @@ def _plan(work: HostTask) -> str:
         return f"{what}: node {settings.name} has version {host.number} and will be {verb}"
     whose = f"a service of user {host.facts['user']}" if host.place.user else "a system service"
     if host.sudo_obstacle:
-        whose += f", because {host.sudo_obstacle}; log in as root for a system service"
+        whose += f", because {host.sudo_obstacle}"
     plan = f"{what}: will become node {settings.name} of {settings.mesh}, of kind {settings.kind}, as {whose}"
+    if work.former and host.stand["blank"]:
+        plan += f". It takes the place of the former {settings.name}, with its kind and tags"
     others = ", and ".join(host.other_nodes())
     return f"{plan}. It will be one more node beside {others}" if others else plan
 
@@ -304,7 +254,7 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
     host, new = work.host, work.bundle
     assert host is not None and work.settings is not None and new is not None
     if host.has(new, work.settings) and (row := host.stand["row"]):
-        work.tell(f"has {new.version} already")
+        work.tell(f"has version {new.number} already")
         repaired = await _repair_keys(work, membership)
         if await _meet(work, membership, row):
             work.step = "self-test"
@@ -313,11 +263,11 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
         return
     work.step = "copy"
     if host.stand["version"] == new.version and host.stand["damaged"]:
-        work.tell(f"its copy of {new.version} is damaged: {host.stand['damaged']}")
+        work.tell(f"its copy of version {new.number} is damaged: {host.stand['damaged']}")
     if load := _load(work):
         work.tell(load.removeprefix("; "))
     await host.bring_python()
-    if why := _obstacle(work, membership.mesh):  # without a Python there, not everything was known before
+    if why := obstacle(work, membership.mesh):  # without a Python there, not everything was known before
         work.fail(why)
         return
     await host.put(new)
@@ -335,7 +285,9 @@ async def _repair_keys(work: HostTask, membership: MeshMembership) -> bool:
         return False
     work.step = "join"
     what = f"{', '.join(damaged)}: missing or damaged"
-    if work.settings.name not in await membership.names():  # this may be another mesh of the same name
+    if all(
+        row["name"] != work.settings.name for row in await membership.rows()
+    ):  # maybe another mesh of that name
         raise HostError(
             f"{what}, and no node of {mesh} that answers knows this host; run `qd undeploy {work.to}`, which deletes "
             "its state, and deploy it again"
@@ -350,6 +302,7 @@ async def _meet(work: HostTask, membership: MeshMembership, row: NodeRow, daemon
     work.step = "meet"
     await _remember(work, membership, row)
     if await membership.sees(str(row["id"]), daemons):
+        await forget_former(work, membership, str(row["id"]))
         return True
     work.fail(
         f"its agent runs, but no other node of {membership.mesh} can reach it; open port {work.port}, TCP and UDP"
@@ -402,7 +355,7 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
     host, new = work.host, work.bundle
     assert host is not None and work.settings is not None and new is not None
     work.step = "start" if _is_new(work) else "upgrade"
-    before = None if host.node is None else await membership.row(host.node)
+    before = None if host.node is None or host.is_new else await membership.row(host.node)
     row = await host.run(new, work.settings)
     work.row |= {"version": new.number, "build": row["build"]}
     daemons = int(((before or {}).get("daemons") or {}).get("running") or 0)
@@ -415,7 +368,7 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
         await host.self_test()
     work.end("done")
     limit = "" if row.get("max_role") in (None, "admin") else f", with max_role {row['max_role']}"
-    work.tell(f"alive in {membership.mesh} as {work.settings.name}, {new.version}{limit}")
+    work.tell(f"alive in {membership.mesh} as {work.settings.name}, version {new.number}{limit}")
 
 
 async def _change_tags(scope: Scope, work: HostTask, membership: MeshMembership) -> None:

@@ -124,13 +124,12 @@ class MeshMembership:
         through = (pack_host("127.0.0.1"), port)
         return encode_token(msgspec.structs.replace(token, hosts=[through, *token.hosts][:ADDRS_MAX]))
 
-    async def names(self) -> set[str]:
-        """Returns the names of all nodes that the mesh knows, missing ones included."""
+    async def rows(self) -> list[dict[str, Any]]:
+        """Returns all nodes that the mesh knows, missing ones included."""
         from tui.client.all_nodes import all_nodes
 
         client = await self.find()
-        rows = [] if client is None else (await all_nodes(client, self.mesh))["rows"]
-        return {str(row["name"]) for row in rows}
+        return [] if client is None else list((await all_nodes(client, self.mesh))["rows"])
 
     async def operators(self) -> set[str]:
         """Returns the fingerprints of the mesh's operators, revoked ones included; none if no agent answers."""

@@ -18,7 +18,7 @@ import click
 import msgspec
 
 from agent.process.home import Home, RunEntry, read_identity
-from agent.process.home.host_home import deployed_home
+from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.wording import counted
@@ -137,6 +137,8 @@ async def _of_home(scope: Scope) -> list[Check]:
 
 def local_checks(home: Home, entries: list[RunEntry]) -> list[Check]:
     """Returns the checks that need no node."""
+    if has_lost_keys(home):
+        return [_check("meshes", False, f"{home.root}: {LOST_KEYS}")]
     checks = [
         *_key_checks(home),
         *_folders(home),

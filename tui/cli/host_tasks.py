@@ -17,6 +17,7 @@ from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, error_line, 
 
 if TYPE_CHECKING:
     from tui.deploy.deploy_host import DeployHost, Settings
+    from tui.deploy.node_names import KnownNode
     from tui.deploy.packages import Bundle
 
 KEYS = ("host", "node", "result", "step", "reason", "version", "took_ms")
@@ -44,6 +45,8 @@ class HostTask:
     add: Mapping[str, str] = field(default_factory=dict)
     remove: Collection[str] = ()
     """Tags that were typed with --tag, and keys with --untag."""
+    former: Sequence[KnownNode] = ()
+    """The nodes that had this host's name, and are away or have lost their state."""
 
     def tags(self, before: Mapping[str, str]) -> dict[str, str]:
         """Returns the tags that a node with these tags shall have."""
@@ -83,19 +86,38 @@ def host_tasks(hosts: Sequence[str]) -> list[HostTask]:
     return [HostTask(destination(host)) for host in dict.fromkeys(hosts)]
 
 
-async def inspect_hosts(scope: Scope, works: Sequence[HostTask], stack: AsyncExitStack) -> None:
-    """Logs in at all hosts at the same time and inspects them."""
+async def inspect_hosts(
+    scope: Scope, works: Sequence[HostTask], stack: AsyncExitStack, *, removes: bool = False
+) -> None:
+    """Logs in at all hosts at the same time, gets sudo's password for those that need it, and inspects them. A host that
+    has failed has no `host`."""
+    from tui.cli.sudo_password import SudoPasswords
     from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.service_choice import Request
     from tui.deploy.ssh_login import login
 
-    async def one(work: HostTask) -> None:
-        ssh = await stack.enter_async_context(login(work.to, scope.more["ssh_option"], work.tell))
-        work.step = "look"
-        work.host = await DeployHost.met(work.row["host"], ssh)
-        work.row["version"] = work.host.number
-        work.row["node"] = (work.host.record or {}).get("name")
+    passwords = SudoPasswords(scope.more["sudo_password_file"])
+    meshes = [scope.mesh] if scope.mesh else scope.home.meshes()
+    request = Request(meshes, removes, bool(scope.more.get("user_service")), passwords.available)
+    turn = asyncio.Lock()
 
-    await asyncio.gather(*(work.guarded(one(work)) for work in works))
+    async def meet(work: HostTask) -> None:
+        ssh = await stack.enter_async_context(login(work.to, scope.more["ssh_option"], work.tell, turn))
+        work.step = "look"
+        work.host = await DeployHost.met(work.row["host"], ssh, request)
+
+    async def inspect(work: HostTask, host: DeployHost) -> None:
+        await host.inspect()
+        work.row |= {"version": host.number, "node": (host.record or {}).get("name")}
+
+    await asyncio.gather(*(work.guarded(meet(work)) for work in works))
+    await passwords.unlock([work for work in works if work.host and work.host.needs_password])
+    await asyncio.gather(
+        *(work.guarded(inspect(work, work.host)) for work in works if work.host and not work.status)
+    )
+    for work in works:
+        if work.status:
+            work.host = None
 
 
 def print_results(scope: Scope, works: Sequence[HostTask]) -> int:

@@ -24,7 +24,7 @@ DRAIN_MS = 300_000
 @click.command()
 @hosts_argument
 @scoped(
-    *("ssh_option", "deadline", "dry_run", "yes"),
+    *("ssh_option", "sudo_password_file", "deadline", "dry_run", "yes"),
     reach=("home", "mesh", "operator_key", "json"),
     mesh="Remove only nodes of this mesh.",
     yes="Don't ask for confirmation, and continue even if files or logs will be lost. Without a terminal (cron, scripts) "
@@ -50,7 +50,7 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
 
     works = host_tasks(hosts)
     async with AsyncExitStack() as stack:
-        await inspect_hosts(scope, works, stack)
+        await inspect_hosts(scope, works, stack, removes=True)
         there = [work for work in works if work.host is not None]
         of_mesh: dict[str, MeshMembership] = {}
         for work in there:

@@ -5,14 +5,16 @@ This module is sent to the host with `on_host`, so it uses only the standard lib
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -21,7 +23,9 @@ from agent.process.host_text import host_text
 T = TypeVar("T")
 
 UNIT = "quarterdeck.service"
+HOST_DROP_IN = f"{UNIT}.d/host.conf"
 GUARD = "quarterdeck-trial.service"
+LOOP = re.compile(r"^export (.*)\nuntil (.*); do sleep (\S+); done$", re.MULTILINE)
 STOP_S = 75.0
 """Time for an agent to stop: its daemons have their grace period, then it leaves the mesh."""
 
@@ -75,6 +79,20 @@ class Systemd:
             put(self.unit, text)
             self._control("daemon-reload")
 
+    def installed(self) -> str:
+        """Returns the text of the unit; empty if there is none."""
+        return _text(self.unit)
+
+    def keep_to(self, names: Iterable[str]) -> None:
+        """Lets the unit start only on a host with one of these names or machine ids. Else each host that shares the user's
+        home would start it at a login."""
+        file = self.unit.parent / HOST_DROP_IN
+        text = "[Unit]\n" + "".join(f"ConditionHost=|{name}\n" for name in names if name)
+        if _text(file) != text:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            put(file, text)
+            self._control("daemon-reload")
+
     def restart(self) -> None:
         """Restarts the agent now and enables it at boot. Doesn't wait."""
         self._control("enable", UNIT)
@@ -91,6 +109,9 @@ class Systemd:
         """Removes the unit and everything that it started."""
         self._control("kill", "--kill-who=all", "--signal=SIGKILL", UNIT)
         self.guard(None, Path())
+        with contextlib.suppress(OSError):  # the admin's own drop-ins stay
+            (self.unit.parent / HOST_DROP_IN).unlink()
+            (self.unit.parent / HOST_DROP_IN).parent.rmdir()
         if self.unit.exists():
             self.unit.unlink()
             self._control("daemon-reload")
@@ -132,13 +153,23 @@ class Loop:
 
     def install(self, text: str) -> None:
         """Takes the command from a systemd unit for the loop."""
-        lines = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
-        environment = " ".join(map(shlex.quote, _plain_words(lines["Environment"])))
-        program, *arguments = _plain_words(lines["ExecStart"])
-        command = " ".join(map(shlex.quote, (program, *(word.replace("$$", "$") for word in arguments))))
-        script = f"#!/bin/sh\nexport {environment}\nuntil {command}; do sleep {lines['RestartSec']}; done\n"
+        environment, command = (shlex.join(unit_words(text, key)) for key in ("Environment", "ExecStart"))
+        (pause,) = unit_words(text, "RestartSec")
+        script = f"#!/bin/sh\nexport {environment}\nuntil {command}; do sleep {pause}; done\n"
         if not self.unit.exists() or self.unit.read_bytes() != script.encode():
             put(self.unit, script)
+
+    def installed(self) -> str:
+        """Returns the lines of a unit from which `install` makes the present loop; empty if there is none."""
+        found = LOOP.search(_text(self.unit).replace("%", "%%"))
+        if found is None:
+            return ""
+        program, *arguments = shlex.split(found[2])
+        command = shlex.join([program, *(word.replace("$", "$$") for word in arguments)])
+        return f"Environment={found[1]}\nExecStart={command}\nRestartSec={found[3]}\n"
+
+    def keep_to(self, names: Iterable[str]) -> None:
+        """Does nothing: no login starts a loop."""
 
     def restart(self) -> None:
         self.stop()
@@ -183,9 +214,21 @@ class Loop:
         return [pid for pid, words in processes() if words[1:2] == [program]]
 
 
-def _plain_words(value: str) -> list[str]:
-    """Returns the words of a value in a unit file."""
-    return [word.replace("%%", "%") for word in shlex.split(value)]
+def unit_words(text: str, key: str) -> list[str]:
+    """Returns the words of a setting in a unit, as its program gets them; none if it is missing or can't be read."""
+    value = dict(line.split("=", 1) for line in text.splitlines() if "=" in line).get(key, "")
+    try:
+        first, *rest = (word.replace("%%", "%") for word in shlex.split(value))
+    except ValueError:
+        return []
+    return [first, *(word.replace("$$", "$") if key == "ExecStart" else word for word in rest)]
+
+
+def _text(path: Path) -> str:
+    try:
+        return host_text(path.read_bytes())
+    except OSError:
+        return ""
 
 
 def processes() -> Iterator[tuple[int, list[str]]]:

@@ -10,20 +10,28 @@ from pathlib import Path
 from typing import Any
 
 from agent.process.systemd_unit import UnitPaths, unit_text
-from discovery.identity import NODE_NAME
-from tui.deploy.host_facts import SYSTEM_CODE, USER_CODE, Installed, NodeRow, OtherAgent, Record
-from tui.deploy.host_scripts import LOOK, Facts, read_facts, unpack_script
+from tui.deploy.host_facts import (
+    SYSTEM_CODE,
+    USER_CODE,
+    Installed,
+    NodeRow,
+    OtherAgent,
+    Record,
+    home_of_other,
+    version_number,
+)
+from tui.deploy.host_scripts import LOOK, MAY_SUDO, NOTHING, Facts, read_facts, unpack_script
 from tui.deploy.packages import Bundle
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import HostPython
-from tui.deploy.ssh_login import HostError, Ssh
+from tui.deploy.service_choice import Request, has_user_agent, means_system
+from tui.deploy.ssh_login import HostError, PasswordRefused, Ssh
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
 SYSTEM_UNITS = "/etc/systemd/system"
+GIVE_PASSWORD = "run the command on a terminal, or with --sudo-password-file FILE"
 UNNAMED = ("", "localhost", "(none)")
 """Names of hosts to which nobody gave one, without a domain."""
-NAME_MAX = 120
-"""Longest hostname that is used for a node, which leaves room for a number."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +59,7 @@ def agent_text(agent: OtherAgent) -> str:
 class DeployHost:
     """One host with an open login. Every step can be repeated; it changes nothing if there is nothing to change."""
 
-    def __init__(self, name: str, ssh: Ssh, facts: Facts) -> None:
+    def __init__(self, name: str, ssh: Ssh, facts: Facts, request: Request) -> None:
         self.name = name
         """The host as typed, without the user."""
         self.facts = facts
@@ -61,10 +69,10 @@ class DeployHost:
         self.runner: str | None = (facts["python"] or facts["brought"] or {}).get("path")
         """The Python there that carries out the steps, if there is one."""
         self.ssh = ssh
-        deployed = facts["deployed"]
-        self.kept_user_service = bool(facts["sudo"] and deployed["user"] and not deployed["system"])
-        """True if the user may set up a system service by now, but has deployed one of his own before."""
-        system = facts["root"] or (facts["sudo"] and not self.kept_user_service)
+        self._request = request
+        system = means_system(facts, request)
+        self.needs_password = system and facts["sudo_asks"]
+        """True until sudo has accepted a password. Nothing can be done there before."""
         own = f"{facts['folder']}/{USER_CODE}"
         self.place = UnitPaths(SYSTEM_CODE) if system else UnitPaths(own, f"{own}/home", user=True)
         self._units = SYSTEM_UNITS
@@ -72,15 +80,36 @@ class DeployHost:
             self._units = f"{facts['folder']}/.config/systemd/user" if facts["manager"] else ""
 
     @classmethod
-    async def met(cls, name: str, ssh: Ssh) -> DeployHost:
-        """Inspects the host. HostError if no agent can run there."""
-        host = cls(name, ssh, read_facts(await ssh.script(LOOK)))
-        if host.place.user is False and not host.facts["systemd"]:
+    async def met(cls, name: str, ssh: Ssh, request: Request) -> DeployHost:
+        """Finds the place of the host's agent. HostError if no agent can run there, or none can be changed."""
+        facts = read_facts(await ssh.script(LOOK))
+        ssh.sudo.needs_terminal = facts["sudo_needs_tty"]
+        if facts["sudo_asks"] and not facts["admin"] and means_system(facts, request):
+            facts["sudo_asks"] = (await ssh.script(MAY_SUDO))["done"] == "yes"
+        host = cls(name, ssh, facts, request)
+        if not host.place.user and not facts["systemd"]:
             raise HostError(
-                f"{host.facts['os']}: has no systemd; start qd-agent there with its own service manager"
+                f"{facts['os']}: has no systemd; start qd-agent there with its own service manager"
             )
-        host.stand = await host._order("stand") if host.runner else host._stand_without_python()
+        if host.place.user and facts["home_of"]:
+            raise HostError(home_of_other(facts["home_of"], host.place.code))
+        if host.needs_password and not request.has_password:
+            raise HostError(f"its agent is a system service, and sudo asks for a password; {GIVE_PASSWORD}")
         return host
+
+    async def unlock(self, password: bytes) -> bool:
+        """Returns True if sudo accepts the password, which all further steps then use."""
+        self.ssh.sudo.password = password
+        try:
+            await self.ssh.script(NOTHING, sudo=True)
+        except PasswordRefused:
+            return False
+        self.needs_password = False
+        return True
+
+    async def inspect(self) -> None:
+        """Learns what is installed there."""
+        self.stand = await self._order("stand") if self.runner else self._stand_without_python()
 
     # --- what it is
 
@@ -95,10 +124,27 @@ class DeployHost:
 
     @property
     def sudo_obstacle(self) -> str:
-        """Returns why the user can't use `sudo` over ssh; empty if nothing is known."""
-        if self.facts["sudo_needs_tty"]:
-            return "sudo needs a terminal there (requiretty in its sudoers)"
-        return "sudo asks for a password" if self.facts["sudo_asks"] else ""
+        """Returns why the agent is a user's although nobody asked for that, and how to get a system service; else an empty
+        string."""
+        facts = self.facts
+        if not self.place.user or self._request.user_service or has_user_agent(facts):
+            return ""
+        if facts["sudo_asks"]:
+            return f"sudo asks for a password; for a system service, {GIVE_PASSWORD}"
+        why = f"{facts['user']} can't use sudo there"
+        if facts["sudo_needs_tty"]:
+            why = "sudo needs a terminal there (requiretty), and the program `script` is missing"
+        return f"{why}; for a system service, log in as root"
+
+    @property
+    def ends_with_login(self) -> bool:
+        """Returns True if systemd would stop the agent when its user's last login ends."""
+        return self.place.user and bool(self._units) and not self.facts["linger"]
+
+    @property
+    def is_new(self) -> bool:
+        """Returns True if the host's node has to be made: none has run there, or its keys and state are lost."""
+        return self.stand["version"] is None or self.stand["blank"] or not (self.record or {}).get("row")
 
     @property
     def machine(self) -> Platform:
@@ -139,14 +185,12 @@ class DeployHost:
     def number(self) -> str | None:
         """Returns the version that runs there."""
         version = self.stand["version"]
-        return version and str(version).rpartition("-")[0]
+        return version and version_number(version)
 
-    def needs_password(self, mesh: str) -> str:
-        """Returns the name of the host's node in the mesh if it is a system service that this user can't change without
-        the password of `sudo`; else an empty string."""
-        found = self.facts["deployed"]["system"] or {}
-        bars = self.place.user and self.facts["sudo_asks"] and self.facts["admin"] and not self.record
-        return str(found.get("name")) if bars and found.get("mesh") == mesh else ""
+    def other_records(self) -> list[Record]:
+        """Returns the record of the host's other agent, the system's or the user's, if the login can read one."""
+        found = self.facts["deployed"]["system" if self.place.user else "user"]
+        return [found] if found else []
 
     def other_nodes(self) -> list[str]:
         """Returns the nodes of other users on this host, such as `node web-1 of lab, which belongs to root`."""
@@ -167,18 +211,21 @@ class DeployHost:
                 f"the agent runs on the Python of {self.facts['os']}, which an upgrade of the system may replace; "
                 f"`qd deploy --python bundled {self.name}` gives it its own"
             )
-        if self.kept_user_service:
+        if self.place.user and has_user_agent(self.facts) and not self._request.user_service:
             found.append(
-                f"the agent stays a service of user {user}, as it was deployed; for a system service, remove it with "
-                "`qd undeploy` first"
+                f"the agent stays a service of user {user}, as it was deployed; for a system service, run "
+                f"`qd undeploy {user}@{self.name}`, then deploy again as root or as a user with sudo"
             )
+        if self._request.user_service and not self.place.user:
+            why = "the login is root" if self.facts["root"] else "it was deployed as one"
+            found.append(f"the agent is a system service in spite of --user-service, as {why}")
         if self.place.user and not self._units:
             found.append(
                 f"{user} has no systemd user manager there, so the agent doesn't start again when the host is "
                 "restarted; to change that, run there as root: apt install libpam-systemd && "
                 f"loginctl enable-linger {user}"
             )
-        elif self.place.user and not self.facts["linger"]:
+        elif self.ends_with_login:
             found.append(
                 f"lingering is off for {user}, so the agent stops when {user} logs out; "
                 f"to change that, run there as root: loginctl enable-linger {user}"
@@ -205,7 +252,7 @@ class DeployHost:
         if self.python.archive is not None and not self._has(self.python):
             found.append((f"Python {self.python.number}", self.python.archive.path.stat().st_size))
         if self.stand["version"] != parcel.version or self.stand["damaged"]:
-            found.append((f"Quarterdeck {parcel.version}", parcel.archive.stat().st_size))
+            found.append((f"Quarterdeck {parcel.number}", parcel.archive.stat().st_size))
         return found
 
     # --- steps
@@ -276,6 +323,7 @@ class DeployHost:
             "row": None,
             "trial": False,
             "meshes": [record["mesh"]] if record else [],
+            "blank": record is None,
             "foreign": False,
             "configured": False,
             "damaged": "",
@@ -284,7 +332,7 @@ class DeployHost:
 
     @property
     def _sudo(self) -> bool:
-        return bool(self.facts["sudo"]) and not self.place.user
+        return not self.facts["root"] and not self.place.user
 
     async def _order(self, do: str, payload: bytes | Path = b"", **more: Any) -> Any:
         if self.runner is None:
@@ -301,14 +349,3 @@ class DeployHost:
             python=shlex.quote(self.runner),
             sudo=self._sudo,
         )
-
-
-def node_name(hostname: str, taken: set[str]) -> str:
-    """Returns the hostname in lower case, with `-2` for a second equal one."""
-    text = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in hostname.lower())
-    base = text.strip("._-")[:NAME_MAX] or "host"
-    name, number = base, 2
-    while name in taken:
-        name, number = f"{base}-{number}", number + 1
-    assert NODE_NAME.fullmatch(name)
-    return name

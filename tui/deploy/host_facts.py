@@ -10,7 +10,7 @@ import json
 import pwd
 import zlib
 from pathlib import Path
-from typing import TypedDict
+from typing import TypedDict, cast
 
 from tui.deploy.agent_service import processes, ran, read
 
@@ -22,6 +22,8 @@ USER_CODE = ".local/share/quarterdeck"
 """Where the code of an agent is: of the system's, and of a user's, below the home folder."""
 RECORD = "deployed.json"
 """The file beside the code with what `qd deploy` has set up."""
+OWNER = "host.json"
+"""The file beside the code of a user's agent that names its host. Several hosts may share that user's home folder."""
 CHECKSUMS = "checksums.json"
 """The file in the folder of a version with a checksum of each file that was unpacked."""
 CERTIFICATES = (
@@ -67,6 +69,13 @@ class Record(TypedDict, total=False):
     row: NodeRow | None
 
 
+class Owner(TypedDict):
+    """The content of OWNER."""
+
+    machine_id: str
+    hostname: str
+
+
 class OtherAgent(TypedDict):
     user: str
     mesh: str | None
@@ -75,7 +84,7 @@ class OtherAgent(TypedDict):
 
 
 class Installed(TypedDict):
-    """The answer to the order `stand`."""
+    """The answer to the order `stand`. `blank`: the agent's home has neither keys nor data of a mesh."""
 
     there: bool
     record: Record | None
@@ -83,10 +92,40 @@ class Installed(TypedDict):
     row: NodeRow | None
     trial: bool
     meshes: list[str]
+    blank: bool
     foreign: bool
     configured: bool
     damaged: str
     others: list[OtherAgent]
+
+
+def version_number(version: str) -> str:
+    """Returns Quarterdeck's version, as people know it, from the name of its folder."""
+    return version.rpartition("-")[0]
+
+
+def whole_record(found: object) -> Record | None:
+    """Returns the content of RECORD if it has all that every version has written there."""
+    whole = isinstance(found, dict) and all(
+        isinstance(found.get(key), str) for key in ("mesh", "name", "version", "unit")
+    )
+    return cast(Record, found) if whole else None
+
+
+def other_owner(found: object, host: Owner) -> str:
+    """Returns the hostname in the content of OWNER if that is surely another host. A host that was renamed keeps its machine
+    id, and one that was reinstalled its name."""
+    if not isinstance(found, dict) or (host["machine_id"] and found.get("machine_id") == host["machine_id"]):
+        return ""
+    return "" if found.get("hostname") == host["hostname"] else str(found.get("hostname") or "")
+
+
+def home_of_other(owner: str, code: object) -> str:
+    """Returns the error for a home folder that has the agent of another host."""
+    return (
+        f"this home belongs to {owner}, whose agent is in {code}; log in as root or with sudo for a system service. "
+        f"If that host is gone for good, delete {OWNER} in that folder"
+    )
 
 
 def write_checksums(folder: Path) -> None:

@@ -10,10 +10,21 @@ import json
 import re
 from collections.abc import Mapping
 from shlex import quote
-from typing import TypedDict, cast
+from typing import TypedDict
 
 from agent.process.system.interpreter import BROUGHT_MARK
-from tui.deploy.host_facts import LEAST, NEWEST_MINOR, RECORD, SYSTEM_CODE, USER_CODE, PythonRecord, Record
+from tui.deploy.host_facts import (
+    LEAST,
+    NEWEST_MINOR,
+    OWNER,
+    RECORD,
+    SYSTEM_CODE,
+    USER_CODE,
+    PythonRecord,
+    Record,
+    other_owner,
+    whole_record,
+)
 from tui.deploy.host_order import MARK, NOEXEC
 
 ADMINS = ("sudo", "wheel", "admin")
@@ -43,6 +54,7 @@ folder=$(getent passwd "$uid" 2>/dev/null | cut -d: -f6)
 [ -n "$folder" ] || folder=$HOME
 if [ -z "$XDG_RUNTIME_DIR" ] && [ -d "/run/user/$uid" ]; then export XDG_RUNTIME_DIR="/run/user/$uid"; fi
 say id "$(cat /etc/machine-id /proc/sys/kernel/random/boot_id 2>/dev/null)"
+say machine_id "$(cat /etc/machine-id 2>/dev/null)"
 say hostname "$(uname -n)"
 say os "$(. /etc/os-release 2>/dev/null; printf %s "${{PRETTY_NAME:-Linux}}")"
 say machine "$(uname -m)"
@@ -56,7 +68,14 @@ say ssh "$SSH_CONNECTION"
 say gzip "$(command -v gzip)"
 if [ "$uid" != 0 ] && command -v sudo >/dev/null; then
   if output=$(LC_ALL=C sudo -n true 2>&1); then say sudo yes; else
-    case $output in *" tty "*) say sudo tty ;; *) say sudo asks ;; esac
+    case $output in
+      *" tty "*)
+        say tty yes
+        if ! command -v script >/dev/null; then say sudo no
+        elif SHELL=/bin/sh script -qec 'sudo -n true' /dev/null </dev/null >/dev/null 2>&1; then say sudo yes
+        else say sudo asks; fi ;;
+      *) say sudo asks ;;
+    esac
   fi
 fi
 if [ -d /run/systemd/system ]; then
@@ -66,6 +85,10 @@ fi
 [ -e "/var/lib/systemd/linger/$(id -un)" ] && say linger yes
 say system "$(cat "{SYSTEM_CODE}/{RECORD}" 2>/dev/null)"
 [ "$uid" = 0 ] || say own "$(cat "$folder/{USER_CODE}/{RECORD}" 2>/dev/null)"
+say owner "$(cat "$folder/{USER_CODE}/{OWNER}" 2>/dev/null)"
+installed() {{ if [ -e "$2/{RECORD}" ] || [ -h "$2/current" ]; then say "$1" yes; fi; }}
+installed installed_system {SYSTEM_CODE}
+[ "$uid" = 0 ] || installed installed_user "$folder/{USER_CODE}"
 ask='import os, sys, sqlite3, ctypes
 path = os.path.realpath(sys.executable)
 beside = os.path.dirname(path) == os.path.dirname(sys.executable)
@@ -88,6 +111,19 @@ pythons() {{
 key=brought; pythons has_system {SYSTEM_CODE}; pythons has_user "$folder/{USER_CODE}"
 say done yes
 """
+
+MAY_SUDO = f"""\
+{_SAY}
+export LC_ALL=C SHELL=/bin/sh
+output=$(sudo -n -v 2>&1)
+case $output in *" tty "*) output=$(script -qec 'sudo -n -v' /dev/null </dev/null 2>&1) ;; esac
+case $output in
+  *"may not run sudo"* | *"not in the sudoers"* | *"afraid I can"*) say done no ;;
+  *) say done yes ;;
+esac
+"""
+"""Says `no` for a user who isn't in sudoers. Before it runs a command, sudo asks such a user for a password, too."""
+NOTHING = f"{_SAY}say done yes\n"
 
 _UNPACK = """\
 umask 022
@@ -113,7 +149,7 @@ say done yes
 
 
 class Facts(TypedDict):
-    """A host and the login user there. `pythons` and `deployed` have the keys `system` and `user`."""
+    """A host and the login user there. `pythons`, `deployed` and `installed` have the keys `system` and `user`."""
 
     id: str
     hostname: str
@@ -126,6 +162,12 @@ class Facts(TypedDict):
     brought: PythonRecord | None
     pythons: dict[str, list[str]]
     deployed: dict[str, Record | None]
+    installed: dict[str, bool]
+    """True where an agent was deployed, also if its record is lost."""
+    home_of: str
+    """The name of another host that shares the user's home, and has its agent there."""
+    address: str
+    """The host's own address that the login came to."""
     ssh_port: int | None
     gzip: bool
     root: bool
@@ -163,10 +205,18 @@ def read_facts(values: Mapping[str, str]) -> Facts:
         "gzip": bool(values["gzip"]),
         "root": root,
         "sudo": sudo == "yes",
-        "sudo_asks": sudo in ("asks", "tty"),
-        "sudo_needs_tty": sudo == "tty",
+        "sudo_asks": sudo == "asks",
+        "sudo_needs_tty": "tty" in values,
         "admin": not {*values["groups"].split()}.isdisjoint(ADMINS),
-        "deployed": {"system": _record(values["system"]), "user": _record(values.get("own", ""))},
+        "deployed": {
+            "system": whole_record(_json(values["system"])),
+            "user": whole_record(_json(values.get("own", ""))),
+        },
+        "installed": {key: f"installed_{key}" in values for key in ("system", "user")},
+        "home_of": other_owner(
+            _json(values["owner"]), {"machine_id": values["machine_id"], "hostname": values["hostname"]}
+        ),
+        "address": connection[2] if len(connection) == 4 else "",
         "ssh_port": ssh_port(connection),
         "systemd": "systemd" in values,
         "manager": "manager" in values,
@@ -196,9 +246,8 @@ def _python(text: str | None) -> PythonRecord | None:
     return {"path": path, "version": [int(major), int(minor)], "number": f"{major}.{minor}.{patch}"}
 
 
-def _record(text: str) -> Record | None:
+def _json(text: str) -> object:
     try:
-        found = json.loads(text)
+        return json.loads(text)
     except ValueError:
         return None
-    return cast(Record, found) if isinstance(found, dict) else None

@@ -5,15 +5,29 @@ This module is sent to the host with `on_host`, so it uses only the standard lib
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import itertools
 import json
 import os
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
-from tui.deploy.agent_service import Loop, Systemd, ran, read
+from tui.deploy.agent_service import Loop, Systemd, processes, put, ran, read, unit_words
 from tui.deploy.host_config import ConfigFile
-from tui.deploy.host_facts import RECORD, NodeRow, Record
-from tui.deploy.host_order import Order
+from tui.deploy.host_facts import (
+    OWNER,
+    RECORD,
+    NodeRow,
+    Owner,
+    PythonRecord,
+    Record,
+    damaged_file,
+    home_of_other,
+    other_owner,
+    whole_record,
+)
+from tui.deploy.host_order import Order, Trouble
 
 UP = ("alive", "degraded", "draining")
 """States of a running node. A drained node stays drained."""
@@ -40,7 +54,50 @@ class Installation:
         self.config = ConfigFile(self.home / "config" / "config.toml", order)
 
     def record(self) -> Record | None:
-        return read(self.record_file, Record)
+        """Returns the record of the last deployment. A lost or damaged one is made again from what is installed."""
+        return self._written_record() or self._recovered_record()
+
+    def _written_record(self) -> Record | None:
+        return whole_record(read(self.record_file, Record))
+
+    def _recovered_record(self) -> Record | None:
+        unit = "" if self.foreign() else self.keeper.installed()
+        pairs = list(itertools.pairwise(unit_words(unit, "ExecStart")))
+        given = dict(pairs)
+        if "--mesh" not in given or "--name" not in given:
+            return None
+        record: Record = {
+            "mesh": given["--mesh"],
+            "name": given["--name"],
+            "kind": given.get("--kind", ""),
+            "tags": dict(value.partition("=")[::2] for flag, value in pairs if flag == "--tag"),
+            "version": self.version() or "",
+            "unit": unit,
+            "python": self._python_record(),
+        }
+        return {**record, "row": self.row(record)}
+
+    def _python_record(self) -> PythonRecord:
+        """Returns the Python of the current version; nothing if that doesn't run."""
+        link = self.current / "bin" / "python3"
+        number = ran([str(link), "-V"]).stdout.removeprefix("Python ").strip()
+        if not number or not link.is_symlink():
+            return {}
+        return {
+            "path": str(link.readlink()),
+            "number": number,
+            "bundled": self.code in link.readlink().parents,
+        }
+
+    def damaged(self) -> str:
+        """Returns the first installed file that is no longer as it was written; else an empty string."""
+        if self.version() is None:
+            return ""
+        return damaged_file(self.current) or ("" if self._written_record() else RECORD)
+
+    def is_blank(self) -> bool:
+        """Returns True if the home has neither keys nor data of a mesh, as after it was deleted."""
+        return not any(self.home.glob("config/meshes/*")) and not any(self.home.glob("state/*/*/chains.db"))
 
     def version(self) -> str | None:
         """Returns the version that the link `current` points to."""
@@ -61,8 +118,37 @@ class Installation:
         return sorted(path.parent.name for path in self.home.glob("config/meshes/*/mesh.key"))
 
     def foreign(self) -> bool:
-        """Returns True if a unit of that name was written by somebody else."""
-        return self.keeper.unit.exists() and not self.record_file.exists()
+        """Returns True if a unit of that name was written by somebody else. One whose program of ours is gone counts as
+        ours: the code was deleted, and with it the record."""
+        if not self.keeper.unit.exists() or self.record_file.exists():
+            return False
+        if self.current.is_symlink():
+            return self.current.readlink().parent.name != "versions"
+        program = str(self.current / "bin" / "qd-agent")
+        return self.current.exists() or program not in unit_words(self.keeper.installed(), "ExecStart")
+
+    def claim(self) -> None:
+        """Notes that a user's agent belongs to this host."""
+        host = this_host()
+        if self.order["user"]:
+            self.keeper.keep_to((host["machine_id"], host["hostname"]))
+            if read(self.code / OWNER, Owner) != host:
+                put(self.code / OWNER, json.dumps(host) + "\n")
+
+    def refuse_home_of_other(self) -> None:
+        """Raises Trouble if this is the agent of another host that shares the user's home. Where OWNER leaves a doubt, or an
+        earlier version wrote none, it is another host's if it runs, but not here."""
+        owner, host = read(self.code / OWNER, Owner), this_host()
+        if not self.order["user"] or owner == host:
+            return
+        if name := other_owner(owner, host):
+            raise Trouble(home_of_other(name, self.code))
+        for lock in self.home.glob("state/*/*/lock"):
+            if not _is_open_here(lock) and _is_locked(lock) and not _is_open_here(lock):
+                raise Trouble(
+                    f"this home belongs to another host, where node {lock.parent.name} runs from {self.code}; "
+                    "log in as root for a system service"
+                )
 
     def entry(self) -> RunFile:
         """Returns the agent's run file; empty while none runs."""
@@ -104,3 +190,32 @@ class Installation:
         versions = (self.code / "versions" / each for each in (version, self.order.get("version", version)))
         program = next((path for each in versions if (path := each / "bin" / "python3").exists()), "python3")
         return ran([str(program), "-P", "-m", module, *words], env=env, **how)
+
+
+def this_host() -> Owner:
+    machine_id = ""
+    with contextlib.suppress(OSError, ValueError):
+        machine_id = Path("/etc/machine-id").read_text(encoding="ascii").strip()
+    return {"machine_id": machine_id, "hostname": os.uname().nodename}
+
+
+def _is_locked(path: Path) -> bool:
+    """Returns True if a process holds the file's lock, also one on another client of an NFS server."""
+    try:
+        with path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as why:
+        return isinstance(why, BlockingIOError)
+    return False
+
+
+def _is_open_here(path: Path) -> bool:
+    """Returns True if a process of this user on this host has the file open."""
+    target = path.resolve()
+    for pid, _ in processes():
+        with contextlib.suppress(OSError):
+            for link in Path(f"/proc/{pid}/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if link.readlink() == target:
+                        return True
+    return False

@@ -21,7 +21,7 @@ from typing import IO, Any
 
 from tui.deploy.agent_service import put
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
-from tui.deploy.host_facts import Installed, NodeRow, damaged_file, others
+from tui.deploy.host_facts import Installed, NodeRow, others
 from tui.deploy.host_order import NOEXEC, Order, Trouble, last, say
 from tui.deploy.installation import Installation
 from tui.deploy.needrestart import exempt_agent, remove_exemption
@@ -69,15 +69,16 @@ class Orders:
         with Alone(here):
             record = here.record()
             return {
-                "there": here.code.is_dir(),
+                "there": here.code.is_dir() or record is not None,
                 "record": record,
                 "version": here.version(),
                 "row": here.row(record) if record else None,
                 "trial": here.trial_file.exists(),
                 "meshes": here.meshes(),
+                "blank": here.is_blank(),
                 "foreign": here.foreign(),
                 "configured": here.config.read() == here.config.wanted(),
-                "damaged": damaged_file(here.current) if here.version() else "",
+                "damaged": here.damaged(),
                 "others": others(here.code),
             }
 
@@ -92,6 +93,7 @@ class Orders:
         if os.statvfs(versions).f_flag & os.ST_NOEXEC:
             raise Trouble(f"{here.code}: {NOEXEC}")
         with Alone(here, mend=True):
+            here.claim()
             add_version(here, payload)
 
     def damaged_keys(self, _: Any) -> list[str]:
@@ -185,7 +187,7 @@ class Orders:
         here = self.here
         if here.foreign():
             raise Trouble(f"{here.keeper.unit}: not written by qd deploy; delete it by hand")
-        if not here.code.is_dir():
+        if not here.code.is_dir() and not here.keeper.unit.exists():
             return {"there": False}
         with Alone(here):
             say(step="stopping the agent")
@@ -232,8 +234,8 @@ class Orders:
 
 
 class Alone:
-    """Locks this host for one deployment at a time. With `mend` first ends an interrupted trial, so that the version
-    before runs again."""
+    """Locks this host for one deployment at a time, and refuses the agent of another host. With `mend` first ends an
+    interrupted trial, so that the version before runs again."""
 
     def __init__(self, here: Installation, mend: bool = False) -> None:
         self._here = here
@@ -256,6 +258,7 @@ class Alone:
                     say(step="waiting for another deploy of this host")
                 reported = True
                 time.sleep(0.2)
+        self._here.refuse_home_of_other()
         if self._mend and self._here.trial_file.exists():
             say(step="going back to the version before, as the last upgrade was interrupted")
             VersionTrial(self._here).back()

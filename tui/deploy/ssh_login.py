@@ -26,8 +26,18 @@ from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.member import Addr, addr_text
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
+from tui.client.ssh_failure import (
+    ERROR_TEXT_MAX,
+    LOST,
+    SshFailure,
+    changed_host_key,
+    last_line,
+    never_changed_key,
+    ssh_failure,
+)
 from tui.deploy.host_order import MARK
 from tui.deploy.login_key import LoginKey, find_login_key, without_debug
+from tui.deploy.sudo import PasswordDialog, Sudo
 
 DESTINATION = re.compile(r"(?:([^@\s-][^@\s]*)@)?([^@\s-][^@\s]*)")
 DEFAULTS = (
@@ -38,7 +48,6 @@ DEFAULTS = (
 TOUCH = "Confirm user presence"
 """The text with which ssh asks for a touch of a hardware key."""
 CHUNK = 256 * 1024
-ERROR_TEXT_MAX = 300
 OPEN_EVERY_S = 0.05
 LOGIN_S = 120.0
 """Time for a login, with the touch of a hardware key."""
@@ -50,28 +59,8 @@ CLOSE_LIMIT_S = 5.0
 SSH_FAILED = 255
 """Exit status of ssh when itself has failed."""
 CUT_SHORT = "its program ended without an answer; run the command again, it continues or starts over safely"
-CURES = (
-    (
-        "Too many authentication failures",
-        "name the right key with --ssh-option IdentityFile=… --ssh-option IdentitiesOnly=yes",
-    ),
-    ("Permission denied", "add your key to an ssh-agent, or name it with --ssh-option IdentityFile=…"),
-    (
-        "Host key verification failed",
-        "log in once with ssh and compare the key, or pass --ssh-option StrictHostKeyChecking=accept-new",
-    ),
-    (
-        "REMOTE HOST IDENTIFICATION HAS CHANGED",
-        "if the host was reinstalled, remove its line from known_hosts",
-    ),
-    (
-        "UNKNOWN port 65535",
-        "the ProxyCommand in your ~/.ssh/config failed; --ssh-option ProxyCommand=none skips it",
-    ),
-    ("onnect", "check that the host is on, and that your own `ssh` reaches it"),
-    ("resolve hostname", "check the name"),
-)
-"""Messages of ssh and what helps; the first match counts."""
+AGAIN_AFTER_S = (0.5, 1.0, 3.0)
+"""Pauses before further tries at an sshd that has dropped the connection."""
 
 
 class HostError(QuarterdeckError):
@@ -82,6 +71,10 @@ class HostError(QuarterdeckError):
         super().__init__(text)
         self.unreachable = unreachable
         self.login = login
+
+
+class PasswordRefused(HostError):
+    """Raised when sudo asks for its password a second time."""
 
 
 def destination(text: str) -> str:
@@ -97,6 +90,7 @@ OTHER_PROGRAM = (
     "the login runs another program than the given one; check for a forced command in authorized_keys or sshd_config, "
     "and for a start file of the shell, such as ~/.bashrc, that reads input or starts a program"
 )
+SUDO_FAILED = "sudo ran nothing there; log in as root, or as a user who may run all commands with sudo"
 CLOSED_LOGINS = (
     ("assword change required", "log in there once with ssh, and set a new one"),
     ("account is currently not available", "this user has no login shell; log in as another one"),
@@ -151,9 +145,25 @@ class Ssh:
         """Runs ssh over this login alone: without settings, and without a connection of its own if the login is gone."""
         self._master: asyncio.subprocess.Process | None = None
         self._say = say
+        self.sudo = Sudo()
 
-    async def open(self) -> None:
-        """Logs in. HostError says why that failed."""
+    async def open(self, turn: asyncio.Lock) -> None:
+        """Logs in. HostError says why that failed. A connection that was dropped is tried again, by one login at a time
+        among those that share `turn`: together they may have made a jump host busy."""
+        failure = await self._try_login()
+        for pause_s in AGAIN_AFTER_S:
+            if failure is None or failure.cause != "dropped":
+                break
+            await asyncio.sleep(pause_s)
+            async with turn:
+                failure = await self._try_login()
+        if failure is not None:
+            unreachable = failure.cause in ("dropped", "unreachable")
+            raise HostError(failure.text, unreachable=unreachable, login=failure.cause == "denied")
+
+    async def _try_login(self) -> SshFailure | None:
+        """Starts the ssh that holds the login. Returns why it failed."""
+        self._log.unlink(missing_ok=True)
         # The log names the key that was used. The host's banner and a jump host's log go to another file.
         logged = ["-v", "-E", str(self._log), "-o", "FingerprintHash=sha256"]
         shared = [
@@ -164,8 +174,11 @@ class Ssh:
             "-o",
             "ControlPersist=no",
         ]
-        jump = await self._setting("proxyjump")
-        ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *(_jump_options(jump) if jump else ())))
+        settings = await self._settings_of(self._to, self._settings)
+        jump = settings.get("proxyjump", "")
+        strict = never_changed_key(settings.get("stricthostkeychecking", ""))
+        through = _jump_options(jump, await self._options_of_jump(jump)) if jump else ()
+        ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *strict, *through))
         ssh = ["ssh", *logged, *shared, *ours, *self._settings, "-N", "--", self._to]
         keeper = [sys.executable, "-P", "-m", "tui.deploy.ssh_process", str(self._log.parent)]
         stderr_file = self._log.with_name("said")
@@ -182,12 +195,21 @@ class Ssh:
                     self._say(plain(line).strip()[:ERROR_TEXT_MAX])
             reported = len(lines)
             if ended:
-                raise _why(without_debug("".join(lines) + _text(self._log)))
+                return ssh_failure(without_debug(_text(self._log)), without_debug("".join(lines)), jump)
             if time.monotonic() > until:
-                raise HostError(
-                    f"no login within {LOGIN_S:g} s; check that your own `ssh` reaches it", unreachable=True
+                return SshFailure(
+                    "unreachable", f"no login within {LOGIN_S:g} s; check that your own `ssh` reaches it"
                 )
             await asyncio.sleep(OPEN_EVERY_S)
+        # an ssh that our options don't reach, such as that of a ProxyCommand, may have gone on
+        changed = changed_host_key(_text(stderr_file))
+        return SshFailure("host_key", changed) if changed else None
+
+    async def _options_of_jump(self, hosts: str) -> tuple[str, ...]:
+        """Returns the options with which the ssh to the last jump host stops at a changed key, and says why it failed."""
+        last = hosts.rpartition(",")[2]
+        settings = await self._settings_of(last if last.startswith("ssh://") else f"ssh://{last}")
+        return "LogLevel=VERBOSE", *never_changed_key(settings.get("stricthostkeychecking", ""))
 
     async def login_key(self) -> LoginKey | None:
         """Returns the public key that the login used; None if that can't be known."""
@@ -245,18 +267,27 @@ class Ssh:
     ) -> AsyncGenerator[str]:
         """Runs a command on the host that greets first, and yields the lines that it prints. HostError at their end: the
         caller stops at the answer."""
-        run = f"sudo -n {command}" if sudo else command
+        run = self.sudo.command(command) if sudo else command
         process = await _begin([*self._shared, "--", self._to, run], stdin=asyncio.subprocess.PIPE)
-        stderr_task = asyncio.create_task(_read(process.stderr))
+        assert process.stdin is not None and process.stderr is not None
+        dialog = PasswordDialog(self.sudo)
+        dialog.ended = not sudo
+        stderr_task = asyncio.create_task(dialog.read(process.stderr, process.stdin))
         sending: asyncio.Task[None] | None = None
         try:
             try:
                 async with asyncio.timeout(BEGIN_S):
                     if (printed := await _printed_before(process.stdout)) is not None:
                         await process.wait()
-                        raise _not_begun(process.returncode or 0, await stderr_task or printed)
+                        said = await stderr_task
+                        if dialog.refused:
+                            raise PasswordRefused(
+                                "sudo refused the password; run the command again", login=True
+                            )
+                        raise _not_begun(process.returncode or 0, said.strip() or printed, sudo)
             except TimeoutError:
                 raise HostError(OTHER_PROGRAM) from None
+            dialog.ended = True
             sending = asyncio.create_task(_send(process.stdin, head, payload, unzip))
             try:
                 async for line in _lines(process.stdout):
@@ -266,11 +297,9 @@ class Ssh:
                     await asyncio.wait_for(process.wait(), LEAVE_S)
                 raise
             await process.wait()
-            raise (
-                _why(await stderr_task)
-                if process.returncode == SSH_FAILED
-                else HostError(_last(await stderr_task) or CUT_SHORT)
-            )
+            if process.returncode == SSH_FAILED:
+                raise HostError(LOST, unreachable=True)
+            raise HostError(last_line(await stderr_task) or CUT_SHORT)
         finally:  # even after an answer: a program that a start file has left there may keep the session open
             stderr_task.cancel()
             if sending is not None:
@@ -284,10 +313,14 @@ class Ssh:
 
     async def _setting(self, name: str) -> str:
         """Returns a setting of ssh for this host; empty if it isn't set."""
-        process = await _begin(["ssh", *self._settings, "-G", "--", self._to])
+        return (await self._settings_of(self._to, self._settings)).get(name, "")
+
+    @staticmethod
+    async def _settings_of(to: str, words: Sequence[str] = ()) -> dict[str, str]:
+        process = await _begin(["ssh", *words, "-G", "--", to])
         out, _ = await process.communicate()
         lines = (line.split(" ", 1) for line in host_text(out).splitlines() if " " in line)
-        return dict(lines).get(name, "").strip()
+        return {name: value.strip() for name, value in lines}
 
     async def tunnel(self, addr: Addr) -> int | None:
         """Opens a port on the host's loopback that leads to `addr`, as seen from here, and returns it; None if its
@@ -306,23 +339,25 @@ class Ssh:
 
 
 @contextlib.asynccontextmanager
-async def login(to: str, options: Sequence[str], say: Callable[[str], None]) -> AsyncIterator[Ssh]:
-    """Logs in at a host for the time of the block. HostError says why that failed."""
+async def login(
+    to: str, options: Sequence[str], say: Callable[[str], None], turn: asyncio.Lock | None = None
+) -> AsyncIterator[Ssh]:
+    """Logs in at a host for the time of the block. HostError says why that failed. `turn`: see `Ssh.open`."""
     folder = Path(tempfile.mkdtemp(prefix="qd-", dir="/tmp"))  # a socket's path has room for 108 bytes
     ssh = Ssh(to, options, folder, say)
     try:
-        await ssh.open()
+        await ssh.open(turn or asyncio.Lock())
         yield ssh
     finally:
         await ssh.close()
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _jump_options(hosts: str) -> tuple[str, ...]:
+def _jump_options(hosts: str, more: Sequence[str] = ()) -> tuple[str, ...]:
     """Returns options that reach a host through others as ProxyJump does, but without a shared connection, which could lead
     through another host, and without settings that could block it."""
     before, _, last = hosts.rpartition(",")
-    words = ["ssh", *option_words((*UNSHARED, *FOREGROUND)), *(["-J", before] if before else [])]
+    words = ["ssh", *option_words((*UNSHARED, *FOREGROUND, *more)), *(["-J", before] if before else [])]
     words += ["-W", "[%h]:%p", "--", last if last.startswith("ssh://") else f"ssh://{last}"]
     return f"ProxyCommand={shlex.join(words)}", "ProxyUseFdpass=no"
 
@@ -355,6 +390,10 @@ async def _send(
     pipe: asyncio.StreamWriter | None, head: bytes, payload: bytes | Path, unzip: bool = False
 ) -> None:
     assert pipe is not None
+    # asyncio logs a broken pipe unless somebody waits for its end, also after this task was cancelled
+    asyncio.ensure_future(pipe.wait_closed()).add_done_callback(
+        lambda end: end.cancelled() or end.exception()
+    )
     with contextlib.suppress(ConnectionError):  # the host's own answer says why it listened no longer
         pipe.write(head)
         if isinstance(payload, bytes):
@@ -366,7 +405,6 @@ async def _send(
                     await pipe.drain()
         await pipe.drain()
         pipe.close()
-        await pipe.wait_closed()
 
 
 async def _lines(pipe: asyncio.StreamReader | None) -> AsyncIterator[str]:
@@ -374,11 +412,6 @@ async def _lines(pipe: asyncio.StreamReader | None) -> AsyncIterator[str]:
     with contextlib.suppress(ValueError):  # a line without an end is none of our answers
         while line := await pipe.readline():
             yield host_text(line)
-
-
-async def _read(pipe: asyncio.StreamReader | None) -> str:
-    assert pipe is not None
-    return host_text(await pipe.read())
 
 
 async def _printed_before(pipe: asyncio.StreamReader | None) -> str | None:
@@ -391,14 +424,17 @@ async def _printed_before(pipe: asyncio.StreamReader | None) -> str | None:
     return printed
 
 
-def _not_begun(status: int, stderr: str) -> HostError:
+def _not_begun(status: int, stderr: str, sudo: bool) -> HostError:
     """Returns the error for a login that ended without running the given program."""
     if "Session open refused by peer" in stderr:
         return HostError("its sshd allows no further session; raise MaxSessions in its sshd_config")
     if status == SSH_FAILED:
-        return _why("")
-    cure = next((cure for sign, cure in CLOSED_LOGINS if sign in stderr), OTHER_PROGRAM)
-    return HostError(f"{_last(stderr)}; {cure}" if _last(stderr) else cure)
+        return HostError(LOST, unreachable=True)
+    cure = next(
+        (cure for sign, cure in CLOSED_LOGINS if sign in stderr), SUDO_FAILED if sudo else OTHER_PROGRAM
+    )
+    said = last_line(re.sub(r"'/.*'", "'…'", stderr))  # sudo repeats our command
+    return HostError(f"{said}; {cure}" if said else cure)
 
 
 def _answer(line: str) -> dict[str, object] | None:
@@ -410,20 +446,3 @@ def _answer(line: str) -> dict[str, object] | None:
     except ValueError:
         return None
     return found if isinstance(found, dict) else None
-
-
-def _why(stderr: str) -> HostError:
-    """Returns the error for ssh's last messages, with what helps."""
-    sign, cure = next(((sign, f"; {cure}") for sign, cure in CURES if sign in stderr), ("", ""))
-    denied = "Permission denied" in stderr or "authentication failures" in stderr
-    stranger = "ost key verification" in stderr
-    text = (
-        _last("\n".join(line for line in stderr.splitlines() if sign in line))
-        or "the connection was lost; run the command again, it continues or starts over safely"
-    )
-    return HostError(f"{text}{cure}", unreachable=not (denied or stranger), login=denied)
-
-
-def _last(text: str) -> str:
-    lines = [plain(line).strip() for line in text.splitlines() if line.strip()]
-    return lines[-1][:ERROR_TEXT_MAX].removeprefix("ssh: ").rstrip(".") if lines else ""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypedDict, cast
 
 from tui.deploy.agent_service import put, read
-from tui.deploy.host_facts import NodeRow, Record
+from tui.deploy.host_facts import NodeRow, Record, version_number
 from tui.deploy.host_order import Trouble, last, say
 from tui.deploy.installation import UP, Installation
 from tui.deploy.version_files import forget_pythons
@@ -70,7 +70,9 @@ class VersionTrial:
         here.keeper.guard(before, here.current)
         say(step="starting the new version")
         here.point(record["version"])
-        went_back = f"went back to {before}" + ("" if row else ", which didn't answer either")
+        number = version_number(str(before))
+        to = "the build before" if number == version_number(record["version"]) else f"version {number}"
+        went_back = f"went back to {to}" + ("" if row else ", which didn't answer either")
         if before == record["version"]:
             changed = was["unit"] != record["unit"] or config != here.config.read()
             went_back = "went back to the settings before" if changed else ""

@@ -329,6 +329,22 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         metavar="OPTION",
     ),
     Option(
+        "sudo_password_file",
+        parse.text,
+        "File whose first line is sudo's password on the hosts; - for standard input. Default: ask on the terminal.",
+        metavar="FILE",
+        in_file=False,
+    ),
+    Option(
+        "user_service",
+        parse.boolean,
+        "Give new hosts an agent of the user who logs in, not a system service. It needs no sudo, and can't restart "
+        "services, patch or reboot.",
+        False,
+        flag=True,
+        in_file=False,
+    ),
+    Option(
         "wheels",
         parse.path,
         "Folder with the Python packages (wheels) to install on the hosts. Nothing is downloaded then.",

@@ -6,12 +6,15 @@ import os
 from pathlib import Path
 
 from agent.process.home.home import Home
-from agent.process.systemd_unit import HOME
+from agent.process.systemd_unit import CODE, HOME
 
 GROUP = "quarterdeck"
 """The group whose members may look at the fleet."""
 USER_HOME = ".local/share/quarterdeck/home"
 """The agent's home below that of a user whose service it is."""
+LOST_KEYS = (
+    "the keys and state of this host's agent are lost; run `qd deploy` for this host, from your own machine"
+)
 SOCKETS = Path("/run/quarterdeck")
 """Folder with one socket for each agent of the host, which only root and the group can open."""
 
@@ -28,9 +31,18 @@ def deployed_home() -> Home | None:
     """Returns the home of the agent that `qd deploy` has set up here for this user, also if its keys are lost."""
     found = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
     try:
-        return found if any(found.config.glob("meshes/*")) else None
+        return found if any(found.config.glob("meshes/*")) or has_lost_keys(found) else None
     except OSError:
         return None
+
+
+def has_lost_keys(home: Home) -> bool:
+    """Returns True for the home of an agent that `qd deploy` has set up here, if it has no mesh any more."""
+    if home.root is None or any(home.config.glob("meshes/*")):
+        return False
+    if home.root == Path(HOME):
+        return Path(CODE, "versions").is_dir()
+    return home.root.match(USER_HOME) and home.root.with_name("versions").is_dir()
 
 
 def service_command(program: str, verb: str) -> str:

@@ -4,8 +4,10 @@ unit."""
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import importlib.metadata
 import io
+import json
 import os
 import socket
 import subprocess
@@ -31,14 +33,17 @@ from tui.cli.host_tasks import HostTask
 from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, ran
-from tui.deploy.deploy_host import DeployHost, Settings, node_name
+from tui.deploy.deploy_host import DeployHost, Settings
 from tui.deploy.host_config import with_ssh_port
 from tui.deploy.host_scripts import ssh_port
+from tui.deploy.installation import this_host
+from tui.deploy.node_names import node_name
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import own_python
 from tui.deploy.replica_check import handed_on, lost
-from tui.deploy.ssh_login import _why, destination
+from tui.deploy.service_choice import Request
+from tui.deploy.ssh_login import destination
 from tui.deploy.version_files import first_lines
 
 OLD = Platform((3, 11), "x86_64", ("glibc", 2, 31))
@@ -110,12 +115,6 @@ def test_only_what_ssh_reads_as_a_host_is_one() -> None:
             destination(text)
 
 
-def test_failed_proxy_command_is_named() -> None:
-    printed = "kex_exchange_identification: Connection closed by remote host\nConnection closed by UNKNOWN port 65535\n"
-    assert "--ssh-option ProxyCommand=none" in str(_why(printed))
-    assert "check that the host is on" in str(_why("ssh: connect to host db port 22: Connection refused\n"))
-
-
 def test_words_of_a_unit_are_what_systemd_makes_of_them() -> None:
     text = unit_text(
         ["--tag", "a=50% $HOME", "--tag", 'b="'], UnitPaths("/home/b n/q", "/home/b n/q/home", user=True)
@@ -136,6 +135,7 @@ def test_loop_runs_the_agent_as_the_unit_says_wherever_it_lies(tmp_path: Path, f
     program.chmod(0o755)
     loop = Loop(code)
     loop.install(unit_text(["--tag", "a=50% $HOME"], UnitPaths(str(code), f"{code}/home", user=True)))
+    loop.install(loop.installed())
     subprocess.run(["/bin/sh", str(loop.unit)], check=True, timeout=60)
     assert printed.read_text().splitlines() == [str(program), f"{code}/home", "--tag", "a=50% $HOME"]
 
@@ -165,7 +165,7 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     library.write_bytes(b"")
     assert here.order("stand")["done"]["damaged"] == str(library.relative_to(folder))
     assert here.order("put", data, **more) == {"done": None}
-    assert library.stat().st_size and not here.order("stand")["done"]["damaged"]
+    assert library.stat().st_size and not host_facts.damaged_file(folder)
     assert [*folder.parent.iterdir()] == [folder]
     if os.geteuid() == 0:
         for path in (here.code, *here.code.rglob("*")):
@@ -191,7 +191,7 @@ def test_upgrade_without_room_leaves_neither_its_part_nor_its_python(tmp_path: P
         (here.code / "versions/1-a/bin/python3").symlink_to(here.code / "python/old/bin/python3")
         (here.code / "python/old/bin/python3").touch()
         (here.code / "current").symlink_to("versions/1-a")
-        (here.code / host_facts.RECORD).write_text('{"row": {"id": "1"}}')
+        (here.code / host_facts.RECORD).write_text(json.dumps({**RECORD, "row": {"id": "1"}}))
         data = archive_of({"large": bytes(2 << 20)})
         assert "make room" in here.order("put", data, version="2-b", programs={})["failed"]
         assert sorted(path.name for path in here.code.glob("[pv]*/*")) == ["1-a", "old"]
@@ -282,41 +282,14 @@ FACTS = {
     "admin": False,
     "ssh_port": 22,
     "deployed": {"system": None, "user": None},
+    "installed": {"system": False, "user": False},
+    "home_of": "",
+    "address": "10.0.0.5",
     "python": {"path": "/usr/bin/python3.11", "version": [3, 11], "number": "3.11.2"},
     "brought": None,
     "pythons": {"system": [], "user": []},
 }
-RECORD = {"mesh": "lab", "name": "web"}
-
-
-@pytest.mark.parametrize(
-    ("facts", "place", "barred"),
-    [
-        ({"root": True}, "/opt/quarterdeck", False),
-        ({"sudo": True}, "/opt/quarterdeck", False),
-        ({"sudo_asks": True, "admin": True}, "/home/ops1/.local/share/quarterdeck", False),
-        (
-            {"sudo": True, "deployed": {"system": None, "user": RECORD}},
-            "/home/ops1/.local/share/quarterdeck",
-            False,
-        ),
-        ({"sudo": True, "deployed": {"system": RECORD, "user": RECORD}}, "/opt/quarterdeck", False),
-        ({"deployed": {"system": RECORD, "user": None}}, "/home/ops1/.local/share/quarterdeck", False),
-        (
-            {"sudo_asks": True, "admin": True, "deployed": {"system": RECORD, "user": None}},
-            "/home/ops1/.local/share/quarterdeck",
-            True,
-        ),
-    ],
-)
-def test_second_deploy_finds_the_agent_of_the_first_whatever_sudo_says(
-    facts: dict[str, Any], place: str, barred: bool
-) -> None:
-    ssh: Any = None
-    host = DeployHost("web", ssh, {**FACTS, **facts})
-    host.stand = {"record": None}
-    assert (host.place.code, bool(host.needs_password("lab"))) == (place, barred)
-    assert not host.needs_password("other")
+RECORD = {"mesh": "lab", "name": "web", "version": "1-a", "unit": ""}
 
 
 @pytest.mark.parametrize(
@@ -330,7 +303,9 @@ def test_second_deploy_finds_the_agent_of_the_first_whatever_sudo_says(
 )
 def test_host_without_a_name_gets_the_typed_one(typed: str, hostname: str, name: str) -> None:
     ssh: Any = None
-    assert node_name(DeployHost(typed, ssh, {**FACTS, "hostname": hostname}).hostname, set()) == name
+    assert (
+        node_name(DeployHost(typed, ssh, {**FACTS, "hostname": hostname}, Request()).hostname, set()) == name
+    )
 
 
 @pytest.mark.parametrize(
@@ -359,7 +334,7 @@ def test_plan_names_the_nodes_that_the_host_has_already(
         "machine": "x86_64",
         "libc": ["glibc", [2, 36]],
     }
-    host = DeployHost("web", ssh, {**FACTS, **about, **facts})
+    host = DeployHost("web", ssh, {**FACTS, **about, **facts}, Request())
     host.python = own_python(host.facts)
     host.stand = {"record": None, "version": None, "others": others}
     work = HostTask("ops1@web", host)
@@ -416,6 +391,53 @@ def test_config_that_is_not_utf_8_is_named_with_its_line(tmp_path: Path) -> None
     )
     config.write_text("port = 7420\n", encoding="utf-16")
     assert here.order("stand", ssh_port=22)["done"]["configured"]
+
+
+def test_lost_record_is_made_again_from_the_unit_unless_somebody_else_wrote_that(tmp_path: Path) -> None:
+    here = LocalHost(tmp_path)
+    units = {"units": str(tmp_path)}
+    arguments = Settings("lab", "db", "gateway", {"zone": "50% $A"}).arguments()
+    (tmp_path / "quarterdeck.service").write_text(
+        unit_text(arguments, UnitPaths(str(here.code), "/home", True))
+    )
+
+    def recovered() -> list[object]:
+        found = here.order("stand", **units)["done"]
+        return [
+            found["foreign"],
+            *((found["record"] or {}).get(key) for key in ("mesh", "name", "kind", "tags")),
+        ]
+
+    ours = [False, "lab", "db", "gateway", {"zone": "50% $A"}]
+    assert recovered() == ours, "the code was deleted"
+    (here.code / "current").mkdir(parents=True)
+    assert recovered() == [True, None, None, None, None], "set up by hand"
+    (here.code / "current").rmdir()
+    (here.code / "current").symlink_to("versions/1-a")
+    for text in ("", "[]", '{"mesh": "lab"}'):
+        (here.code / host_facts.RECORD).write_text(text)
+        assert recovered() == ours
+
+
+def test_home_with_the_agent_of_another_host_is_left_alone(tmp_path: Path) -> None:
+    here, own = LocalHost(tmp_path), this_host()
+    lock = here.code / "home/state/lab/first/lock"
+    lock.parent.mkdir(parents=True)
+    (here.code / host_facts.OWNER).write_text('{"machine_id": "2", "hostname": "another"}')
+    for order in ("stand", "put", "remove"):
+        assert here.order(order)["failed"].startswith("this home belongs to another, whose agent")
+    for same in ({**own, "machine_id": "reinstalled"}, own):
+        (here.code / host_facts.OWNER).write_text(json.dumps(same))
+        assert "done" in here.order("stand")
+    (here.code / host_facts.OWNER).unlink()
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        with lock.open("w") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            assert "done" in here.order("stand"), "the node runs here"
+            socket.send_fds(ours, [b"."], [file.fileno()])  # stays locked while no process has it open
+        assert "another host, where node first runs" in here.order("remove")["failed"]
+    assert here.order("remove") == {"done": {"there": True}}
 
 
 def test_output_of_a_program_on_the_host_shows_its_odd_bytes() -> None:

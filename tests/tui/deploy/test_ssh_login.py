@@ -9,8 +9,10 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -18,6 +20,7 @@ import pytest
 from tests.fleet.harness import wait_for
 from tests.fleet.sshd import SETTINGS_OF_AN_OPERATOR, Sshd, ssh_with_settings
 from tests.needs import need, needs
+from tui.client.ssh_failure import ssh_failure
 from tui.deploy.host_scripts import LOOK
 from tui.deploy.login_key import find_login_key, without_debug
 from tui.deploy.ssh_login import HostError, login
@@ -179,6 +182,68 @@ def test_refused_login_is_reported_without_debug_lines(servers: tuple[Sshd, Sshd
         with pytest.raises(HostError, match="Connection refused") as caught:
             logged_in(f"Port={silent.getsockname()[1]}")
     assert caught.value.unreachable
+
+
+@pytest.mark.parametrize(
+    ("changed", "settings"),
+    [("target", "HostKeyAlias Web-5\nHashKnownHosts yes\n"), ("jump", "")],
+)
+def test_changed_host_key_stops_the_login_and_the_printed_line_removes_the_old_one(
+    servers: tuple[Sshd, Sshd], config: Path, tmp_path: Path, changed: str, settings: str
+) -> None:
+    target, jump = servers
+    server, other = (target, jump) if changed == "target" else (jump, target)
+    known = tmp_path / "known hosts"
+    config.write_text(
+        f'UserKnownHostsFile "{known}"\n{config.read_text()}IdentityFile {target.key}\nProxyJump jump\n{settings}'
+    )
+    logged_in()
+    known.write_text(known.read_text().replace(server.host_key, other.host_key))
+    logins = server.log.read_text().count("Accepted")
+    with pytest.raises(HostError, match="has changed") as caught:
+        logged_in()
+    assert server.log.read_text().count("Accepted") == logins, "also with StrictHostKeyChecking no"
+    subprocess.run(str(caught.value).split("`")[1], shell=True, check=True, capture_output=True)
+    assert logged_in()[0] == str(target.port)
+
+
+def test_busy_jump_host_is_tried_again_and_then_named(
+    servers: tuple[Sshd, Sshd], config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, _ = servers
+    monkeypatch.setattr("tui.deploy.ssh_login.AGAIN_AFTER_S", (0.0,))
+    with Sshd(tmp_path / "busy", settings="MaxStartups 1") as busy, ThreadPoolExecutor() as pool:
+        config.write_text(
+            f"{config.read_text()}Host busy\nHostName 127.0.0.1\nPort {busy.port}\nIdentityFile {busy.key}\n"
+        )
+        options = (f"IdentityFile={target.key}", "ProxyJump=busy")
+        with socket.create_connection(("127.0.0.1", busy.port)) as other:
+            other.recv(100)
+            with pytest.raises(HostError, match=r"^jump host busy: it closes new connections; .*MaxStartups"):
+                logged_in(*options)
+            monkeypatch.setattr("tui.deploy.ssh_login.AGAIN_AFTER_S", (0.1,) * 300)
+            failed = Mock(wraps=ssh_failure)
+            monkeypatch.setattr("tui.deploy.ssh_login.ssh_failure", failed)
+            later = pool.submit(logged_in, *options)
+            wait_for(lambda: failed.called, "the first try was dropped")
+        assert later.result()[0] == str(target.port)
+
+
+def test_failure_on_the_way_is_put_down_to_the_right_one(servers: tuple[Sshd, Sshd], config: Path) -> None:
+    with socket.socket() as silent:  # bound, but not listening
+        silent.bind(("127.0.0.1", 0))
+        port = silent.getsockname()[1]
+        for options, text in (
+            (("ProxyJump=jump", f"Port={port}"), "jump host jump: .*open failed.*the host behind it is on"),
+            ((f"ProxyJump=127.0.0.1:{port}",), f"jump host .*:{port}: .*Connection refused"),
+            (
+                ("ProxyCommand=sh -c 'echo no token >&2'",),
+                r"its ProxyCommand .*\(no token\).*ProxyCommand=none",
+            ),
+        ):
+            with pytest.raises(HostError, match=text) as caught:
+                logged_in(*options)
+            assert caught.value.unreachable
 
 
 def test_login_that_offers_too_many_keys_says_how_to_choose_one(

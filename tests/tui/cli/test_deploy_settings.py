@@ -1,0 +1,81 @@
+"""Tests of the names and settings that `qd deploy` gives to hosts, in a mesh with nodes that are away."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from tests.tui.deploy.test_deploy import FACTS
+from tui.cli.deploy_settings import choose_settings
+from tui.cli.host_tasks import HostTask
+from tui.deploy.deploy_host import DeployHost
+from tui.deploy.service_choice import Request
+
+
+def node(name: str, address: int, state: str = "dead", **more: object) -> dict[str, object]:
+    row = {
+        "id": f"id-{address}",
+        "name": name,
+        "state": state,
+        "away": False,
+        "host": "pi",
+        "kind": "compute",
+    }
+    return row | {
+        "addr": f"10.0.0.{address}:7420",
+        "workstation": False,
+        "tags": {},
+        "max_role": None,
+        **more,
+    }
+
+
+def host(address: int, record: Any = None, blank: bool = True) -> HostTask:
+    ssh: Any = None
+    facts: Any = {**FACTS, "root": True, "hostname": "pi", "id": str(address), "address": f"10.0.0.{address}"}
+    found = DeployHost(facts["address"], ssh, facts, Request())
+    found.stand = {"record": record, "version": None, "foreign": False, "meshes": [], "blank": blank}
+    return HostTask(facts["address"], found)
+
+
+def chosen(nodes: list[dict[str, object]], *works: HostTask, **typed: object) -> list[str | None]:
+    membership: Any = AsyncMock(mesh="lab")
+    membership.rows.return_value = nodes
+    given = {"name": None, "kind": None, "max_role": None, "tag": {}, "untag": (), **typed}
+    asyncio.run(choose_settings(works, membership, given))
+    return [work.settings and work.settings.name for work in works]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "names"),
+    [
+        ([node("pi", 9)], ["pi", "pi-2"]),
+        ([node("pi", 9, "alive")], ["pi-2", "pi-3"]),
+        ([node("pi", 9, "leaving", workstation=True)], ["pi-2", "pi-3"]),
+        ([node("pi", 2)], ["pi-2", "pi"]),
+        ([node("pi", 9, "alive"), node("pi-2", 8), node("pi-3", 2)], ["pi-4", "pi-3"]),
+        ([node("db", 1), node("cache", 2, host="other")], ["db", "pi"]),
+    ],
+)
+def test_new_host_takes_the_name_of_its_node_that_is_away(
+    nodes: list[dict[str, object]], names: list[str]
+) -> None:
+    assert chosen(nodes, host(1), host(2)) == names
+
+
+def test_typed_name_is_free_if_its_node_is_away_and_brings_the_settings_of_that() -> None:
+    assert chosen([node("db", 9, "alive")], host(1), name="db") == [None]
+    work, former = host(1), node("db", 9, kind="gateway", tags={"zone": "a", "rack": "1"}, max_role="observe")
+    assert chosen([former], work, name="db", tag={"rack": "2"}) == ["db"]
+    assert work.settings and (work.settings.kind, work.settings.max_role) == ("gateway", "observe")
+    assert work.settings.tags == {"zone": "a", "rack": "2"} and [each.id for each in work.former] == ["id-9"]
+
+
+def test_name_on_record_stays_with_its_host_unless_another_one_runs_under_it() -> None:
+    record = {"mesh": "lab", "name": "pi", "row": {"id": "id-2"}}
+    assert chosen([node("pi", 2)], host(1), host(2, record, blank=False)) == ["pi-2", "pi"]
+    assert chosen([node("pi", 2, "alive")], host(2, record)) == ["pi"], "its state was deleted while it ran"
+    assert chosen([node("pi", 9, "alive")], host(2, record)) == [None]
