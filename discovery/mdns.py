@@ -45,7 +45,9 @@ class Mdns:
         addrs: Iterable[Addr],
         on_found: OnFound,
         on_problem: Callable[[str], None],
+        announce: bool = True,
     ) -> None:
+        self._announce = announce
         self._mesh = mesh
         self._node = node
         self._addrs = [(host, port) for host, port in addrs]
@@ -68,7 +70,7 @@ class Mdns:
             self._browser = library.AsyncServiceBrowser(
                 self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
             )
-            if advertised:
+            if advertised and self._announce:
                 self._info = self._service_info(advertised)
                 # No check that the name is free: it is the node's key.
                 register = self._zeroconf.async_register_service

@@ -104,6 +104,8 @@ RIGHTS: dict[str, Right] = {
     "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
     "test_alert": Right(OWN_MESH, OPERATE),
     "self_test": Right({HOME}),
+    "greet": Right(READERS, ADMIN),
+    "own_greet": Right(MEMBERS),
     # Between nodes.
     **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "arrive", "keyring"),
     **_each(Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin"),

@@ -43,6 +43,7 @@ from agent.rpc.doctor_methods import DoctorMethods, SelfChecks
 from agent.rpc.event_collector import EventCollector
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.forward import Forwarder
+from agent.rpc.greet_methods import GreetMethods
 from agent.rpc.host_search import HostSearch
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory, PastLoads
@@ -339,6 +340,7 @@ class NodeMethods:
             "admission": network.invitations.serve_preview,
             "join": network.invitations.serve_join,
             build_support.METHOD: build_support.reads_spec,
+            **GreetMethods(network.seeds, network.federation.backbone, self._fanout).methods(),
             **network.federation.inventory_sync.methods(),
             **self._relay.methods(),
             **workload.chains.replicas.methods(),

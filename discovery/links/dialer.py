@@ -216,7 +216,7 @@ async def _connect(
     """Connects as `asyncssh.connect` does, but without its thread for reading configuration files."""
     loop = asyncio.get_running_loop()
     if sock is None:
-        sock = await _tcp(loop, addr)
+        sock = await connect_tcp(loop, addr)
     else:
         sock.setblocking(False)
     set_tcp_options(sock)
@@ -238,7 +238,7 @@ async def _connect(
         raise
 
 
-async def _tcp(loop: asyncio.AbstractEventLoop, addr: Addr) -> socket.socket:
+async def connect_tcp(loop: asyncio.AbstractEventLoop, addr: Addr) -> socket.socket:
     """Returns a TCP connection to an address, or to the first address of a name that accepts one."""
     host, port = addr[0], addr[1]
     family = _ip_family(host)

@@ -19,6 +19,7 @@ from agent.process.home.spawn import SpawnRegistry, free_slot, numbered_slot, nu
 from tests.fleet.harness import Fleet, wait_for
 from tui.cli.common import Scope
 from tui.cli.deploy_mesh import MeshMembership
+from tui.cli.workstation_offer import mark_own_node
 from tui.client.console_node import ConsoleNode
 
 pytestmark = pytest.mark.fleet
@@ -74,8 +75,8 @@ def test_node_that_hangs_is_named_and_started_again(fleet: Fleet) -> None:
     assert reported.returncode == 3 and f"x: its process {first['pid']} hangs" in reported.stderr
     assert "qd spawn --mesh alpha --name x" in reported.stderr
     home = Home.open(fleet.home)
-    with pytest.raises(Hanging):  # `qd deploy` starts no second node beside it
-        asyncio.run(MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha").client())
+    with pytest.raises(Hanging):  # `qd deploy` names it, too
+        asyncio.run(MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha").prepare(False))
     again = fleet.qd_json("spawn", "--name", "x")
     assert again["id"] == first["id"] and again["pid"] != first["pid"]
     assert [entry.pid for entry in SpawnRegistry(home).entries()] == [again["pid"]]
@@ -182,8 +183,7 @@ def test_own_machine_that_deploy_of_an_earlier_version_started_becomes_a_worksta
     registry = SpawnRegistry(home)
     for entry in registry.entries():
         registry.add(msgspec.structs.replace(entry, workstation=None))  # as in 0.2.0
-    membership = MeshMembership(Scope(home, None, "alpha", None, False, {}), "alpha")
-    asyncio.run(membership.mark_own_node())
+    asyncio.run(mark_own_node(home, "alpha"))
     assert fleet.rows(mine)[mine]["workstation"] is True
     wait_for(lambda: set(fleet.rows(mine)) == {mine, host}, "it is back")
     assert fleet.rows(mine)[host]["workstation"] is False

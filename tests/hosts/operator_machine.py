@@ -138,9 +138,9 @@ class Operator:
         """Returns what an agent reports about its Python. The page lacks it while the agent is slow to answer."""
         return wait_for(lambda: self.ask("node", node)["node"]["python"], f"{node} answers", 60)
 
-    def workstation(self) -> str:
-        """Returns the name of the node that `qd deploy` has started on this machine."""
-        return str(next(row["name"] for row in self.ask("nodes") if row["workstation"]))
+    def left_running(self) -> str:
+        """Returns the processes of Quarterdeck on this machine, and the ssh logins that it has opened."""
+        return self.shell("pgrep -af '[q]uarterdeck|[a]gent.cli'").stdout
 
     def states(self) -> dict[str, str]:
         done = self.qd("nodes", "--json")

@@ -91,10 +91,10 @@ def test_deploy_repairs_code_python_and_keys_and_keeps_the_node(
 def test_host_that_was_switched_off_is_passed_over_and_comes_back(
     operator: Operator, hosts: list[NspawnHost]
 ) -> None:
+    operator.output("qd nodes --via web-3")  # it is asked first from now on
     hosts[2].unplug()
+    assert operator.sees("web-1", "web-2")
     wait_for(lambda: not operator.sees("web-3"), "web-3 is missed", 60)
-    operator.output(f"qd kill {operator.workstation()}")
-    wait_for(lambda: operator.sees("web-1", "web-2"), "the others answer in the place of this machine", 60)
     hosts[2].begin()
     hosts[2].wait()
     assert hosts[0].ssh("systemctl reboot").returncode in (0, 255)

@@ -78,6 +78,7 @@ def healthy_on(operator: Operator) -> list[str]:
 def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operator: Operator) -> None:
     user.types("qd deploy root@web-1 root@web-2 root@db-1 --mesh lab")
     table = user.types("qd nodes")
+    assert set(operator.states()) == set(HOSTS) and operator.left_running() == ""
     for name in HOSTS:
         assert name in table and operator.python_of(name)["bundled"]
     user.types("qd deploy root@web-1 root@web-2 --mesh lab --tag zone=a")
@@ -87,9 +88,10 @@ def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operato
     }
 
 
-def test_console_shows_all_hosts(user: User) -> None:
+def test_console_shows_all_hosts(user: User, operator: Operator) -> None:
     with user.opens("qd") as console:
         console.shows(*HOSTS)
+        assert "console" in {row["kind"] for row in operator.ask("nodes", "--via", "web-1")}
         console.keys("q")
         console.shows("LEFT 0")
 
@@ -97,7 +99,7 @@ def test_console_shows_all_hosts(user: User) -> None:
 def test_command_runs_on_all_hosts(user: User) -> None:
     assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
     with user.opens("qd ssh web-1") as shell:
-        shell.shows("ann@web-1:")
+        shell.shows("root@web-1:")
         shell.keys("exit", "Enter")
         shell.shows("LEFT 0")
 
@@ -208,6 +210,38 @@ def test_host_is_limited_until_a_deploy_lifts_that(user: User, operator: Operato
     assert operator.qd("run", "db-1", "--", "true").returncode == 0
 
 
+def test_ssh_login_is_all_that_the_operator_needs(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    """The laptop reaches only the sshd of web-1, which is the jump host for the others. These forward no ports."""
+    for host in hosts[1:]:
+        host.output("echo 'DisableForwarding yes' >/etc/ssh/sshd_config.d/strict.conf; systemctl reload ssh")
+    others = f"ip daddr {{ {hosts[1].addr}, {hosts[2].addr} }} drop"
+    rules = f"type filter hook output priority 0; meta l4proto {{ tcp, udp }} th dport 7420 drop; {others};"
+    operator.machine.output(f"nft 'table ip cafe {{ chain out {{ {rules} }}; }}'")
+    settings = (operator.home / ".ssh/config").read_text()
+    operator.write(".ssh/config", f"{settings}Host web-2 db-1\n  ProxyJump root@web-1\n")
+    try:
+        assert user.types("qd run kind:compute -- uptime").count("load average") == len(HOSTS)
+        assert operator.qd("ssh", "db-1", "whoami").stdout == "root\n"
+        user.types("qd rotate-key")
+        hosts[0].output("systemctl kill --kill-whom=main -s STOP quarterdeck")
+        try:
+            assert operator.ask("apply", "fleet.toml")[0]["result"] == "done"
+        finally:
+            hosts[0].output("systemctl kill --kill-whom=main -s CONT quarterdeck")
+        with user.opens("qd") as console:
+            console.shows(*HOSTS)
+            assert "agent.cli" not in operator.left_running()
+            console.keys("q")
+            console.shows("LEFT 0")
+        wait_for(lambda: not operator.left_running(), "nothing is left running")
+    finally:
+        operator.machine.output("nft delete table ip cafe")
+        operator.write(".ssh/config", settings)
+    wait_for(lambda: operator.sees(*HOSTS), "all are in service", 60)
+
+
 def test_user_whose_sudo_asks_for_a_password_deploys(
     user: User, operator: Operator, hosts: list[NspawnHost]
 ) -> None:
@@ -228,9 +262,10 @@ def test_undeploy_leaves_nothing_on_the_hosts(
 ) -> None:
     user.types("qd undeploy root@web-2")
     assert "web-2" not in operator.states()
-    for name in ("web-1", "db-1"):
-        user.types("qd undeploy HOST", HOST=f"root@{name}")
-    user.types("qd kill NAME", NAME=operator.workstation())
+    user.types("qd undeploy HOST", HOST="root@web-1")
+    last = operator.qd("undeploy", "root@db-1")
+    assert last.returncode == 0 and "no host any more" in last.stderr, last.stderr
+    assert "qd forget" not in last.stderr and "rotate-key" not in last.stderr
     for host in hosts:
         assert [path for path in host.upper.rglob("*quarterdeck*") if path.exists()] == []
         assert host.ssh("pgrep -af '[q]d-agent|[h]ttp.server'").stdout == ""

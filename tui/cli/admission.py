@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from discovery.errors import LocalError, Refused, RemoteError, Unreachable
+from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.wording import counted, some_names, span_text, with_advice
 from tui.cli.common import STDIN, Scope, document, out, read_text, run, say, scoped
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
@@ -55,6 +55,7 @@ def invite(scope: Scope) -> None:
 
 async def _invite(scope: Scope) -> None:
     from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
+    from tui.cli.mesh_keys import ask_token
 
     ttl_ms = int(scope.more["ttl"])
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
@@ -76,21 +77,6 @@ async def _invite(scope: Scope) -> None:
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
             "with --bind :: for others"
         )
-
-
-async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]:
-    """Returns an invitation from the agent that answers: its `token`, the addresses where it is valid, and for how
-    long."""
-    from tui.keys.signers import choose_signer, sign_op
-
-    signer = await choose_signer(await scope.signer(), client, client.id, "invite")
-    op = await sign_op(client, signer, "invite", client.id, {"ttl_ms": ttl_ms})
-    asked = {
-        "ttl_ms": ttl_ms,
-        "message": op.message,
-        "signature": op.signature,
-    }  # 0.1.0 goes by the login alone
-    return {**await client.ask("invite", asked), "node": client.name, "id": client.id}
 
 
 def _of_mesh(client: Client, mesh: str | None, what: str) -> None:
@@ -185,8 +171,8 @@ async def _join(scope: Scope, token: Token) -> None:
 
 async def _knock(token: Token) -> tuple[Link, list[Addr]]:
     """Connects to the agent that issued the token. Returns the connection and the agent's addresses, first the one
-    that answered. A loopback address is dropped if there are others: `qd deploy` makes this one call through its own
-    ssh."""
+    that answered. A loopback address is dropped if there are others: `qd deploy` of 0.3.0 makes this one call through
+    its own ssh."""
     from agent.process.system.addresses import is_loopback
     from discovery.links import dial
     from discovery.member import addr_text
@@ -367,11 +353,23 @@ async def _rotate(scope: Scope) -> int:
         after = before
         if result["result"] == "accepted":
             after = await _wait_switched(client, before["generation"] + 2, began + scope.timeout_s)
+            await _take_new_key(scope, client)
         result["took_ms"] = round((loop.time() - began) * 1000, 1)
     if scope.json:
         document([{**result, "keys": after}])
     failed = print_failure("rotate-key", client.name, result)
     return failed or _tell_rotated(scope, client.mesh, after, before, retire_ms)
+
+
+async def _take_new_key(scope: Scope, client: Client) -> None:
+    """Gets the new key for this machine, unless a node here has got it."""
+    from tui.cli.mesh_keys import bundle_of_agent, update_own_keys
+
+    if client.entry is None and client.mesh in scope.home.meshes():
+        try:
+            update_own_keys(scope.home, client.mesh, await bundle_of_agent(scope, client))
+        except QuarterdeckError as why:
+            say(f"this machine keeps the old key, so its console will attach to a host: {why}")
 
 
 async def _without_the_dead(client: Client, keys: dict[str, Any]) -> dict[str, Any]:

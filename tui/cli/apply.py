@@ -205,6 +205,8 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
     warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
     if status := print_failure("apply", result["target"], result):
         return status
+    if result["result"] == "accepted":
+        say(str(result["reason"]))
     for name in result["nodes"]["missed"]:
         say(f"{name} did not answer; it gets the spec when it is back")
     if not scope.json:

@@ -17,7 +17,7 @@ import click
 from agent.core.views.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
-from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
 from tui.client.reconnect import ask_after_updates
 from tui.exit_codes import USAGE, Fail
 
@@ -86,7 +86,7 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
         await asyncio.to_thread(offer.compute_hash, bar.at)
         bar.end()
         began = time.monotonic()
-        async with await attach_in_mesh(scope) as client:
+        async with await attach_to_keeper(scope) as client:
             answer = await _send(scope, client, offer, name, replicas)
     finally:
         offer.close()

@@ -21,7 +21,6 @@ from tui.ops.op_result import OpResult
 
 if TYPE_CHECKING:
     from agent.process.home import Home
-    from tui.client.console_node import ConsoleNode
 
 
 @click.command()
@@ -34,8 +33,8 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
     The console shows all meshes that it can reach. With --mesh it starts with one of them; Esc then shows the others.
 
-    It joins the mesh as a node of kind console, which runs no daemons. With --attach or --via it uses a running agent
-    instead.
+    It joins the mesh as a node of kind console, which runs no daemons. Where it can't, and with --attach or --via, it
+    uses a running agent instead.
 
     \b
     Example:
@@ -54,22 +53,28 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
 
 def _on_own_node(scope: Scope, locator: str) -> int:
-    """Opens the console on a node of its own, in a home without a mesh after one was made."""
-    from tui.client.console_node import start_console_nodes, stop_console_nodes
+    """Opens the console on a node of its own, or on a host where that can't join; in a home without a mesh after one was
+    made."""
+    from tui.client.console_source import ConsoleSource
+    from tui.keys.known_hosts import KnownHosts
 
-    async def main(nodes: list[ConsoleNode]) -> int:
+    async def main(source: ConsoleSource) -> int:
         try:
-            return await run_app(scope, nodes[0].connect, locator)
+            return await run_app(scope, source.connect, locator)
         finally:
-            await stop_console_nodes(nodes)
+            await source.stop()
 
-    if not (meshes := meshes_to_join(scope.home, scope.mesh)):
+    known = sorted(KnownHosts(scope.home).meshes(), key=lambda mesh: mesh != scope.mesh)
+    own = [scope.mesh] if scope.mesh in known else meshes_to_join(scope.home, scope.mesh)
+    if not own and not known:
         from tui.client.host_agent import may_look
 
         if may_look():
             return asyncio.run(_attached(scope, locator))
         return first_start(scope.home, partial(_on_own_node, locator=""))
-    return asyncio.run(main(start_console_nodes(scope.home, meshes)))
+    source = ConsoleSource(scope.home, scope.operator_key, own, known)
+    source.start()
+    return asyncio.run(main(source))
 
 
 async def _attached(scope: Scope, locator: str) -> int:

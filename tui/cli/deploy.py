@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, must_confirm, run, say, scoped
 from tui.cli.deploy_settings import KIND, choose_settings, forget_former, obstacle
-from tui.cli.host_tasks import HostTask, host_tasks, hosts_argument, inspect_hosts, print_results
+from tui.cli.host_tasks import (
+    HostTask,
+    add_running_hosts,
+    host_tasks,
+    hosts_argument,
+    inspect_hosts,
+    print_results,
+)
 from tui.cli.tag import tag_node, typed_tags
 from tui.exit_codes import FAILED, USAGE, Fail
 
@@ -109,6 +117,7 @@ def _typed_options(**given: Any) -> dict[str, Any]:
 async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], python: str | None) -> int:
     from tui.cli.deploy_console_key import ConsoleKeys
     from tui.cli.deploy_mesh import MeshMembership
+    from tui.cli.workstation_offer import offer_to_end
     from tui.deploy.packages import bundle_for
     from tui.deploy.python_choice import PythonChooser
 
@@ -125,6 +134,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             return print_results(scope, works)
         membership = MeshMembership(scope, _mesh(scope, there))
         stack.push_async_callback(membership.close)
+        await add_running_hosts(there, membership)
         await choose_settings(there, membership, given)
         there = [work for work in there if not work.status]
         pythons = PythonChooser(python, scope.home, say)
@@ -164,21 +174,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
                 raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
             console_keys.ask()
         if there:
-            await membership.mark_own_node()
-            client = await membership.client()
-            new = [work for work in there if _is_new(work)]
-            old = [work for work in there if not _is_new(work)]
-            # the node that answers us goes last
-            old.sort(key=lambda work: work.host is not None and work.host.node == client.id)
-            begun = [asyncio.create_task(work.guarded(_prepare(work, membership))) for work in there]
-            try:
-                await asyncio.gather(
-                    *(_begin(work, membership, begun[there.index(work)]) for work in new),
-                    _one_by_one(old, membership, [begun[there.index(work)] for work in old]),
-                )
-            finally:
-                for task in begun:
-                    task.cancel()
+            await _install(scope, there, membership)
         await asyncio.gather(
             *(
                 work.guarded(_change_tags(scope, work, membership))
@@ -194,7 +190,33 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         if up := [work for work in there if not work.status]:
             place = f"-p {up[0].port} operator@{up[0].row['host']}"
             await console_keys.grant(place, new_hosts=any(map(_is_new, up)))
+            await membership.introduce_meshes()
+            await offer_to_end(scope, membership.mesh, asks)
     return status
+
+
+async def _install(scope: Scope, there: Sequence[HostTask], membership: MeshMembership) -> None:
+    """Starts all new nodes at the same time, and upgrades the others one by one."""
+    from tui.cli.workstation_offer import mark_own_node
+
+    new = [work for work in there if _is_new(work)]
+    old = [work for work in there if not _is_new(work)]
+    await mark_own_node(scope.home, membership.mesh)
+    await membership.prepare(has_members=any(work.host and work.host.stand["meshes"] for work in there))
+    if (client := await membership.find()) is not None:  # the node that answers us goes last
+        old.sort(key=lambda work: work.host is not None and work.host.node == client.id)
+    if new:  # before an upgrade restarts that node; an error fails each new host at its step
+        with suppress(QuarterdeckError):
+            await membership.admission()
+    begun = [asyncio.create_task(work.guarded(_prepare(work, membership))) for work in there]
+    try:
+        await asyncio.gather(
+            *(_begin(work, membership, begun[there.index(work)]) for work in new),
+            _one_by_one(old, membership, [begun[there.index(work)] for work in old]),
+        )
+    finally:
+        for task in begun:
+            task.cancel()
 
 
 def _mesh(scope: Scope, there: Sequence[HostTask]) -> str:
@@ -285,28 +307,28 @@ async def _repair_keys(work: HostTask, membership: MeshMembership) -> bool:
         return False
     work.step = "join"
     what = f"{', '.join(damaged)}: missing or damaged"
-    if all(
-        row["name"] != work.settings.name for row in await membership.rows()
-    ):  # maybe another mesh of that name
+    if not await membership.has_host(work.settings.name):  # this may be another mesh of the same name
         raise HostError(
             f"{what}, and no node of {mesh} that answers knows this host; run `qd undeploy {work.to}`, which deletes "
             "its state, and deploy it again"
         )
     work.tell(f"{what}; joining {mesh} again")
-    await host.join(new, mesh, await membership.token(host.ssh), damaged)
+    await host.join(new, mesh, await membership.admission(), damaged)
     return True
 
 
 async def _meet(work: HostTask, membership: MeshMembership, row: NodeRow, daemons: int = 0) -> bool:
     """Returns True once the mesh sees the running node, with that many daemons. Else the host has failed."""
     work.step = "meet"
-    await _remember(work, membership, row)
-    if await membership.sees(str(row["id"]), daemons):
-        await forget_former(work, membership, str(row["id"]))
+    assert work.host is not None and work.settings is not None
+    work.agent, work.port = row, int(str(row["addr"]).rpartition(":")[2])
+    known = await membership.add_running(work.to, work.host, work.settings.name, row)
+    await membership.remember(known)
+    if await membership.sees(known, daemons):
+        await forget_former(work, membership, known.id)
         return True
-    work.fail(
-        f"its agent runs, but no other node of {membership.mesh} can reach it; open port {work.port}, TCP and UDP"
-    )
+    why = f"no other node of {membership.mesh} can reach it; open port {work.port}, TCP and UDP"
+    work.fail(f"its agent runs, but {membership.failure or why}")
     return False
 
 
@@ -323,7 +345,7 @@ async def _begin_it(work: HostTask, membership: MeshMembership) -> None:
     if membership.mesh not in host.stand["meshes"]:
         work.step = "join"
         work.tell(f"joining {membership.mesh}")
-        await host.join(new, membership.mesh, await membership.token(host.ssh))
+        await host.join(new, membership.mesh, await membership.admission())
     await _run(work, membership)
 
 
@@ -379,17 +401,3 @@ async def _change_tags(scope: Scope, work: HostTask, membership: MeshMembership)
     await tag_node(scope, await membership.client(), str(work.agent["id"]), work.add, work.remove)
     work.end("done")
     work.tell("has other tags now")
-
-
-async def _remember(work: HostTask, membership: MeshMembership, row: NodeRow) -> None:
-    """Stores the agent's address and host key, which came over ssh."""
-    import base64
-
-    from tui.cli.deploy_mesh import address_of
-
-    assert work.host is not None
-    work.agent = row
-    port = work.port = int(str(row["addr"]).rpartition(":")[2])
-    addr = await address_of(await work.host.ssh.hostname(), port)
-    if addr is not None and (pub := row.get("pub")):
-        membership.met(addr, base64.b64decode(pub)[-32:])

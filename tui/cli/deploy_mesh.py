@@ -1,40 +1,45 @@
-"""The target mesh of `qd deploy`: finds an agent of it, issues invitations, drains and forgets nodes."""
+"""The target mesh of `qd deploy`: finds an agent of it, admits and introduces hosts, drains and forgets nodes."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import socket
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import psutil
 
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS
+from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
-from agent.mesh.admission.invitations import ADDRS_MAX, decode_token, encode_token, pack_host
 from agent.process.home import write_private
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
 from tui.cli.common import Scope, say
+from tui.cli.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
+from tui.client.all_nodes import all_nodes, resolve_missing
+from tui.client.any_host import NoHostAnswers, attach_any
+from tui.client.attach import sees_a_host
 from tui.client.client import Client
 from tui.client.connect import attach_entry
-from tui.client.nearby_agents import attach_nearby
+from tui.client.nearby_agents import attach_nearby, forget_host
+from tui.client.openssh import with_absolute_path
+from tui.deploy.deploy_host import DeployHost
+from tui.deploy.host_facts import NodeRow
 from tui.deploy.replica_check import able, handed_on, lost
-from tui.deploy.ssh_login import Ssh
 from tui.keys.known_agents import KnownAgents
-from tui.ops.op_result import OpResult
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_host, is_up
+from tui.ops.op_result import TAKEN, OpResult
 
-INVITED_MS = 600_000
 SEEN_S = 45.0
-"""Time for the mesh to see a node that runs. If the mesh can't reach this machine, this machine looks for the node."""
+"""Time for the mesh to see a node that runs."""
+CALLS_BACK_AFTER_S = 2.0
+"""A new node that the mesh hasn't seen by then is told to call the other hosts."""
 LOOK_EVERY_S = 0.3
-ENDS_WITHIN_S = 60.0
-"""Time for an agent to end, with the programs that it runs."""
-NAMED_ONLY = "filters and specs leave it out unless they name it"
 UP = ("alive", "degraded", "draining")
 
 
@@ -46,6 +51,13 @@ class MeshMembership:
         self.mesh = mesh
         self._client: Client | None = None
         self._turn = asyncio.Lock()
+        self._running: dict[str, KnownHost] = {}
+        """The hosts of this command whose agent runs, by name."""
+        self._silent = False
+        """True if no agent has answered, and none was started since. Asking again would only cost time."""
+        self._bundle: asyncio.Task[bytes] | None = None
+        self.failure: QuarterdeckError | None = None
+        """The reason why none of the known hosts can be asked, if there are any."""
 
     async def close(self) -> None:
         if self._client is not None:
@@ -54,82 +66,97 @@ class MeshMembership:
     async def find(self) -> Client | None:
         """Returns a client of an agent of the mesh, if any answers."""
         async with self._turn:
-            if self._client is None or self._client.closed:
-                self._client = await self._attached()
-            return self._client
+            if (self._client is None or self._client.closed) and not self._silent:
+                first, running = self._client is None, dict(self._running)
+                found = await self._attached()
+                self._silent = first and found is None and running == self._running
+                self._client = found or self._client
+            return None if self._client is None or self._client.closed else self._client
 
     async def _attached(self) -> Client | None:
-        home, key = self._scope.home, self._scope.operator_key
-        for entry in home.running():
-            if entry.mesh == self.mesh:
-                with contextlib.suppress(QuarterdeckError):
-                    return await attach_entry(home, entry, key)
-        return await attach_nearby(home, self.mesh, key, say)
+        """Prefers a node of this home, unless it is a workstation or console that sees no host."""
+        home, key, self.failure = self._scope.home, self._scope.operator_key, None
+        own: Client | None = None
+        for entry in (entry for entry in home.running() if entry.mesh == self.mesh):
+            with contextlib.suppress(QuarterdeckError):
+                own = await attach_entry(home, entry, key)
+                if await sees_a_host(own):
+                    return own
+                break
+        try:
+            hosts = self._hosts()
+            host = await (
+                attach_any(home, hosts, key, {self.mesh})
+                if hosts
+                else attach_nearby(home, self.mesh, key, say)
+            )
+        except (NoHostAnswers, Refused) as why:
+            host, self.failure = None, why
+        if host is not None and own is not None:
+            await own.close()
+        return host or own
+
+    def _hosts(self) -> list[KnownHost]:
+        known = {host.name: host for host in KnownHosts(self._scope.home).of(self.mesh)}
+        return list((known | self._running).values())
 
     async def client(self) -> Client:
-        """Returns a client of an agent of the mesh. If none answers, creates the mesh here and makes this machine a
-        member. Raises Hanging if it is one whose agent hangs."""
-        if (client := await self.find()) is not None:
-            return client
-        from agent.process.home.hanging import Hanging, hangs
-        from tui.client.spawner import start, wait_until_ready
+        """Returns a client of an agent of the mesh. Raises if none answers."""
+        if (client := await self.find()) is None:
+            raise self.failure or Unreachable(f"no node of {self.mesh} answers")
+        return client
 
+    async def prepare(self, has_members: bool) -> None:
+        """Creates the mesh if it doesn't exist. `has_members`: a host of this command is in it already. Raises Hanging if
+        the only node to ask is one of this home that hangs, and a refusal of the operator's key."""
+        from agent.process.home.hanging import Hanging, hangs
+
+        if await self.find() is not None:
+            return
         home, mesh = self._scope.home, self.mesh
         for entry in home.running():
             if entry.mesh == mesh and await asyncio.to_thread(hangs, entry):
-                raise Hanging(home, entry)  # another node beside it would be of no use
-        if mesh not in home.meshes():
+                raise Hanging(home, entry)
+        if isinstance(self.failure, Refused):
+            raise self.failure
+        if mesh not in home.meshes() and not has_members and self.failure is None:
             founding = create_mesh(home, mesh)
             say(
                 f"mesh {mesh}: created in {home.config}, with your key "
                 f"{founding.operator_fingerprint} as admin; back up this folder"
             )
-        found = await wait_until_ready(start(home, mesh, "gateway", workstation=True))
-        say(
-            f"{found['name']}: a node of {mesh} runs on this machine now, because no other node answered; {NAMED_ONLY}"
-        )
-        if (client := await self.find()) is None:
-            raise Unreachable(f"{found['name']}: started, but does not answer; see {found['log']}")
-        return client
 
-    async def mark_own_node(self) -> None:
-        """Starts the node again that an earlier version's `qd deploy` started on this machine: as a workstation."""
-        from agent.process.home.spawn import SpawnRegistry
-        from tui.client.spawner import slot_in_home, start, wait_until_ready
+    async def admission(self) -> bytes:
+        """Returns the keys of the mesh for a new host, as a `JoinBundle` in JSON. All hosts of a command get the same."""
+        self._bundle = self._bundle or asyncio.create_task(self._make_bundle())
+        return await asyncio.shield(self._bundle)
 
+    async def _make_bundle(self) -> bytes:
         home = self._scope.home
-        for entry in SpawnRegistry(home).entries():
-            if (entry.mesh, entry.kind, entry.workstation) != (self.mesh, "gateway", None):
-                continue
-            slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
-            if slot is None or slot.name is not None:  # `qd deploy` gave no name
-                continue
-            process = psutil.Process(entry.pid)
-            process.terminate()
-            await asyncio.to_thread(process.wait, ENDS_WITHIN_S)
-            found = await wait_until_ready(start(home, self.mesh, "gateway", seat=slot, workstation=True))
-            say(f"{found['name']}: is marked as your own machine now; {NAMED_ONLY}")
-
-    async def token(self, ssh: Ssh) -> str:
-        """Returns an invitation for the host behind `ssh`. Its first address is a tunnel through that login, so that a
-        host that can't reach this machine can join, too."""
-        from tui.cli.admission import ask_token
-
-        client = await self.client()
-        text = str((await ask_token(self._scope, client, INVITED_MS))["token"])
-        port = await ssh.tunnel(client.entry.host_port if client.entry else client.link.addr)
-        if port is None:
-            return text
-        token = decode_token(text)
-        through = (pack_host("127.0.0.1"), port)
-        return encode_token(msgspec.structs.replace(token, hosts=[through, *token.hosts][:ADDRS_MAX]))
+        if await self.find() is None and self.mesh in home.meshes():
+            if self.failure is not None:
+                say(
+                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later"
+                )
+            bundle = bundle_of_home(home, self.mesh)
+        else:
+            bundle = await bundle_of_agent(self._scope, await self.client())
+            with contextlib.suppress(QuarterdeckError):  # a console attaches where it can't join
+                update_own_keys(home, self.mesh, bundle)
+        seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
+        return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
 
     async def rows(self) -> list[dict[str, Any]]:
         """Returns all nodes that the mesh knows, missing ones included."""
-        from tui.client.all_nodes import all_nodes
-
         client = await self.find()
         return [] if client is None else list((await all_nodes(client, self.mesh))["rows"])
+
+    async def has_host(self, name: str) -> bool:
+        """Returns True if the mesh has a node of that name, or this machine has deployed one."""
+        known = KnownHosts(self._scope.home).of(self.mesh)
+        return any(host.name == name for host in known) or any(
+            row["name"] == name for row in await self.rows()
+        )
 
     async def operators(self) -> set[str]:
         """Returns the fingerprints of the mesh's operators, revoked ones included; none if no agent answers."""
@@ -150,18 +177,59 @@ class MeshMembership:
             result = await self._act(client, "grant_operator", client.id, fields)
         except QuarterdeckError as why:
             return str(why)
-        return "" if result["result"] == "done" else str(result["reason"] or result["result"])
+        return "" if result["result"] in TAKEN else str(result["reason"] or result["result"])
 
-    async def sees(self, node: str, daemons: int = 0) -> bool:
-        """Returns True once a member sees the node alive with at least `daemons` daemons running."""
-        until = asyncio.get_running_loop().time() + SEEN_S
-        while asyncio.get_running_loop().time() < until:
+    async def sees(self, node: KnownHost, daemons: int = 0) -> bool:
+        """Returns True once another host sees the node alive with at least `daemons` daemons running; the node itself, if no
+        other host answers. Has the mesh call the node meanwhile, and then the node the mesh: either may be behind NAT."""
+        began, called, called_back = asyncio.get_running_loop().time(), False, False
+        while (waited_s := asyncio.get_running_loop().time() - began) < SEEN_S:
             with contextlib.suppress(QuarterdeckError):
-                row = await self.row(node)
+                client = await self.client()
+                rows = await client.nodes(self.mesh)
+                row = next((row for row in rows if row["id"] == node.id), None)
                 if row and row["state"] in UP and (running(row) >= daemons or row["state"] == "draining"):
-                    return True
+                    company = any(other is not row and is_up(other) for other in rows)
+                    if client.id != node.id or company or not await self._answers(self._others(node)):
+                        return True
+                if not called:
+                    called = True
+                    await _greet(client, "addrs", self._others(node) if client.id == node.id else [node])
+                if waited_s >= CALLS_BACK_AFTER_S and not called_back and not (row and is_up(row)):
+                    called_back = True
+                    async with await self._attach([node]) as own:
+                        await _greet(own, "addrs", self._others(node))
             await asyncio.sleep(LOOK_EVERY_S)
         return False
+
+    def _others(self, node: KnownHost) -> list[KnownHost]:
+        return [host for host in self._hosts() if host.name != node.name]
+
+    async def _attach(self, hosts: Sequence[KnownHost]) -> Client:
+        return await attach_any(self._scope.home, hosts, self._scope.operator_key)
+
+    async def _answers(self, hosts: Sequence[KnownHost]) -> bool:
+        try:
+            await (await self._attach(hosts)).close()
+        except QuarterdeckError:
+            return False
+        return True
+
+    async def introduce_meshes(self) -> None:
+        """Tells this mesh and the other meshes of this machine where the hosts of each other are."""
+        home, known = self._scope.home, KnownHosts(self._scope.home)
+        meshes = [mesh for mesh in known.meshes() if mesh in home.meshes()]
+        if self.mesh not in meshes or len(meshes) < 2:
+            return
+
+        async def tell(mesh: str) -> None:
+            others = [known.of(other) for other in meshes if other != mesh]
+            in_turns = [host for at in range(SEEDS_MAX) for hosts in others for host in hosts[at : at + 1]]
+            with contextlib.suppress(QuarterdeckError):  # either mesh can call the other one
+                async with await self._attach(known.of(mesh)) as client:
+                    await _greet(client, "backbone", in_turns)
+
+        await asyncio.gather(*map(tell, meshes))
 
     async def row(self, node: str) -> Mapping[str, Any] | None:
         client = await self.find()
@@ -213,17 +281,15 @@ class MeshMembership:
     async def forget(self, node: str) -> str:
         """Has the mesh forget the node once a member sees that it is gone. Returns why that failed, or an empty
         string."""
-        from tui.client.all_nodes import resolve_missing
-
         until = asyncio.get_running_loop().time() + SEEN_S
         while True:
             try:
                 if (client := await self.find()) is None:
-                    return f"no node of {self.mesh} answers"
+                    return f"no node of {self.mesh} answers" if self._hosts() else ""
                 found = await resolve_missing(client, node)
                 fields = {"node": node, "name": found["name"], "incarnation": found["incarnation"]}
                 result = await self._act(client, "forget", client.id, fields)
-                if result["result"] == "done":
+                if result["result"] in TAKEN:
                     return ""
                 why = str(result["reason"] or result["result"])
             except Refused as refused:
@@ -243,20 +309,56 @@ class MeshMembership:
 
         return await OpSender(client, await self._scope.signer()).act(verb, target, fields)
 
-    # --- who was met where
+    async def others_stay(self, leaving: Collection[str]) -> bool:
+        """Returns True if the mesh has a host, running or away, besides the nodes with these ids."""
+        ids = {str(row["id"]) for row in await self.rows() if is_host(row)}
+        return bool((ids or {host.id for host in self._hosts()}) - set(leaving))
 
-    def met(self, addr: Addr, pub: bytes) -> None:
-        """Stores an agent's address and key: later commands of this home, and its own nodes, find the mesh there."""
-        home = self._scope.home
-        KnownAgents(home).pin(addr, pub)
-        if self.mesh in home.meshes():
-            self._seeds([addr, *(a for a in read_seeds(home, self.mesh) if a != addr)])
+    # --- which hosts this machine knows
 
-    def gone(self, addr: Addr) -> None:
+    async def add_running(self, to: str, host: DeployHost, name: str, row: NodeRow) -> KnownHost:
+        """Lets this command reach the running agent of a host, whose address and key came over ssh."""
+        pub, local = row.get("pub"), row.get("local")
+        login = SshLogin(
+            to=to,
+            user=host.facts["user"],
+            options=tuple(map(with_absolute_path, self._scope.more["ssh_option"])),
+            python=f"{host.place.code}/current/bin/python3",
+            agent=host_port(local) if local else None,
+        )
+        known = self._running[name] = KnownHost(
+            mesh=self.mesh,
+            name=name,
+            id=row["id"],
+            pub=base64.b64decode(pub)[-32:] if pub else None,
+            addr=host_port(str(row["addr"])),
+            hostname=await host.ssh.hostname(),
+            login=login,
+            limited=row.get("max_role") not in (None, "admin"),
+        )
+        self._silent = False
+        return known
+
+    async def remember(self, host: KnownHost) -> None:
+        """Stores a host: later commands of this home, and its own nodes, find the mesh there."""
         home = self._scope.home
-        KnownAgents(home).drop(addr)
+        KnownHosts(home).add(host)
+        addrs = await _numeric_addrs([host])
+        if host.pub is not None and addrs:
+            KnownAgents(home).pin(addrs[0], host.pub)
         if self.mesh in home.meshes():
-            self._seeds([a for a in read_seeds(home, self.mesh) if a != addr])
+            self._seeds(list(dict.fromkeys([*addrs, *read_seeds(home, self.mesh)])))
+
+    async def gone(self, node: str) -> None:
+        """Removes what this machine has stored about the host of a node."""
+        home = self._scope.home
+        addrs = await _numeric_addrs(
+            host for host in (*self._hosts(), *KnownHosts(home).all()) if host.id == node
+        )
+        self._running = {name: host for name, host in self._running.items() if host.id != node}
+        forget_host(home, node)
+        if self.mesh in home.meshes():
+            self._seeds([addr for addr in read_seeds(home, self.mesh) if addr not in addrs])
 
     def _seeds(self, addrs: list[Addr]) -> None:
         text = "".join(f"{addr_text(addr)}\n" for addr in addrs[:SEEDS_MAX])
@@ -268,9 +370,20 @@ def running(row: Mapping[str, Any]) -> int:
     return int((row.get("daemons") or {}).get("running") or 0)
 
 
-async def address_of(host: str, port: int) -> Addr | None:
-    """Returns the address of an agent on a host, as seen from here; None for a name that only ssh can resolve."""
-    with contextlib.suppress(OSError):
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        return str(found[0][4][0]), port
-    return None
+async def _greet(client: Client, key: str, hosts: Iterable[KnownHost]) -> None:
+    """Has the nodes of the agent's mesh greet these hosts: as `addrs` of their own mesh, or on the `backbone`."""
+    with contextlib.suppress(Refused):  # by 0.3.0, and for a key that is no admin's
+        await client.call("greet", {key: (await _numeric_addrs(hosts))[:SEEDS_MAX]})
+
+
+async def _numeric_addrs(hosts: Iterable[KnownHost]) -> list[Addr]:
+    """Returns the addresses of the hosts' agents, without names that only ssh can resolve."""
+
+    async def look_up(addr: Addr) -> Addr | None:
+        with contextlib.suppress(OSError, UnicodeError):
+            found = await asyncio.get_running_loop().getaddrinfo(*addr, type=socket.SOCK_STREAM)
+            return str(found[0][4][0]), addr[1]
+        return None
+
+    found = await asyncio.gather(*(look_up(addr) for host in hosts for addr in host.addrs))
+    return list(dict.fromkeys(filter(None, found)))

@@ -24,6 +24,7 @@ from discovery.member import addr_text
 from discovery.wording import counted
 from tui.cli.common import Scope, colours, document, out, run, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
+from tui.keys.known_hosts import KnownHosts
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
@@ -124,19 +125,51 @@ async def _run_self_test(client: Client) -> Check:
 
 
 async def _of_home(scope: Scope) -> list[Check]:
-    """Returns the checks of this home and of its running nodes."""
+    """Returns the checks of this home, of its running nodes, and of a host of each mesh that has none here."""
+    from tui.cli.workstation_offer import needless_nodes
+
     home = scope.home
-    if scope.mesh is not None and scope.mesh not in home.meshes():
+    known = [mesh for mesh in KnownHosts(home).meshes() if scope.mesh in (None, mesh)]
+    if scope.mesh is not None and scope.mesh not in (*home.meshes(), *known):
         has = ", ".join(home.meshes()) or "none"
         raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; it has {has}")
     entries = [e for e in home.running() if scope.mesh in (None, e.mesh)]
-    of_nodes = await asyncio.gather(*(_ask(home, entry) for entry in entries))
-    checks = [*local_checks(home, entries), *(check for found in of_nodes for check in found)]
+    meshes: list[str | None] = [*known] if known or entries else [scope.mesh]
+    asked = await asyncio.gather(
+        *(_ask(home, entry) for entry in entries),
+        *(_ask_a_host(scope, mesh) for mesh in meshes),
+    )
+    of_nodes = [check for found in asked for check in found]
+    offers = [
+        _check("workstation", None, n.advice, n.entry.name) for n in await needless_nodes(home, scope.mesh)
+    ]
+    checks = [*local_checks(home, entries, asks_hosts=bool(of_nodes)), *of_nodes, *offers]
     return [check for at, check in enumerate(checks) if check not in checks[:at]]
 
 
-def local_checks(home: Home, entries: list[RunEntry]) -> list[Check]:
-    """Returns the checks that need no node."""
+async def _ask_a_host(scope: Scope, mesh: str | None) -> list[Check]:
+    """Returns the checks of the host that answers the commands for a mesh; none if a node of this home does, or if no host
+    is known."""
+    from tui.client.attach import attach
+    from tui.client.nearby_agents import pinned_hosts
+
+    if not (mesh and KnownHosts(scope.home).of(mesh)) and not pinned_hosts(scope.home):
+        return []
+    try:
+        async with await attach(scope.home, None, mesh, scope.operator_key) as client:
+            if client.entry is not None:
+                return [_check("hosts", False, client.no_changes)] if client.no_changes else []
+            asked = time.time()
+            client.hello = await client.ask("hello")  # the search for a host is no part of its response time
+            return await _checks_of_agent(client, asked)
+    except QuarterdeckError as why:
+        return [_check("hosts", False, str(why))]
+
+
+def local_checks(home: Home, entries: list[RunEntry], asks_hosts: bool = False) -> list[Check]:
+    """Returns the checks that need no node. `asks_hosts`: commands don't need a node of this home."""
+    if asks_hosts and not home.meshes():  # an operator with a key of their own
+        return [_config(home), *_environment()]
     if has_lost_keys(home):
         return [_check("meshes", False, f"{home.root}: {LOST_KEYS}")]
     checks = [
@@ -148,7 +181,7 @@ def local_checks(home: Home, entries: list[RunEntry]) -> list[Check]:
         *_environment(),
     ]
     checks += [_ports(), _multicast(home)]
-    if not entries:
+    if not entries and not asks_hosts:
         from tui.client.attach import no_agent_text
 
         checks.append(
@@ -346,8 +379,8 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
     from tui.client.all_nodes import all_nodes
 
     took_s, name = time.time() - asked, client.name
-    where = addr_text(client.link.addr)
-    checks = [_check("answers", True, f"at {where}, in {took_s * 1000:.0f} ms", name)]
+    where = f"through {client.through}" if client.through else f"at {addr_text(client.link.addr)}"
+    checks = [_check("answers", True, f"{where}, in {took_s * 1000:.0f} ms", name)]
     checks += _clock(client.hello, asked, took_s, name)
     try:
         answer = await client.ask("doctor")

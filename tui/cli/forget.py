@@ -8,7 +8,7 @@ from tui.cli.common import Scope, document, out, run, scoped
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
 from tui.exit_codes import OK
-from tui.ops.op_result import blank_result
+from tui.ops.op_result import TAKEN, blank_result
 
 VERB = "forget"
 
@@ -31,6 +31,7 @@ def forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 
 async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
+    from tui.client.nearby_agents import forget_host
     from tui.ops.sender import Target, target_of
 
     async with scope.resolver() as resolver:
@@ -59,4 +60,6 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
         results = await send_op(scope, VERB, ops, f"forget {', '.join(names)}?")
     for node, result in zip(away, results, strict=True):
         result |= {**node.named_in(result), "state": None}
+        if result["result"] in TAKEN:
+            forget_host(scope.home, node.id)
     return report(scope, VERB, results, missed)

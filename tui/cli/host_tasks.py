@@ -16,6 +16,7 @@ from tui.cli.common import Scope, document, out, say
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, error_line, status_of
 
 if TYPE_CHECKING:
+    from tui.cli.deploy_mesh import MeshMembership
     from tui.deploy.deploy_host import DeployHost, Settings
     from tui.deploy.node_names import KnownNode
     from tui.deploy.packages import Bundle
@@ -118,6 +119,14 @@ async def inspect_hosts(
     for work in works:
         if work.status:
             work.host = None
+
+
+async def add_running_hosts(works: Sequence[HostTask], membership: MeshMembership) -> None:
+    """Lets the command ask those of its hosts whose agent runs in the mesh, even if this machine doesn't know them yet."""
+    for work in works:
+        host, record = work.host, work.host and work.host.record
+        if host and record and record["mesh"] == membership.mesh and (row := host.stand["row"]):
+            await membership.add_running(work.to, host, record["name"], row)
 
 
 def print_results(scope: Scope, works: Sequence[HostTask]) -> int:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from discovery.errors import Refused
+from discovery.errors import Refused, Unreachable
 from tui.cli.common import Scope, say
 
 if TYPE_CHECKING:
@@ -44,6 +46,41 @@ async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
             row for row in await client.nodes(scope.mesh) if row.get("state") not in ("dead", "leaving")
         ]
     return await MeshClients(scope.home, scope.operator_key).client(scope.mesh, running)
+
+
+async def attach_to_keeper(scope: Scope) -> Client:
+    """Returns a client of a host that can store a file: the node that answers if it is one, or was named with --via; else
+    another node of its mesh."""
+    from tui.client import attach
+    from tui.client.all_nodes import all_nodes
+    from tui.client.mesh_clients import MeshClients
+    from tui.keys.known_hosts import is_host
+
+    client = await attach_in_mesh(scope)
+    if scope.via is not None or attach.given_client is not None:
+        return client
+    async with contextlib.AsyncExitStack() as unless_returned:
+        unless_returned.push_async_callback(client.close)
+        if client.no_changes:
+            raise Unreachable(client.no_changes)
+        hosts = list(filter(is_host, (await all_nodes(client, client.mesh))["rows"]))
+        keepers = [row for row in hosts if _takes_files(row)]
+        is_one = any(row["id"] == client.id for row in keepers or hosts)
+        if is_one or not hosts:
+            unless_returned.pop_all()
+            return client
+    if not keepers:
+        raise Unreachable(f"mesh {client.mesh}: no host can store a file now; `qd nodes --all` shows why")
+    return await MeshClients(scope.home, scope.operator_key).one_of(client.mesh, keepers)
+
+
+def _takes_files(row: Mapping[str, Any]) -> bool:
+    in_service = row["state"] in ("alive", "degraded") and row.get("maintenance") in (
+        None,
+        "active",
+        "recovery",
+    )
+    return in_service and row.get("max_role") in (None, "admin")
 
 
 async def known_meshes(client: Client, mesh: str | None) -> list[dict[str, Any]]:

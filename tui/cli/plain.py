@@ -61,6 +61,7 @@ def run_here(scope: Scope, first: str) -> int:
     from tui.cli.first_start import first_start, meshes_to_join
     from tui.cli.program import main as qd
     from tui.client.console_node import start_console_nodes, stop_console_nodes
+    from tui.keys.known_hosts import KnownHosts
 
     scope = replace(scope, via=scope.via or scope.more["attach"])
     for name in ("via", "mesh", "operator_key"):
@@ -68,7 +69,7 @@ def run_here(scope: Scope, first: str) -> int:
             os.environ[f"QD_{name.upper()}"] = str(value)
     if scope.home.root is not None:
         os.environ["QD_HOME"] = str(scope.home.root)
-    if scope.via is not None or scope.home.running():
+    if scope.via is not None or scope.home.running() or KnownHosts(scope.home).meshes():
         return converse(scope, first, qd)
     if not (meshes := meshes_to_join(scope.home, scope.mesh)):
         return first_start(scope.home, partial(run_here, first=""))

@@ -57,8 +57,8 @@ class OptionsFirst(click.Command):
 def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
     """Open a shell on the host of NODE, or run CMD there, with your own ssh.
 
-    Where no direct connection is possible, it goes through a node of kind gateway or an open console. The host's
-    key is checked against the one that its agent reports.
+    USER: by default the one with which `qd deploy` logged in there. Where no direct connection is possible, it goes
+    through the mesh. The host's key is checked against the one that its agent reports.
 
     \b
     Example:

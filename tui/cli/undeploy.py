@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 import click
 
 from tui.cli.common import Scope, must_confirm, run, say, scoped
-from tui.cli.host_tasks import HostTask, host_tasks, hosts_argument, inspect_hosts, print_results
+from tui.cli.host_tasks import (
+    HostTask,
+    add_running_hosts,
+    host_tasks,
+    hosts_argument,
+    inspect_hosts,
+    print_results,
+)
 from tui.cli.targets import require_names
 from tui.exit_codes import FAILED, USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.cli.deploy_mesh import MeshMembership
-    from tui.deploy.host_facts import NodeRow
 
 DRAIN_MS = 300_000
 
@@ -62,6 +68,7 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
             elif mesh is not None and mesh not in of_mesh:
                 of_mesh[mesh] = MeshMembership(scope, mesh)
                 stack.push_async_callback(of_mesh[mesh].close)
+                await add_running_hosts(there, of_mesh[mesh])
         there = [work for work in there if work.row["result"] is None]
         leaving = {work.host.node for work in there if work.host and work.host.node}
         lost = [name for mesh in of_mesh.values() for name in await mesh.lost(leaving)]
@@ -86,18 +93,32 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
                 FAILED,
                 "undeploy: nothing was changed; save a copy with `qd get NAME`, then run it again with --yes",
             )
+        stay = {name: await mesh.others_stay(leaving) for name, mesh in of_mesh.items()}
+        await _take_all_out(scope, there, of_mesh, leaving)
+        for mesh in sorted({_mesh_of(work) or "" for work in there if work.row["result"] == "done"} - {""}):
+            if stay[mesh] or any(work.status for work in there if _mesh_of(work) == mesh):
+                say(
+                    f"if somebody copied the key of {mesh} from there, it still works; "
+                    f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
+                )
+            elif mesh in scope.home.meshes():
+                say(f"mesh {mesh} has no host any more; its keys stay in {scope.home.mesh_dir(mesh)}")
+    return print_results(scope, works)
+
+
+async def _take_all_out(
+    scope: Scope, there: Sequence[HostTask], of_mesh: Mapping[str, MeshMembership], leaving: Collection[str]
+) -> None:
+    """Drains all hosts, removes them, and has those that stay forget them. One of them may be the host that answers this
+    command, so each step ends on all hosts before the next one begins."""
+    for step in (_drain, _remove, _forget):
         await asyncio.gather(
             *(
-                work.guarded(_take_out(scope, work, of_mesh.get(_mesh_of(work) or ""), leaving))
+                work.guarded(step(scope, work, of_mesh.get(_mesh_of(work) or ""), leaving))
                 for work in there
+                if not work.status
             )
         )
-        for mesh in sorted({_mesh_of(work) or "" for work in there if work.row["result"] == "done"} - {""}):
-            say(
-                f"if somebody copied the key of {mesh} from there, it still works; "
-                f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
-            )
-    return print_results(scope, works)
 
 
 def _report_nothing(scope: Scope, work: HostTask, meant: Collection[tuple[str | None, str | None]]) -> None:
@@ -120,12 +141,11 @@ def _report_nothing(scope: Scope, work: HostTask, meant: Collection[tuple[str | 
     work.tell("Quarterdeck is not installed there" + (f" for user {user}" if work.host.place.user else ""))
 
 
-async def _take_out(
+async def _drain(
     scope: Scope, work: HostTask, membership: MeshMembership | None, leaving: Collection[str]
 ) -> None:
     host = work.host
     assert host is not None
-    row = None
     if membership is not None and host.node is not None:
         work.step = "drain"
         row = await membership.row(host.node)
@@ -142,29 +162,30 @@ async def _take_out(
                     f"{why}. To remove it with all that is left, run `qd kill {work.row['node']}`, then undeploy again"
                 )
                 await host.leave(False)
-                return
         else:
             work.tell("its agent does not run, so files and logs that only this host stores were not moved")
-    work.step = "remove"
-    await host.remove()
-    if membership is not None and host.node is not None:
-        work.step = "forget"
-        if entry := host.stand["row"] or (host.record or {}).get("row"):
-            await _forget_address(work, membership, entry)
-        if why := await membership.forget(host.node):
-            work.tell(
-                f"{work.row['node']} is still listed as away: {why}; run `qd forget {work.row['node']}` later"
-            )
-    work.end("done")
 
 
-async def _forget_address(work: HostTask, membership: MeshMembership, row: NodeRow) -> None:
-    from tui.cli.deploy_mesh import address_of
-
+async def _remove(
+    scope: Scope, work: HostTask, membership: MeshMembership | None, leaving: Collection[str]
+) -> None:
     assert work.host is not None
-    port = int(str(row["addr"]).rpartition(":")[2])
-    if (addr := await address_of(await work.host.ssh.hostname(), port)) is not None:
-        membership.gone(addr)
+    work.step = "remove"
+    await work.host.remove()
+    if membership is not None and work.host.node is not None:
+        await membership.gone(work.host.node)
+
+
+async def _forget(
+    scope: Scope, work: HostTask, membership: MeshMembership | None, leaving: Collection[str]
+) -> None:
+    assert work.host is not None
+    if membership is not None and work.host.node is not None:
+        work.step = "forget"
+        if why := await membership.forget(work.host.node):
+            name = work.row["node"]
+            work.tell(f"{name} is still listed as away: {why}; run `qd forget {name}` later")
+    work.end("done")
 
 
 def _mesh_of(work: HostTask) -> str | None:

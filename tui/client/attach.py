@@ -16,13 +16,14 @@ from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
 from agent.process.home.other_agents import other_agents, starting_agent
-from discovery.errors import LocalError, Refused, RemoteError, Unreachable
+from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.member import Addr
 from tui.client.client import Client, Tell
 from tui.client.connect import BUSY_LIMIT_S, LOCAL_LIMIT_S, attach_entry, attach_outside
 from tui.client.reconnect import retry_while_updating
 from tui.keys.known_agents import KnownAgents
+from tui.keys.known_hosts import KnownHosts, is_host, is_up
 
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
 given_client: Callable[[], Awaitable[Client]] | None = None
@@ -63,8 +64,52 @@ async def _attach(
 ) -> Client:
     if host is not None:
         return await attach_outside(home, parse_address(home, host), operator_key, tell)
+    if via is None:
+        meshes = [mesh] if mesh is not None else separate_meshes(home)
+        if len(meshes) < 2:
+            return await _attach_for(home, next(iter(meshes), None), operator_key, tell)
+        return await attach_to_meshes(home, meshes, operator_key, tell)
     entries = home.running()
-    if via is None and not entries:
+    chosen = select_agents(entries, via)
+    if chosen is not None:
+        return await _first(
+            home, chosen, operator_key, tell, lambda: f"{via}: no answer within {LOCAL_LIMIT_S:g} s"
+        )
+    if looks_like_address(via):
+        return await attach_outside(home, parse_address(home, via), operator_key, tell)
+    if client := await _via_known(home, via, operator_key, tell):
+        return client
+    try:
+        return await _via_elsewhere(home, via, operator_key, tell)
+    except Refused as why:
+        if why.code != "unknown" or via not in home.meshes():
+            raise
+        sentence = f"{via}: no agent of this mesh runs on this machine; start one with `{start_command(via)}`"
+        raise Unreachable(sentence) from why
+
+
+def separate_meshes(home: Home) -> list[str]:
+    """Returns the meshes that each need a connection of their own, the default one first. Meshes that run in one home see
+    each other, so the first of them stands for all. Empty if no hosts of any further mesh are known."""
+    running = [entry.mesh for entry in home.running()]
+    elsewhere = [mesh for mesh in KnownHosts(home).meshes() if mesh not in running]
+    return [*running[:1], *elsewhere] if elsewhere else []
+
+
+async def attach_to_meshes(
+    home: Home, meshes: Sequence[str], operator_key: Path | None, tell: Tell
+) -> Client:
+    """Returns one client for all these meshes."""
+    from tui.client.home_meshes import attach_meshes
+
+    return await attach_meshes(meshes, lambda mesh: _attach_for(home, mesh, operator_key, tell), tell)
+
+
+async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, tell: Tell) -> Client:
+    """Returns a client of a node of `mesh`: of this home, else a host. Failing that, any node will do: it may see the
+    mesh."""
+    entries, known = home.running(), KnownHosts(home).meshes()
+    if not entries or (mesh in known and all(entry.mesh != mesh for entry in entries)):
         from tui.client.host_agent import attach_to_host
         from tui.client.nearby_agents import attach_nearby
 
@@ -73,29 +118,58 @@ async def _attach(
             return client
         if client := await attach_nearby(home, mesh, operator_key, tell):
             return client
-        if mesh is not None and mesh not in (known := home.meshes()):
+        if mesh is not None and mesh not in (own := home.meshes()):
+            if known:
+                return await _attach_for(home, known[0], operator_key, tell)
             sentence = (
-                f"this machine has {', '.join(known)}" if known else f"create it with `qd init --mesh {mesh}`"
+                f"this machine has {', '.join(own)}" if own else f"create it with `qd init --mesh {mesh}`"
             )
             raise Refused("unknown_mesh", f"mesh {mesh}: not known here; {sentence}")
-    if via is None:
-        return await _first(
-            home, _preferred(entries, mesh), operator_key, tell, lambda: _nobody(home, entries, mesh)
-        )
-    chosen = select_agents(entries, via)
-    if chosen is not None:
-        return await _first(
-            home, chosen, operator_key, tell, lambda: f"{via}: no answer within {LOCAL_LIMIT_S:g} s"
-        )
-    if looks_like_address(via):
-        return await attach_outside(home, parse_address(home, via), operator_key, tell)
+    client = await _first(
+        home, _preferred(entries, mesh), operator_key, tell, lambda: _nobody(home, entries, mesh)
+    )
+    if client.mesh in known or KnownAgents(home).addresses():
+        return await _or_host(home, client, operator_key)
+    return client
+
+
+async def _or_host(home: Home, client: Client, operator_key: Path | None) -> Client:
+    """Returns a client of a host in the place of a workstation or console that sees no host, as in another network."""
+    from tui.client.any_host import attach_any
+    from tui.client.nearby_agents import pinned_hosts
+
+    hosts = KnownHosts(home).of(client.mesh) or pinned_hosts(home)
     try:
-        return await _via_elsewhere(home, via, entries, operator_key, tell)
-    except Refused as why:
-        if why.code != "unknown" or via not in home.meshes():
-            raise
-        sentence = f"{via}: no agent of this mesh runs on this machine; start one with `{start_command(via)}`"
-        raise Unreachable(sentence) from why
+        if not hosts or await sees_a_host(client):
+            return client
+        host = await attach_any(home, hosts, operator_key, {client.mesh})
+    except QuarterdeckError as why:
+        client.no_changes = str(why)
+        return client
+    await client.close()
+    return host
+
+
+async def sees_a_host(client: Client) -> bool:
+    """Returns True if the agent is a host, or sees a running host of its mesh."""
+    return any(is_host(row) and is_up(row) for row in await client.nodes(client.mesh))
+
+
+async def _via_known(home: Home, via: str, operator_key: Path | None, tell: Tell) -> Client | None:
+    """Returns a client of the known host with this very name or id, or of a host of this mesh; None if there is no such
+    host, or if it is silent and a node of this home may know its address."""
+    from tui.client.any_host import NoHostAnswers, attach_any
+
+    known = KnownHosts(home)
+    named = [host for host in known.all() if host.listed and via in (host.name, host.id)]
+    if len(named) != 1:
+        return await _attach_for(home, via, operator_key, tell) if via in known.meshes() else None
+    try:
+        return await attach_any(home, named, operator_key)
+    except NoHostAnswers:
+        if home.running():
+            return None
+        raise
 
 
 def select_agents(entries: Sequence[RunEntry], via: str) -> list[RunEntry] | None:
@@ -170,16 +244,18 @@ async def _first(
     raise Unreachable(otherwise())
 
 
-async def _via_elsewhere(
-    home: Home, via: str, entries: Sequence[RunEntry], operator_key: Path | None, tell: Tell
-) -> Client:
-    """Returns a client of a node on another host, located through any agent of this home."""
-    async with await _first(home, entries, operator_key, tell, lambda: _nobody(home, entries, None)) as guide:
+async def _via_elsewhere(home: Home, via: str, operator_key: Path | None, tell: Tell) -> Client:
+    """Returns a client of a node on another host, located through the agent that answers by default."""
+    async with await _attach(home, None, None, operator_key, None, tell) as guide:
         found = await guide.resolve(via)
         rows = await guide.nodes()
     row = next((r for r in rows if r.get("id") == found.get("id")), None)
     if row is None or not row.get("addr"):
         raise Unreachable(f"{via}: its address is not known")
+    if (known := KnownHosts(home).with_id(str(row["id"]))) is not None and not home.running():
+        from tui.client.any_host import attach_any
+
+        return await attach_any(home, [known], operator_key)
     client = await attach_outside(home, parse_address(home, str(row["addr"])), operator_key, tell)
     shown = client.link.login.pub
     if shown is None or id_text(node_id(shown)) != row["id"]:
@@ -197,7 +273,8 @@ def _nobody(home: Home, entries: Sequence[RunEntry], mesh: str | None) -> str:
     if entries:
         return f"{len(entries)} agents run on this machine, but none answers within {LOCAL_LIMIT_S:g} s; see `qd doctor`"
     known = mesh or next(iter(home.meshes()), None)
-    return no_agent_text(home, f"start one with `{start_command(known)}`")
+    start = f"start one with `{start_command(known)}`"
+    return no_agent_text(home, f"add a host with `qd deploy HOST`, or {start}")
 
 
 def start_command(mesh: str | None) -> str:

@@ -21,8 +21,9 @@ from agent.core.ops.answers import Challenge
 from agent.core.unanswered import Unanswered
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.identity import Identity
 from discovery.levels import SKIPPED_CHANGES, if_old, supports, too_old
-from discovery.links import Link
+from discovery.links import Link, dial
 
 Tell = Callable[[str], None]
 """Prints one line for the person at the terminal, if there is one."""
@@ -40,6 +41,20 @@ class Client:
         self.hello = hello
         self.entry = entry
         """The run entry of an agent of this home; None for an agent elsewhere."""
+        self.through = ""
+        """`ssh DESTINATION` if an ssh login carries the connection."""
+        self.no_changes = ""
+        """The reason why no op for the whole mesh may be sent through this client, if there is one."""
+
+    def for_mesh(self, mesh: str | None) -> Client:
+        """Returns the client for calls about nodes of that mesh."""
+        return self
+
+    async def log_in_again(self, keys: Identity, username: str) -> Link:
+        """Returns another link to this agent, on the same route, with another login."""
+        return await dial(
+            self.link.addr, identity=keys, username=username, expect_pub=self.link.login.pub, by_steps=True
+        )
 
     @property
     def name(self) -> str:

@@ -15,7 +15,7 @@ import sys
 import termios
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +25,8 @@ from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError,
 from discovery.levels import if_old
 from discovery.member import Addr, addr_text
 from tui.client import attach
-from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
+from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words, split_option, ssh_settings
+from tui.keys.known_hosts import KnownHosts, SshLogin
 
 if TYPE_CHECKING:
     from discovery.links import Tunnel
@@ -40,6 +41,8 @@ SEEN_S = 60.0
 SSH_PORT = 22
 ABOUT_KEYS = ("stricthostkeychecking", "userknownhostsfile", "globalknownhostsfile", "hostkeyalias")
 """Options of ssh that decide which host keys it accepts."""
+ABOUT_LOGIN = ("identityfile", "identitiesonly", "identityagent", "certificatefile", "pkcs11provider")
+"""Options of ssh that decide with which key it logs in."""
 SIGNATURES = {"ssh-rsa": "rsa-sha2-512,rsa-sha2-256"}
 """The algorithms of a host key whose type is not the name of its algorithm."""
 
@@ -55,6 +58,8 @@ class SshRoute:
     """Values for `ssh -o`."""
     stranger: str = ""
     """The reason why ssh would refuse the host's key; empty where it accepts the key."""
+    login: SshLogin | None = None
+    """The login of `qd deploy`, whose user and keys are the defaults."""
 
     def command(self, user: str = "", options: Sequence[str] = (), words: Sequence[str] = ()) -> list[str]:
         """Returns the command line. ssh takes the first value of each option: the operator's own options come first,
@@ -72,8 +77,15 @@ class SshRoute:
         )
         if words and not forwards:  # as scp does: a port that another session holds is no reason to fail
             ours = ("ClearAllForwardings=yes", *ours)
+        host = self.name
+        if self.login is not None:
+            host = self.login.to.rpartition("@")[2]  # ~/.ssh/config may have its keys under this name
+            keys = (option for option in self.login.options if split_option(option)[0] in ABOUT_LOGIN)
+            ours = (*ours, *keys)
+            if not any(split_option(option)[0] == "user" for option in options):
+                user = user or self.login.user
         chosen = option_words((*UNSHARED, *options, *ours))
-        return ["ssh", *chosen, "--", f"{user}@{self.name}" if user else self.name, *words]
+        return ["ssh", *chosen, "--", f"{user}@{host}" if user else host, *words]
 
 
 class HostKeyFile:
@@ -129,6 +141,11 @@ async def find_route(
     """
     if attach.given_client is not None:
         raise Refused("visitor", "not available over ssh; connect to that host with your own ssh")
+    known = KnownHosts(home).with_id(str(row["id"]))
+    return replace(await _route(client, row, home, operator_key), login=known.login if known else None)
+
+
+async def _route(client: Client, row: Mapping[str, Any], home: Home, operator_key: Path | None) -> SshRoute:
     node, name = str(row["id"]), str(row["name"])
     pin = HostKeyFile(home, node)
     why: QuarterdeckError | None = None
@@ -207,8 +224,7 @@ async def _direct(row: Mapping[str, Any], pin: HostKeyFile) -> tuple[Addr, str] 
 def _known_as(names: Sequence[str], addr: Addr, key: str) -> tuple[str, bool]:
     """Returns the name under which the operator's known_hosts has this key, or an empty one; and whether ssh gets
     along without, because it accepts new keys or can ask."""
-    lines = _output_lines("ssh", "-G", "--", names[0])
-    settings = dict(line.partition(" ")[::2] for line in lines)
+    settings = ssh_settings(names[0])
     called = [settings.get("hostkeyalias", ""), *names, settings.get("hostname", ""), addr[0]]
     called = [f"[{name}]:{addr[1]}" if addr[1] != SSH_PORT else name for name in called if name]
     files = " ".join(settings.get(f"{whose}knownhostsfile", "") for whose in ("user", "global")).split()
@@ -241,7 +257,8 @@ def _has_terminal() -> bool:
 
 def _same_agent(client: Client, home: Home, operator_key: Path | None) -> list[str]:
     """Returns options with which another `qd` command reaches the agent of this client."""
-    words = ["--via", client.id if client.entry is not None else addr_text(client.link.addr)]
+    known = client.entry is not None or KnownHosts(home).with_id(client.id) is not None
+    words = ["--via", client.id if known else addr_text(client.link.addr)]
     words += ["--home", str(home.root)] if home.root is not None else []
     return words + (["--operator-key", str(operator_key)] if operator_key is not None else [])
 

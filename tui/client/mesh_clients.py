@@ -1,7 +1,8 @@
 """Clients of other meshes than the attached one, for what only a mesh itself knows (chains, audit), and shells on any
 host.
 
-A node of this home is preferred. Otherwise a node whose address is in view is dialled; its host key must match its id.
+A node of this home is preferred, then a known host. Otherwise a node whose address is in view is dialled; its host
+key must match its id.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ import msgspec
 
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
-from agent.process.home import Home
+from agent.process.home import Home, RunEntry
 from discovery.errors import QuarterdeckError, Unreachable
 from discovery.identity import id_text, node_id
+from tui.keys.known_hosts import KnownHost, KnownHosts
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
@@ -99,14 +101,31 @@ class MeshClients:
             return client
 
     async def _dial(self, mesh: str, rows: Sequence[Row]) -> Client:
+        entries = [entry for entry in self._home.running() if entry.mesh == mesh]
+        return await self._first(mesh, entries, KnownHosts(self._home).of(mesh), rows)
+
+    async def one_of(self, mesh: str, rows: Sequence[Row]) -> Client:
+        """Returns a new client of one of the nodes with these rows. Unreachable when none answers."""
+        ids = {row.get("id") for row in rows}
+        entries = [entry for entry in self._home.running() if entry.id in ids]
+        return await self._first(
+            mesh, entries, [h for h in KnownHosts(self._home).of(mesh) if h.id in ids], rows
+        )
+
+    async def _first(
+        self, mesh: str, entries: Sequence[RunEntry], hosts: Sequence[KnownHost], rows: Sequence[Row]
+    ) -> Client:
+        from tui.client.any_host import attach_any
         from tui.client.connect import attach_entry
 
         why: QuarterdeckError = Unreachable(f"mesh {mesh}: no running node of it is known")
-        for entry in [entry for entry in self._home.running() if entry.mesh == mesh][:TRIED]:
+        for entry in entries[:TRIED]:
             try:
                 return await attach_entry(self._home, entry, self._operator_key)
             except QuarterdeckError as error:
                 why = error
+        if hosts:
+            return await attach_any(self._home, hosts, self._operator_key, {mesh})
         reachable = [row for row in rows if row.get("addr")]
         for row in sorted(reachable, key=lambda row: row.get("kind") != "gateway")[:TRIED]:
             try:

@@ -1,7 +1,7 @@
-"""Finds agents of other homes that a command can use when none of its own runs: known agents first, then the LAN.
+"""Finds agents of other homes that a command can use when none of its own runs: the known hosts of the mesh, then agents
+whose key was pinned at an earlier connection, then the LAN.
 
-An address is only a candidate: the operator's key logs in, the host key is pinned at the first connection, and agents
-that refuse the login are skipped silently.
+An address of the last two kinds is only a candidate: agents that refuse the login are skipped silently.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError
-from discovery.identity import id_text
-from discovery.member import Addr
+from discovery.identity import id_text, node_id
+from discovery.member import Addr, addr_text
+from tui.client.any_host import NoHostAnswers, attach_any
 from tui.client.client import Client, Tell
 from tui.client.connect import LOCAL_LIMIT_S, attach_outside
 from tui.keys.known_agents import KnownAgents
+from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
 
 LAN_LIMIT_S = 1.0
@@ -29,61 +31,70 @@ MET_TRIED = 32
 
 
 async def attach_nearby(home: Home, mesh: str | None, operator_key: Path | None, tell: Tell) -> Client | None:
-    """Returns a client of the first agent of `mesh` that accepts the operator, or None. Without `mesh`, any mesh of
-    this home will do."""
+    """Returns a client of the first agent of `mesh` that accepts the operator. Without `mesh`, any mesh of this home will
+    do. If there is none, raises as `attach_any` does where hosts of the mesh are known, else returns None."""
+    failure: QuarterdeckError | None = None
+    if mesh is not None and (hosts := KnownHosts(home).of(mesh)):
+        try:
+            return await attach_any(home, hosts, operator_key, {mesh})
+        except NoHostAnswers as why:
+            failure = why
+    client = await _attach_unknown(home, {mesh} if mesh else set(home.meshes()), operator_key, tell)
+    if client is None and failure is not None:
+        raise failure
+    return client
+
+
+def pinned_hosts(home: Home) -> list[KnownHost]:
+    """Returns the agents with a pinned key that are no known hosts, the most recent first. Their mesh isn't known."""
+    pins, known = KnownAgents(home), {host.id for host in KnownHosts(home).all()}
+    found = (
+        KnownHost(mesh="", name=addr_text(addr), id=id_text(node_id(pub)), pub=pub, addr=addr)
+        for addr in pins.addresses()[: -MET_TRIED - 1 : -1]
+        if (pub := pins.get(addr)) is not None
+    )
+    return [host for host in found if host.id not in known]
+
+
+def forget_host(home: Home, node: str) -> None:
+    """Keeps this machine from asking the node with this id again."""
+    KnownHosts(home).drop(node)
+    for host in pinned_hosts(home):
+        if host.id == node and host.addr is not None:
+            KnownAgents(home).drop(host.addr)
+
+
+async def _attach_unknown(
+    home: Home, wanted: set[str], operator_key: Path | None, tell: Tell
+) -> Client | None:
     try:
         await login_keys(home, operator_key)
     except QuarterdeckError:
         return None
-    wanted = {mesh} if mesh else set(home.meshes())
-    met = _listening(KnownAgents(home).addresses()[: -MET_TRIED - 1 : -1])
-    async with contextlib.aclosing(met):
-        async for addr in met:
-            if client := await _knock(home, addr, None, wanted, operator_key, tell):
-                return client
+    with contextlib.suppress(QuarterdeckError):
+        return await attach_any(home, pinned_hosts(home), operator_key, wanted)
     if is_mdns_off(home):
         return None
+    unlisted = {host.id for host in KnownHosts(home).all() if not host.listed}
     found = _on_the_lan(wanted)
     async with contextlib.aclosing(found):
         async for node, addr in found:
-            if client := await _knock(home, addr, node, wanted, operator_key, tell):
+            if node not in unlisted and (
+                client := await _knock(home, addr, node, wanted, operator_key, tell)
+            ):
                 return client
     return None
 
 
-async def _listening(addrs: list[Addr]) -> AsyncGenerator[Addr, None]:
-    """Yields the addresses that accept a connection, fastest first. A host that is off delays nothing, and a login,
-    which may need a touch of the key, is only tried where somebody listens."""
-
-    async def listens(addr: Addr) -> Addr | None:
-        try:
-            async with asyncio.timeout(LOCAL_LIMIT_S):
-                _, writer = await asyncio.open_connection(*addr)
-        except OSError:
-            return None
-        writer.close()
-        return addr
-
-    looking = [asyncio.create_task(listens(addr)) for addr in addrs]
-    try:
-        for found in asyncio.as_completed(looking):
-            if (addr := await found) is not None:
-                yield addr
-    finally:
-        for task in looking:
-            task.cancel()
-
-
 async def _knock(
-    home: Home, addr: Addr, node: str | None, wanted: set[str], operator_key: Path | None, tell: Tell
+    home: Home, addr: Addr, node: str, wanted: set[str], operator_key: Path | None, tell: Tell
 ) -> Client | None:
-    """Returns a client of the agent at `addr` if it belongs to a wanted mesh and, where `node` is known, is that
-    node."""
+    """Returns a client of the agent at `addr` if it is that node, and belongs to a wanted mesh."""
     try:
         client = await attach_outside(home, addr, operator_key, tell, LOCAL_LIMIT_S)
     except QuarterdeckError:
         return None
-    if (wanted and client.mesh not in wanted) or node not in (None, client.id):
+    if (wanted and client.mesh not in wanted) or node != client.id:
         await client.close()
         return None
     return client

@@ -6,10 +6,12 @@ ForkAfterAuthentication take away its input or its output, and LocalCommand runs
 
 from __future__ import annotations
 
+import re
+import shlex
 import subprocess
 from collections.abc import Iterable, Sequence
 from functools import cache
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from shutil import which
 
 from discovery.errors import LocalError
@@ -21,6 +23,13 @@ FOREGROUND = (
     *("StdinNull=no", "ForkAfterAuthentication=no", "ChannelTimeout=none"),
 )
 """Options for an ssh that does only what its command line says, and ends with it."""
+UNATTENDED = (
+    *("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ServerAliveCountMax=3"),
+    *("RequestTTY=no", "ForwardAgent=no", "ForwardX11=no"),
+)
+"""Options for a login that asks nothing. `--ssh-option` can replace them, but ~/.ssh/config can't."""
+FILES = ("identityfile", "certificatefile", "userknownhostsfile")
+"""Settings whose value is a path."""
 RECENT = {
     **{name: name for name in ("sessiontype", "stdinnull", "forkafterauthentication", "channeltimeout")},
     "knownhostscommand": "sessiontype",
@@ -43,6 +52,39 @@ def option_words(options: Iterable[str]) -> list[str]:
         if name not in RECENT or RECENT[name] in _known_settings(which("ssh")):
             words += ["-o", option]
     return words
+
+
+def split_option(option: str) -> tuple[str, str]:
+    """Returns the name of an option in small letters, and its value."""
+    name, *value = re.split(r"\s*=\s*|\s+", option.strip(), maxsplit=1)
+    return name.lower(), "".join(value)
+
+
+def with_absolute_path(option: str) -> str:
+    """Returns an option that means the same in any working folder."""
+    name, value = split_option(option)
+    if name not in FILES or value[:1] in '/~%$"' or value == "none" or " " in value:
+        return option
+    return f'{option.strip()[: len(name)]}="{escape_percent(str(Path.cwd()))}/{value}"'
+
+
+def jump_options(hosts: str, more: Sequence[str] = ()) -> tuple[str, ...]:
+    """Returns options that reach a host through others as ProxyJump does, but without a shared connection, which could lead
+    through another host, and without settings that could block it. `more` are options for the last jump host."""
+    before, _, last = hosts.rpartition(",")
+    words = ["ssh", *option_words((*UNSHARED, *FOREGROUND, *more)), *(["-J", before] if before else [])]
+    words += ["-W", "[%h]:%p", "--", last if last.startswith("ssh://") else f"ssh://{last}"]
+    return f"ProxyCommand={shlex.join(words)}", "ProxyUseFdpass=no"
+
+
+def ssh_settings(to: str, options: Iterable[str] = ()) -> dict[str, str]:
+    """Returns the settings that ssh would use for a destination, by their names in small letters; none if it fails."""
+    command = ["ssh", *option_words(options), "-G", "--", to]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return {}
+    return dict(line.partition(" ")[::2] for line in done.stdout.decode("utf-8", "replace").splitlines())
 
 
 def without_sharing(command: Sequence[str]) -> list[str]:

@@ -278,9 +278,9 @@ class DeployHost:
         """Returns the paths of the mesh's keys that are missing or damaged there."""
         return list(await self._order("damaged_keys", version=parcel.version, mesh=mesh))
 
-    async def join(self, parcel: Bundle, mesh: str, token: str, damaged: Sequence[str] = ()) -> None:
+    async def join(self, parcel: Bundle, mesh: str, bundle: bytes, damaged: Sequence[str] = ()) -> None:
         """Joins the mesh; with `damaged` again, to replace these key files."""
-        await self._order("join", token.encode() + b"\n", version=parcel.version, mesh=mesh, damaged=damaged)
+        await self._order("join", bundle + b"\n", version=parcel.version, mesh=mesh, damaged=damaged)
 
     async def run(self, parcel: Bundle, settings: Settings) -> NodeRow:
         """Starts a version and returns its node's row. HostError if the node isn't alive in time, or an upgrade

@@ -54,6 +54,8 @@ class NodeRow(TypedDict):
     max_role: str | None
     others: int
     pub: str | None
+    local: str | None
+    """Address of the agent for programs on its own host."""
 
 
 class Record(TypedDict, total=False):

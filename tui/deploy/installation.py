@@ -36,6 +36,7 @@ UP = ("alive", "degraded", "draining")
 class RunFile(TypedDict, total=False):
     pid: int
     pub: str
+    addr: str
 
 
 class Installation:
@@ -178,7 +179,10 @@ class Installation:
             return None
         others = sum(other["id"] != row["id"] and other["state"] in UP for other in rows)
         summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags", "max_role")}
-        return cast(NodeRow, {**summary, "others": others, "pub": self.entry().get("pub")})
+        entry = self.entry()
+        return cast(
+            NodeRow, {**summary, "others": others, "pub": entry.get("pub"), "local": entry.get("addr")}
+        )
 
     def qd(self, version: str, *words: str, **how: Any) -> Any:
         """Runs the `qd` of that version in the agent's home."""

@@ -104,9 +104,9 @@ class Orders:
         return [] if asked.returncode else list(json.loads(asked.stdout))
 
     def join(self, payload: IO[bytes]) -> None:
-        """Joins a mesh. The token comes on stdin, so it appears in no command line and in no file."""
+        """Joins a mesh. Its keys come on stdin, so they appear in no command line."""
         here = self.here
-        token = payload.readline()
+        bundle = payload.readline()
         with Alone(here, mend=True):
             damaged = [Path(path) for path in self.order.get("damaged", ())]
             if self.order["mesh"] in here.meshes() and not damaged:
@@ -116,7 +116,14 @@ class Orders:
             former = {path: path.rename(f"{path}.former") for path in {key, *damaged} if path.exists()}
             operators = here.home / "config" / "authorized_operators"
             allowed = operators.read_bytes() if damaged and operators.exists() else b""
-            asked = here.qd(self.order["version"], "join", "-", "--json", input=token, timeout=60)
+            asked = here.python(
+                self.order["version"],
+                "tui.deploy.join_host",
+                str(here.home),
+                self.order["mesh"],
+                input=bundle,
+                timeout=60,
+            )
             if allowed and allowed != operators.read_bytes():
                 operators.write_bytes(allowed)  # a repair gives nobody access
             for path, aside in former.items():
@@ -125,7 +132,7 @@ class Orders:
                 else:
                     aside.rename(path)
             if asked.returncode:
-                raise Trouble(last(asked.stderr) or f"qd join: exit {asked.returncode}")
+                raise Trouble(last(asked.stderr) or f"storing the keys: exit {asked.returncode}")
 
     def run(self, _: Any) -> NodeRow:
         """Runs a version as the service with the order's settings, and goes back if the node isn't alive in time or

@@ -1,4 +1,4 @@
-"""A login at one host by the system's own ssh, with the operator's own settings. All commands and tunnels share it."""
+"""A login at one host by the system's own ssh, with the operator's own settings. All commands share it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import gzip
 import json
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -24,8 +23,7 @@ from typing import Any
 from agent.process.event_log import plain
 from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
-from discovery.member import Addr, addr_text
-from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words
+from tui.client.openssh import FOREGROUND, UNATTENDED, escape_percent, jump_options, option_words
 from tui.client.ssh_failure import (
     ERROR_TEXT_MAX,
     LOST,
@@ -40,11 +38,6 @@ from tui.deploy.login_key import LoginKey, find_login_key, without_debug
 from tui.deploy.sudo import PasswordDialog, Sudo
 
 DESTINATION = re.compile(r"(?:([^@\s-][^@\s]*)@)?([^@\s-][^@\s]*)")
-DEFAULTS = (
-    *("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ServerAliveCountMax=3"),
-    *("RequestTTY=no", "ForwardAgent=no", "ForwardX11=no"),
-)
-"""Options that `--ssh-option` can replace, but not ~/.ssh/config: ssh takes the first value."""
 TOUCH = "Confirm user presence"
 """The text with which ssh asks for a touch of a hardware key."""
 CHUNK = 256 * 1024
@@ -132,7 +125,7 @@ class Ssh:
         self._to = to
         self._socket = folder / "s"
         self._log = folder / "log"
-        self._settings = option_words((*options, *DEFAULTS))
+        self._settings = option_words((*options, *UNATTENDED))
         self._shared = [
             "ssh",
             "-F",
@@ -177,7 +170,7 @@ class Ssh:
         settings = await self._settings_of(self._to, self._settings)
         jump = settings.get("proxyjump", "")
         strict = never_changed_key(settings.get("stricthostkeychecking", ""))
-        through = _jump_options(jump, await self._options_of_jump(jump)) if jump else ()
+        through = jump_options(jump, await self._options_of_jump(jump)) if jump else ()
         ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *strict, *through))
         ssh = ["ssh", *logged, *shared, *ours, *self._settings, "-N", "--", self._to]
         keeper = [sys.executable, "-P", "-m", "tui.deploy.ssh_process", str(self._log.parent)]
@@ -322,15 +315,6 @@ class Ssh:
         lines = (line.split(" ", 1) for line in host_text(out).splitlines() if " " in line)
         return {name: value.strip() for name, value in lines}
 
-    async def tunnel(self, addr: Addr) -> int | None:
-        """Opens a port on the host's loopback that leads to `addr`, as seen from here, and returns it; None if its
-        sshd forbids that."""
-        way = f"127.0.0.1:0:{addr_text(addr)}"
-        process = await _begin([*self._shared, "-O", "forward", "-R", way, "--", self._to])
-        out, _ = await process.communicate()
-        port = out.decode("ascii", "replace").strip()
-        return int(port) if process.returncode == 0 and port.isdigit() else None
-
     async def close(self) -> None:
         if self._master is not None and self._master.returncode is None:
             _end(self._master)
@@ -351,15 +335,6 @@ async def login(
     finally:
         await ssh.close()
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _jump_options(hosts: str, more: Sequence[str] = ()) -> tuple[str, ...]:
-    """Returns options that reach a host through others as ProxyJump does, but without a shared connection, which could lead
-    through another host, and without settings that could block it."""
-    before, _, last = hosts.rpartition(",")
-    words = ["ssh", *option_words((*UNSHARED, *FOREGROUND, *more)), *(["-J", before] if before else [])]
-    words += ["-W", "[%h]:%p", "--", last if last.startswith("ssh://") else f"ssh://{last}"]
-    return f"ProxyCommand={shlex.join(words)}", "ProxyUseFdpass=no"
 
 
 def _text(file: Path) -> str:

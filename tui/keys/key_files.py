@@ -19,6 +19,8 @@ from discovery.sshkey import blob_of
 
 PASSPHRASE_TRIES = 3
 PUBLIC_MAX_BYTES = 64 * 1024
+_passphrases: dict[bytes, str | None] = {}
+"""By the text of the key file. One command may log in at several hosts and sign, and asks only once."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,7 @@ def load(path: Path) -> Any:
     """
     text = _read(path)
     certificate = _certificate(path)
-    passphrase: str | None = None
+    passphrase = _passphrases.get(text)
     for _ in range(1 + PASSPHRASE_TRIES):
         try:
             key = asyncssh.import_private_key(text, passphrase)
@@ -99,6 +101,7 @@ def load(path: Path) -> Any:
                 print("wrong passphrase", file=sys.stderr)
             passphrase = _ask_passphrase(path, why)
             continue
+        _passphrases[text] = passphrase
         return asyncssh.load_keypairs([key if certificate is None else (key, certificate)])[0]
     raise LocalError(f"operator key {path}: wrong passphrase; add the key to an ssh-agent, or try again")
 

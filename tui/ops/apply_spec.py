@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import STAYING_DAEMONS, supports
 from tui.ops.condition import Condition, with_condition
-from tui.ops.op_result import OpResult, blank_result, outcome_of
+from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
     from agent.core.spec.diff import SpecDiff
@@ -284,7 +284,7 @@ async def send_spec(
         "apply", goal.target, fields, timeout_s, content=content
     )
     result = blank_apply(goal, now, sent)
-    if result["result"] == "done":
+    if result["result"] in TAKEN:
         result["confirm_id"] = condition["id"] if condition else None
         try:
             result["nodes"] = await wait_until_spread(goal, str(result["op_id"]), timeout_s)

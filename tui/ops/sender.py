@@ -21,11 +21,14 @@ from agent.core.ops.message import RETRY_CODES, VERBS
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PLANNED_ENDS, supports, too_old
+from tui.client import attach as attach_module
 from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
 from tui.client.client import Client, Row, Tell
 from tui.client.connect import attach_entry
+from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import Challenger, Fields, OpFields, Signer, authorize_key, choose_signer, sign_op
+from tui.ops.host_has import check_hosts, only_here
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 RETRY_EVERY_S = 0.25
@@ -141,6 +144,7 @@ class OpSender:
         began = loop.time()
         try:
             async with asyncio.timeout(max(0.05, timeout_s)) as limit:
+                own_machine = await check_hosts(self._client, verb, target_id)
                 signer = await choose_signer(self._signer, self._client, target_id, verb)
                 op = await sign_op(
                     self._client, signer, verb, target_id, fields, limit=limit, on_stage=on_stage
@@ -154,6 +158,8 @@ class OpSender:
             result["result"] = answer.result if answer.result in (*TAKEN, "refused") else "unknown"
             result |= {"state": answer.state, "reason": answer.reason, "code": answer.code}
             result |= {"recorded": answer.recorded, "route": answer.route or result["route"]}
+            if own_machine is not None:
+                result = only_here(result, own_machine)
         except msgspec.ValidationError:
             result |= {"result": "unknown", "reason": "an invalid answer; does it run another version?"}
         except TimeoutError:
@@ -241,6 +247,8 @@ class TargetResolver:
     async def of(self, mesh: str | None) -> Client:
         """Returns a client of an agent of `mesh` that runs in this home, else of the agent that answers."""
         client = await self.first()
+        if mesh is not None and client.for_mesh(mesh).mesh == mesh:
+            return client.for_mesh(mesh)
         if mesh not in (None, client.mesh) and self._via is None:
             for known in self._clients:
                 if known.mesh == mesh:
@@ -252,6 +260,8 @@ class TargetResolver:
 
     async def rows(self, client: Client) -> list[Row]:
         """Returns the rows that this client's agent sees, asked for once."""
+        if id(client) not in self._rows:
+            await self._look(client)
         return self._rows[id(client)]
 
     async def resolve(self, text: str) -> Target:
@@ -262,6 +272,8 @@ class TargetResolver:
         for known in self._clients:
             if found := self._seen(known, text):
                 return found
+        if self._via is None and (found := await self._of_this_home(client, text)):
+            return found
         try:
             return await self._ask(client, text)
         except Refused as why:
@@ -321,6 +333,16 @@ class TargetResolver:
         exact = [row for row in self._rows[id(client)] if text in (row.get("name"), row.get("id"))]
         return target_of(exact[0], client) if len(exact) == 1 else None
 
+    async def _of_this_home(self, first: Client, text: str) -> Target | None:
+        """Returns the node of this home with exactly that name, if a host answers in its place because it is cut off."""
+        entries = self.home.running() if first.entry is None and attach_module.given_client is None else ()
+        for entry in entries:
+            if text in (entry.name, entry.id) and self._mesh in (None, entry.mesh):
+                self._clients.append(client := await attach_entry(self.home, entry, self._operator_key))
+                await self._look(client)
+                return self._seen(client, text)
+        return None
+
     async def _ask(self, client: Client, text: str) -> Target:
         found = await client.resolve(text)
         if self._mesh not in (None, found.get("mesh")):
@@ -359,8 +381,9 @@ class TargetResolver:
 
 def target_of(row: Row, client: Client) -> Target:
     """Returns the target for a row that this client's agent shows."""
+    mesh = str(row.get("mesh"))
     return Target(
-        str(row["id"]), str(row.get("name")), str(row.get("mesh")), str(row.get("state")), row, client
+        str(row["id"]), str(row.get("name")), mesh, str(row.get("state")), row, client.for_mesh(mesh)
     )
 
 
@@ -450,6 +473,12 @@ async def _witness(home: Home, target: Target, operator_key: Path | None) -> Cli
             return await attach_entry(home, entry, operator_key)
         except QuarterdeckError:
             continue
+    hosts = KnownHosts(home).of(target.mesh)
+    for some in filter(None, ([host for host in hosts if host.id != target.id], hosts)):
+        from tui.client.any_host import attach_any
+
+        with contextlib.suppress(QuarterdeckError):
+            return await attach_any(home, some, operator_key, {target.mesh})
     return None
 
 

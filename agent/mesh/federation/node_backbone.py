@@ -23,7 +23,7 @@ from agent.process.home import RunEntry, read_private, read_secret
 from agent.process.system import addresses
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import tick
-from discovery.errors import LocalError, QuarterdeckError
+from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
 from discovery.lease_claim import TIERS
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 GREET_EVERY_S = 20.0
 OLD_PEERS_KEY = "backbone_remembered"
+INTRODUCED_KEY = "backbone_introduced"
+INTRODUCED_MAX = 32
 LEAVE_MAX_S = 0.3
 
 
@@ -210,12 +212,23 @@ class NodeBackbone:
             if others:
                 self._pool.join(others)
 
+    def introduce(self, addrs: list[Addr]) -> None:
+        """Greets nodes of other meshes, and stores their addresses: this node may publish its mesh later."""
+        known = list(dict.fromkeys([*addrs, *self._introduced()]))[:INTRODUCED_MAX]
+        with contextlib.suppress(Refused):  # a full disk is reported elsewhere
+            self._context.journal.set(INTRODUCED_KEY, known or None)
+        self.greet(addrs)
+
+    def _introduced(self) -> list[Addr]:
+        addrs: list[Addr] = self._context.journal.get(INTRODUCED_KEY, [], list[Addr])
+        return addrs
+
     async def _greet_possible_members(self) -> None:
         """Greets possible backbone members again and again, and less often once one is present."""
         loop = asyncio.get_running_loop()
         saved_addrs = self._peer_cache.addrs()
         while self._pool is not None:
-            addrs = [*self._nearby_addrs(), *saved_addrs]
+            addrs = [*self._nearby_addrs(), *saved_addrs, *self._introduced()]
             for addr in self._hosts:
                 addrs += await loop.run_in_executor(None, addresses.resolve, addr)
             member_addrs = {a for m in self._pool.members.values() if m.present for a in m.record.addrs}

@@ -71,6 +71,11 @@ class Seeds:
         self._run_files_stamp = stamp
         self._greet([*started, *filter(addresses.is_numeric, self._invitation_addrs())])
 
+    def introduce(self, addrs: list[Addr]) -> None:
+        """Greets these addresses now, even if they were greeted before."""
+        self._greeted -= set(addrs)
+        self._greet(addrs)
+
     def greet_all(self) -> None:
         """Greets every known address again, because this node has moved to another network or has just got one."""
         self._greeted.clear()
@@ -124,7 +129,8 @@ class Seeds:
                 await asyncio.sleep(5.0)
 
     async def _mdns(self) -> None:
-        """Runs mDNS on the LAN, and starts it again when this node's addresses change."""
+        """Runs mDNS on the LAN, and starts it again when this node's addresses change. A console only looks for others: its
+        machine may be in any network."""
         from discovery.mdns import Mdns
 
         advertised = self._advertised
@@ -136,6 +142,7 @@ class Seeds:
                 addrs=advertised.addrs,
                 on_found=self._on_mdns_found,
                 on_problem=self._on_mdns_problem,
+                announce=self._context.settings.kind != "console",
             )
             try:
                 await mdns.start()

@@ -114,6 +114,8 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("unconfirmed", "orders"), PEOPLE),
     "arrive": set(),  # of a gateway that is a member by gossip, which nobody here is
     "self_test": {"home"},
+    "greet": {"home", "admin"},
+    "own_greet": MEMBER,
     "admission": {"newcomer"},
     "join": {"newcomer"},
     "knock": {"holder of the mesh's key"},

@@ -1,0 +1,184 @@
+"""Tests of an operator's machine without a node: it asks the hosts that it knows, at their port or through an ssh login.
+
+All tests share one fleet: `a` and `b` of mesh alpha, and `s` of mesh beta, which runs in another home.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import json
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home, make_identity
+from tests.fleet.harness import Agent, Fleet, wait_for
+from tests.fleet.sshd import Sshd, ssh_with_settings
+from tests.free_port import free_port
+from tui.cli.common import Scope
+from tui.cli.deploy_mesh import MeshMembership
+from tui.client.all_nodes import watch
+from tui.client.attach import attach
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
+
+pytestmark = pytest.mark.fleet
+
+PATIENT = ("--suspicion-ms", "120000")
+
+
+@dataclass
+class Site:
+    config: Path
+    """The folder in which both meshes were made."""
+    agents: dict[str, Agent]
+
+    def host(self, name: str, **more: Any) -> KnownHost:
+        entry = self.agents[name].fleet.entry(self.agents[name])
+        return KnownHost(
+            **{"mesh": entry.mesh, "name": name, "id": entry.id, "addr": entry.host_port, **more}
+        )
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    folder = tmp_path_factory.mktemp("site")
+    made = Home.open(folder / "made")
+    for mesh, other in (("alpha", "beta"), ("beta", "alpha")):
+        create_mesh(made, mesh)
+        shutil.copytree(made.config, folder / mesh / "config", ignore=shutil.ignore_patterns(other))
+    with Fleet(folder / "alpha") as alpha, Fleet(folder / "beta") as beta:
+        s = beta.agent("s", mesh="beta").start()
+        a, b = alpha.boot("a", "b", flags=PATIENT)
+        s.wait("node.ready")
+        yield Site(made.config, {"a": a, "b": b, "s": s})
+
+
+@pytest.fixture
+def laptop(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
+    monkeypatch.setenv("QD_NO_MDNS", "1")
+    shutil.copytree(site.config, tmp_path / "laptop/config")
+    with Fleet(tmp_path / "laptop") as found:
+        yield found
+
+
+def remember(laptop: Fleet, *hosts: KnownHost) -> None:
+    for host in hosts:
+        KnownHosts(Home.open(laptop.home)).add(host)
+
+
+def answering(laptop: Fleet) -> str:
+    async def ask() -> str:
+        async with await attach(Home.open(laptop.home)) as client:
+            return client.name
+
+    return asyncio.run(ask())
+
+
+def test_host_that_was_only_heard_of_answers_for_a_frozen_one(site: Site, laptop: Fleet) -> None:
+    remember(laptop, site.host("a"))
+    assert answering(laptop) == "a"
+    site.agents["a"].signal(signal.SIGSTOP)
+    try:
+        assert answering(laptop) == "b"
+    finally:
+        site.agents["a"].signal(signal.SIGCONT)
+
+
+def test_hosts_that_are_all_off_are_named(site: Site, laptop: Fleet) -> None:
+    remember(laptop, *(site.host(name, addr=("127.0.0.1", free_port())) for name in "ab"))
+    done = laptop.qd("nodes")
+    assert done.returncode == 3 and "none of a, b answers" in done.stderr and "qd agent" not in done.stderr
+
+
+def test_other_node_at_the_address_of_a_host_is_not_used(site: Site, laptop: Fleet) -> None:
+    remember(laptop, site.host("a", addr=site.host("b").addr))
+    done = laptop.qd("nodes")
+    assert done.returncode == 3 and "another node answers" in done.stderr
+
+
+def test_ssh_login_carries_the_connection_and_gives_no_role(
+    site: Site, laptop: Fleet, tmp_path: Path
+) -> None:
+    with Sshd(tmp_path / "sshd", settings="DisableForwarding yes") as sshd:
+        (tmp_path / "known").write_text(f"[127.0.0.1]:{sshd.port} {sshd.host_key}\n")
+        (tmp_path / "config").write_text("Host far\nHostName 127.0.0.1\nRequestTTY force\nSessionType none\n")
+        laptop.env["PATH"] = f"{ssh_with_settings(tmp_path)}:{laptop.env['PATH']}"
+        options = (
+            f"Port={sshd.port}",
+            f"IdentityFile={sshd.key}",
+            f"UserKnownHostsFile={tmp_path / 'known'}",
+        )
+        login = SshLogin(
+            to="far",
+            user=getpass.getuser(),
+            options=options,
+            python=sys.executable,
+            agent=site.host("a").addr,
+        )
+        closed = site.host("a", addr=("127.0.0.1", free_port()), login=login)
+        remember(laptop, closed)
+        make_identity(tmp_path / "stranger", "stranger")
+        assert laptop.qd("nodes", "--operator-key", str(tmp_path / "stranger")).returncode == 4
+
+        (tmp_path / "blob").write_bytes(bytes(range(256)) * 4096)
+        assert laptop.qd_json("put", str(tmp_path / "blob"), "--replicas", "0")["node"] == "a"
+        assert KnownHosts(Home.open(laptop.home)).of("alpha")[0].through_ssh
+
+        def left_over() -> list[psutil.Process]:
+            return [p for p in psutil.process_iter(["cmdline"]) if options[1] in (p.info["cmdline"] or ())]
+
+        wait_for(lambda: not left_over(), "ssh has ended")
+
+
+def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, laptop: Fleet) -> None:
+    remember(laptop, site.host("a"), site.host("s"))
+    home = Home.open(laptop.home)
+    assert {row["name"] for row in laptop.qd_json("nodes")} == {"a", "b", "s"}
+    assert laptop.qd("run", "s", "--", "true").returncode == 0
+
+    async def watched() -> None:
+        names: set[str] = set()
+        async with await attach(home) as client, asyncio.timeout(60):
+            async for frame in watch(client, None):
+                names |= {row["name"] for row in frame["rows"]}
+                if names == {"a", "b", "s"}:
+                    break
+
+    asyncio.run(watched())
+    asyncio.run(MeshMembership(Scope(home, None, None, None, False, {}), "beta").introduce_meshes())
+    a = site.agents["a"]
+    wait_for(lambda: "beta" in a.fleet.meshes(a), "alpha has found beta", 60)
+    assert "s" not in a.fleet.rows(a), "its hosts get only the counts"
+
+
+def test_spec_does_not_go_to_another_mesh_because_the_first_is_off(site: Site, laptop: Fleet) -> None:
+    remember(laptop, site.host("a", addr=("127.0.0.1", free_port())), site.host("s"))
+    (spec := laptop.home / "fleet.toml").write_text("daemon = []\n")
+    done = laptop.qd("apply", str(spec))
+    assert done.returncode == 3 and "mesh alpha is left out" in done.stderr and "--mesh" in done.stderr
+
+
+def test_workstation_says_done_only_of_what_a_host_has(site: Site, laptop: Fleet) -> None:
+    remember(laptop, site.host("s"))
+    (spec := laptop.home / "fleet.toml").write_text("daemon = []\n")
+    s = site.agents["s"]
+    desk = laptop.agent("desk", "--workstation", "--join", s.fleet.addr(s), *PATIENT, mesh="beta").start()
+    desk.wait("node.joined", node="s")
+    assert laptop.qd_json("apply", str(spec))[0]["result"] == "done"
+    assert laptop.qd_json("put", str(spec))["node"] == "s"
+    assert "`qd kill desk` ends it" in laptop.qd("doctor").stdout
+
+    s.stop()
+    wait_for(lambda: "s" not in laptop.rows(desk), "s has left")
+    done = laptop.qd("apply", str(spec), "--json")
+    assert (done.returncode, json.loads(done.stdout)[0]["result"]) == (3, "unreachable")
+    assert laptop.qd("put", str(spec)).returncode == 3

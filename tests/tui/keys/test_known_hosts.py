@@ -1,0 +1,63 @@
+"""Tests of the hosts that the operator's machine remembers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.process.home import Home
+from discovery.errors import LocalError
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, updated
+
+LOGIN = SshLogin(to="root@web", user="root", python="/opt/quarterdeck/current/bin/python3")
+
+
+def host(name: str, **more: Any) -> KnownHost:
+    return KnownHost(**{"mesh": "lab", "name": name, "id": f"id-{name}", "addr": ("10.0.0.1", 7420), **more})
+
+
+def row(name: str, **more: Any) -> dict[str, Any]:
+    return {"name": name, "id": f"id-{name}", "state": "alive", "addr": "10.0.0.1:7420", **more}
+
+
+def test_host_that_answers_comes_first_and_adds_the_hosts_that_it_knows() -> None:
+    rows = [row("a"), row("b"), row("c", state="dead"), row("x", kind="console"), row("y", workstation=True)]
+    found = updated([host("a"), host("b"), host("s", mesh="shop")], host("b"), rows)
+    assert [each.name for each in found] == ["b", "a", "c", "s"]
+
+
+def test_host_that_its_mesh_no_longer_lists_is_not_asked_and_keeps_its_login() -> None:
+    hosts = [host("a"), host("b"), host("c", login=LOGIN), host("d")]
+    found = updated(hosts, host("a"), [row("a"), row("b")])
+    assert found == [host("a"), host("b"), host("c", login=LOGIN, listed=False)]
+    assert updated(found, host("a"), [row("a"), row("b"), row("c")]) == hosts[:3]
+
+
+def test_host_that_knows_nobody_takes_no_host_off_the_list() -> None:
+    hosts = [host("a"), host("b")]
+    assert updated(hosts, host("a"), [row("a")]) == hosts
+
+
+def test_name_follows_the_node_that_runs_under_it() -> None:
+    hosts = [host("a"), host("b", login=LOGIN, pub=b"old")]
+    rows = [row("a"), row("b", id="new", addr="10.0.0.2:7421"), row("b", state="dead")]
+    found = updated(hosts, host("a"), rows)
+    assert found[1] == host("b", login=LOGIN, id="new", addr=("10.0.0.2", 7421))
+    assert updated(found, host("a"), [row("a"), row("b", state="dead")]) == found
+
+
+def test_limited_host_is_asked_last(tmp_path: Path) -> None:
+    known = KnownHosts(Home.open(tmp_path))
+    known.update(host("a"), [row("a", max_role="observe"), row("b")])
+    assert [each.name for each in known.of("lab")] == ["b", "a"]
+
+
+def test_damaged_file_is_named_and_kept(tmp_path: Path) -> None:
+    known = KnownHosts(Home.open(tmp_path))
+    known.add(host("a"))
+    known.path.write_text("[{")
+    with pytest.raises(LocalError, match=r"hosts\.json: can't be read"):
+        known.add(host("b"))
+    assert known.path.read_text() == "[{"

@@ -1,0 +1,65 @@
+"""Gets invitations and the keys of a mesh for new hosts, and keeps this machine's copy of them current."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from agent.mesh.admission.bootstrap import make_join_bundle
+from agent.mesh.admission.invitations import JoinBundle, decode_token
+from agent.mesh.admission.keyring import KeyFile, pack_ring, unpack_ring
+from agent.process.event_log import wall_ms
+from agent.process.home import Home, read_identity
+from discovery.errors import RemoteError
+from discovery.identity import Identity, verify
+from tui.cli.common import Scope
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+INVITED_MS = 600_000
+
+
+async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> dict[str, Any]:
+    """Returns an invitation from the agent that answers: its `token`, the addresses where it is valid, and for how
+    long."""
+    from tui.keys.signers import choose_signer, sign_op
+
+    signer = await choose_signer(await scope.signer(), client, client.id, "invite")
+    op = await sign_op(client, signer, "invite", client.id, {"ttl_ms": ttl_ms})
+    asked = {
+        "ttl_ms": ttl_ms,
+        "message": op.message,
+        "signature": op.signature,
+    }  # 0.1.0 goes by the login alone
+    return {**await client.ask("invite", asked), "node": client.name, "id": client.id}
+
+
+async def bundle_of_agent(scope: Scope, client: Client) -> JoinBundle:
+    """Has the agent issue an invitation, and uses it from here: a new host may be unable to call that agent."""
+    token = decode_token(str((await ask_token(scope, client, INVITED_MS))["token"]))
+    link = await client.log_in_again(token.key(), "join")
+    try:
+        return msgspec.convert(await link.call("join", {}), JoinBundle)
+    except msgspec.ValidationError as why:
+        raise RemoteError(f"{client.name} sent an invalid invitation: {why}") from why
+    finally:
+        await link.close()
+
+
+def bundle_of_home(home: Home, mesh: str) -> JoinBundle:
+    """Returns the keys that this machine has of a mesh, for its first hosts."""
+    kept = KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
+    return make_join_bundle(home, mesh, pack_ring(kept, _identity(home, mesh).sign, wall_ms()), [])
+
+
+def update_own_keys(home: Home, mesh: str, bundle: JoinBundle) -> None:
+    """Stores the bundle's key of the mesh if this machine has an older one, so that a console can join."""
+    if mesh in home.meshes():
+        kept = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
+        KeyFile(home.mesh_key_file(mesh), mesh).advance(kept, wall_ms())
+
+
+def _identity(home: Home, mesh: str) -> Identity:
+    return read_identity(home.mesh_identity_file(mesh), f"identity of mesh {mesh}")

@@ -1,0 +1,92 @@
+"""A node on the operator's own machine, which `qd deploy` started up to 0.3.0: marks it, and offers to end it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import NamedTuple
+
+import click
+import psutil
+
+from agent.core.lists.chains import CHAINS
+from agent.core.views.chains import ChainRow
+from agent.process.home import Home, RunEntry
+from discovery.errors import QuarterdeckError
+from discovery.wording import some_names
+from tui.cli.common import Scope, say
+from tui.client.connect import attach_entry
+from tui.client.nearby_agents import pinned_hosts
+from tui.client.workstations import Workstations
+from tui.keys.known_hosts import KnownHosts
+
+ENDS_WITHIN_S = 60.0
+"""Time for an agent to end, with the programs that it runs."""
+
+
+class NeedlessNode(NamedTuple):
+    entry: RunEntry
+    only_copies: list[str]
+    """Stored files and chains that no other node has."""
+
+    @property
+    def advice(self) -> str:
+        name = self.entry.name
+        text = "runs on this machine, but `qd` needs no node here"
+        if self.only_copies:
+            move = f"`qd maintenance enter {name}` moves its only copy of {some_names(self.only_copies)} to hosts"
+            return f"{text}; {move}, and `qd kill {name}` then ends it"
+        return f"{text}; `qd kill {name}` ends it"
+
+
+async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
+    """Returns the workstations of this home that run no daemon, if commands can find a host without them."""
+    found = []
+    for entry in home.running():
+        if mesh not in (None, entry.mesh) or entry.kind == "console":
+            continue
+        if not KnownHosts(home).of(entry.mesh) and not pinned_hosts(home):
+            continue
+        with contextlib.suppress(QuarterdeckError):
+            async with await attach_entry(home, entry) as client:
+                own = next((row for row in await client.nodes(entry.mesh) if row.get("id") == entry.id), {})
+                if Workstations(home).has(own) and not (own.get("daemons") or {}).get("running"):
+                    chains = (ChainRow(row, 0.0) for row in (await client.fetch(CHAINS)).rows)
+                    only = [c.name for c in chains if not c.is_system and [*c.holders] == [entry.name]]
+                    found.append(NeedlessNode(entry, only))
+    return found
+
+
+async def offer_to_end(scope: Scope, mesh: str, asks: bool) -> None:
+    """Ends the needless nodes of a mesh if the operator agrees. Where nobody is asked, prints the command for that."""
+    from tui.ops.op_result import TAKEN
+    from tui.ops.sender import OpSender
+
+    for node in await needless_nodes(scope.home, mesh):
+        name = node.entry.name
+        say(f"{name}: {node.advice}")
+        if not asks or node.only_copies or not click.confirm(f"end {name} now?", err=True):
+            continue
+        async with await attach_entry(scope.home, node.entry) as client:
+            result = await OpSender(client, await scope.signer()).act("kill", client.id)
+        say(f"{name}: ends now" if result["result"] in TAKEN else f"{name}: still runs: {result['reason']}")
+
+
+async def mark_own_node(home: Home, mesh: str) -> None:
+    """Starts the node again that `qd deploy` of 0.2.0 started on this machine: as a workstation."""
+    from agent.process.home.spawn import SpawnRegistry
+    from tui.client.spawner import slot_in_home, start, wait_until_ready
+
+    for entry in SpawnRegistry(home).entries():
+        if (entry.mesh, entry.kind, entry.workstation) != (mesh, "gateway", None):
+            continue
+        slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
+        if slot is None or slot.name is not None:  # `qd deploy` gave no name
+            continue
+        process = psutil.Process(entry.pid)
+        process.terminate()
+        await asyncio.to_thread(process.wait, ENDS_WITHIN_S)
+        found = await wait_until_ready(start(home, mesh, "gateway", seat=slot, workstation=True))
+        say(
+            f"{found['name']}: is marked as your own machine now; filters and specs leave it out unless they name it"
+        )

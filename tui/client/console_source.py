@@ -1,0 +1,129 @@
+"""Chooses the agent that a console shows: its own node where that can join the mesh, else a host.
+
+The node can't join where the agents' port is out of reach, or where this machine lacks the current key of the mesh.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from agent.process.home import Home
+from discovery.errors import QuarterdeckError, Refused
+from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
+from tui.keys.known_hosts import KnownHosts
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+JOIN_S = 5.0
+"""Time for a node that answers to find a host."""
+JOINED_POLL_S = 0.05
+CUT_OFF_POLL_S = 2.0
+
+
+class ConsoleSource:
+    """`connect` returns the client for the screen. `own` are the meshes in which the console needs a node, and `known` those
+    of which this machine knows hosts."""
+
+    def __init__(
+        self, home: Home, operator_key: Path | None, own: Sequence[str], known: Sequence[str]
+    ) -> None:
+        self._home = home
+        self._operator_key = operator_key
+        self._own = list(dict.fromkeys([*own, *known]))
+        self._known = known
+        self._nodes: list[ConsoleNode] = []
+        self._may_join = sys.platform == "linux" and set(known) <= set(home.meshes())
+        self._watching: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Starts the nodes while the screen loads, unless an ssh login was needed the last time."""
+        hosts = KnownHosts(self._home)
+        if not self._known or (self._may_join and not any(hosts.of(m)[0].through_ssh for m in self._known)):
+            self._nodes = start_console_nodes(self._home, self._own)
+
+    async def connect(self) -> Client:
+        if not self._known:
+            return await self._nodes[0].connect()
+        if self._watching is not None:
+            self._watching.cancel()
+        try:
+            hosts = await self._attach_hosts()
+        except Refused:  # a node needs only the key of the mesh
+            if not self._may_join:
+                raise
+            return await self._own_node()
+        except QuarterdeckError:
+            await self._stop_nodes()
+            raise
+        async with contextlib.AsyncExitStack() as unless_returned:
+            unless_returned.push_async_callback(hosts.close)
+            if (own := await self._joined(hosts)) is not None:
+                self._watching = asyncio.create_task(self._close_when_cut_off(own))
+                return own
+            await self._stop_nodes()
+            unless_returned.pop_all()
+            return hosts
+
+    async def stop(self) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
+        await self._stop_nodes()
+
+    async def _stop_nodes(self) -> None:
+        await stop_console_nodes(self._nodes)
+        self._nodes = []
+
+    async def _attach_hosts(self) -> Client:
+        from tui.client.any_host import attach_any
+        from tui.client.home_meshes import attach_meshes
+
+        async def one(mesh: str) -> Client:
+            return await attach_any(self._home, KnownHosts(self._home).of(mesh), self._operator_key, {mesh})
+
+        if len(self._known) == 1:
+            return await one(self._known[0])
+        client = await attach_meshes(self._known, one, lambda line: None)
+        client.no_changes = ""  # the console names the mesh of each op
+        return client
+
+    async def _own_node(self) -> Client:
+        self._nodes = self._nodes or start_console_nodes(self._home, self._own)
+        return await self._nodes[0].connect()
+
+    async def _joined(self, hosts: Client) -> Client | None:
+        """Returns a client of the console's node once it has joined every mesh that has answered; None if it can't."""
+        from tui.client.attach import sees_a_host
+
+        answered = [mesh for mesh in self._known if hosts.for_mesh(mesh).mesh == mesh]
+        if not self._may_join or any(hosts.for_mesh(mesh).through for mesh in answered):
+            return None
+        self._nodes = self._nodes or start_console_nodes(self._home, self._own)
+        try:
+            for node in self._nodes:
+                if node.mesh in answered:
+                    async with await node.connect() as client, asyncio.timeout(JOIN_S):
+                        while not await sees_a_host(client):  # noqa: ASYNC110 (another process knows it)
+                            await asyncio.sleep(JOINED_POLL_S)
+            return await self._own_node()
+        except (QuarterdeckError, TimeoutError):
+            self._may_join = False
+            return None
+
+    async def _close_when_cut_off(self, own: Client) -> None:
+        """Closes the client when the node sees no host although one answers: the machine has moved to another network. The
+        screen then connects again."""
+        from tui.client.attach import sees_a_host
+
+        while not own.closed:
+            await asyncio.sleep(CUT_OFF_POLL_S)
+            with contextlib.suppress(QuarterdeckError):
+                if own.mesh in self._known and not await sees_a_host(own):
+                    async with await self._attach_hosts() as hosts:
+                        if hosts.for_mesh(own.mesh).mesh == own.mesh:
+                            await own.close()

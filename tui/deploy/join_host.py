@@ -1,0 +1,22 @@
+"""`qd deploy` runs this module on a host, with a home and a mesh as arguments. It stores the keys of the mesh, which come on
+standard input, as `qd join` stores those of an invitation."""
+
+from __future__ import annotations
+
+import sys
+
+import msgspec
+
+from agent.mesh.admission.bootstrap import join_mesh
+from agent.mesh.admission.invitations import JoinBundle
+from agent.process.home import Home
+from agent.process.home.permissions import fix_permissions
+from discovery.errors import QuarterdeckError
+
+if __name__ == "__main__":
+    try:
+        home = Home.open(sys.argv[1])
+        join_mesh(home, sys.argv[2], msgspec.json.decode(sys.stdin.buffer.read(), type=JoinBundle), [])
+        fix_permissions(home)
+    except (QuarterdeckError, msgspec.MsgspecError) as why:
+        sys.exit(str(why))

@@ -1,0 +1,177 @@
+"""The hosts that this machine asks when it has no node of their mesh: `config/hosts.json`.
+
+`qd deploy` adds a host with its ssh login. Every host that answers a command brings the list of its mesh up to date.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.core.settings.option_parsers import host_port
+from agent.process.home import Home, write_private
+from discovery.errors import LocalError
+from discovery.member import Addr
+
+WITHOUT_LOGIN_MAX = 64
+"""Hosts of one mesh that are kept although this machine didn't deploy them."""
+
+
+class SshLogin(msgspec.Struct, frozen=True, kw_only=True):
+    """The login with which `qd deploy` reached a host."""
+
+    to: str
+    """`[USER@]HOST`, as it was typed."""
+    user: str
+    options: tuple[str, ...] = ()
+    """Values for `ssh -o`."""
+    python: str
+    """Path of the agent's Python on the host."""
+    agent: Addr | None = None
+    """Address of the agent for programs on its own host."""
+
+
+class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    mesh: str
+    name: str
+    id: str
+    pub: bytes | None = None
+    """The node's key. Until that is known, the id, which is a hash of the key, identifies the node."""
+    addr: Addr | None = None
+    """Address at which its mesh reaches it."""
+    hostname: str | None = None
+    """Name or address at which ssh reaches it from here."""
+    login: SshLogin | None = None
+    listed: bool = True
+    """False while its mesh doesn't list it, as after `qd forget`. It isn't asked then, but keeps its login."""
+    limited: bool = False
+    """True if it has a `max_role` below admin. It is asked last."""
+    through_ssh: bool = False
+    """True if it answered through its ssh login the last time."""
+
+    @property
+    def addrs(self) -> list[Addr]:
+        """Returns the addresses at which its agent may answer this machine."""
+        if self.addr is None:
+            return []
+        return list(dict.fromkeys([(self.hostname or self.addr[0], self.addr[1]), self.addr]))
+
+
+class KnownHosts:
+    """The file. Its first host of a mesh is the one that answered last."""
+
+    def __init__(self, home: Home) -> None:
+        self.path = home.config / "hosts.json"
+
+    def all(self) -> list[KnownHost]:
+        try:
+            return msgspec.json.decode(self.path.read_bytes(), type=list[KnownHost])
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return []
+        except (OSError, ValueError, msgspec.MsgspecError) as why:
+            raise LocalError(
+                f"{self.path}: can't be read ({why}); delete it, and run `qd deploy` for your hosts again"
+            ) from why
+
+    def of(self, mesh: str) -> list[KnownHost]:
+        """Returns the hosts of a mesh, in the order to ask them."""
+        found = (host for host in self.all() if host.mesh == mesh and host.listed)
+        return sorted(found, key=lambda host: host.limited)
+
+    def meshes(self) -> list[str]:
+        """Returns the meshes that have a host to ask, by name."""
+        return sorted({host.mesh for host in self.all() if host.listed})
+
+    def with_id(self, node: str) -> KnownHost | None:
+        return next((host for host in self.all() if host.id == node), None)
+
+    def add(self, new: KnownHost) -> None:
+        """Adds a host, or replaces the one of its name."""
+
+        def change(hosts: list[KnownHost]) -> list[KnownHost]:
+            return list({(host.mesh, host.name): host for host in (*hosts, new)}.values())
+
+        try:
+            self._change(change)
+        except OSError as why:
+            raise LocalError(
+                f"{self.path}: {why.strerror}; it needs a writable disk with free space"
+            ) from why
+
+    def drop(self, node: str) -> None:
+        """Removes the host with this id."""
+        with contextlib.suppress(OSError):
+            self._change(lambda hosts: [host for host in hosts if host.id != node])
+
+    def update(self, answering: KnownHost, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Stores what `updated` returns. A file that can't be written stays as it is."""
+        with contextlib.suppress(OSError):
+            self._change(lambda hosts: updated(hosts, answering, rows))
+
+    def _change(self, change: Callable[[list[KnownHost]], list[KnownHost]]) -> None:
+        if change(hosts := self.all()) == hosts:
+            return
+        self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        folder = os.open(self.path.parent, os.O_RDONLY)
+        try:
+            with contextlib.suppress(OSError):  # NFS locks no folders
+                fcntl.flock(folder, fcntl.LOCK_EX)
+            write_private(self.path, msgspec.json.format(msgspec.json.encode(change(self.all()))) + b"\n")
+        finally:
+            os.close(folder)
+
+
+def is_host(row: Mapping[str, Any]) -> bool:
+    """Returns True unless the row of `qd nodes` is that of a console or a workstation."""
+    return row.get("kind") != "console" and not row.get("workstation")
+
+
+def is_up(row: Mapping[str, Any]) -> bool:
+    """Returns True for the row of a node that runs."""
+    return row.get("state") not in (None, "dead", "leaving")
+
+
+def updated(
+    hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[Mapping[str, Any]]
+) -> list[KnownHost]:
+    """Returns the hosts after a node has answered with these rows of its mesh, which include the nodes that are away.
+
+    A node that knows no other host may never have met its mesh, so it takes no host off the list.
+    """
+    mesh, hosts = answering.mesh, list(hosts)
+    before = {host.name: host for host in hosts if host.mesh == mesh}
+    by_name = {str(row.get("name")): row for row in sorted(filter(is_host, rows), key=is_up)}
+    found = dict(before)
+    if answering.name in by_name:
+        old = before.get(answering.name, answering)
+        now = replace(old, id=answering.id, pub=answering.pub, through_ssh=answering.through_ssh)
+        found = {answering.name: now} | {name: host for name, host in before.items() if name != now.name}
+    for name, row in by_name.items():
+        found[name] = _as_in_row(found.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
+    if by_name.keys() - {answering.name}:
+        found = {
+            name: host if name in by_name else replace(host, listed=False)
+            for name, host in found.items()
+            if name in by_name or host.login is not None
+        }
+    too_many = [name for name, host in found.items() if host.login is None][WITHOUT_LOGIN_MAX:]
+    kept = [host for name, host in found.items() if name not in too_many]
+    return sorted([*kept, *(host for host in hosts if host.mesh != mesh)], key=lambda host: host.mesh)
+
+
+def _as_in_row(host: KnownHost, row: Mapping[str, Any]) -> KnownHost:
+    node, addr = str(row.get("id")), host.addr
+    if host.id not in ("", node) and not is_up(row):
+        return host  # the row is of the node that had this name before
+    with contextlib.suppress(ValueError):
+        addr = host_port(str(row.get("addr") or ""))
+    limited = row.get("max_role") not in (None, "admin") if is_up(row) else host.limited
+    return replace(
+        host, id=node, pub=host.pub if host.id == node else None, addr=addr, listed=True, limited=limited
+    )

@@ -1,0 +1,80 @@
+"""Keeps an op for the whole mesh from being called done while only a workstation or a console has it.
+
+Such a node commits the op as any member does, but its machine may be cut off, or be shut a moment later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import NamedTuple
+
+from agent.core.ops.message import VERBS
+from discovery.errors import QuarterdeckError, Unreachable
+from discovery.wording import some_names
+from tui.client.all_nodes import all_nodes
+from tui.client.client import Client
+from tui.keys.known_hosts import is_host, is_up
+from tui.ops.op_result import OpResult
+
+HOSTS_ASKED = 8
+ANSWER_S = 8.0
+
+
+class OwnMachine(NamedTuple):
+    """The workstation or console that commits an op."""
+
+    name: str
+    has_hosts: bool
+    """False if no host is expected to get the op."""
+
+
+async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | None:
+    """Returns the target if it commits this op for the whole mesh, and is no host. Raises Unreachable if it can't pass the
+    op on to a host. Only `forget` is sent then, because the last host can be forgotten, too."""
+    if not isinstance(client, Client) or not VERBS[verb].mesh_wide or target != client.id:
+        return None
+    if client.no_changes and verb != "forget":
+        raise Unreachable(f"nothing was sent: {client.no_changes}")
+    rows = (await all_nodes(client, client.mesh))["rows"]
+    hosts = list(filter(is_host, rows))
+    if all(row.get("id") != target or is_host(row) for row in rows):
+        return None
+    running = [str(row["id"]) for row in hosts if is_up(row)]
+    if not hosts or (verb == "forget" and not running):
+        return OwnMachine(client.name, has_hosts=False)
+    if not await _any_answers(client, running[:HOSTS_ASKED]):
+        names = some_names(sorted(str(row["name"]) for row in hosts))
+        raise Unreachable(
+            f"nothing was sent: {client.name} is no host, and reaches none of {names}; `qd doctor` says why"
+        )
+    return OwnMachine(client.name, has_hosts=True)
+
+
+def only_here(result: OpResult, node: OwnMachine) -> OpResult:
+    """Returns the result, corrected if no other node has confirmed the op's record."""
+    if result["result"] != "done" or result["recorded"] != "local":
+        return result
+    if not node.has_hosts:
+        return {
+            **result,
+            "result": "accepted",
+            "reason": f"only {node.name} has it, because no host of the mesh runs",
+        }
+    reason = f"so far only {node.name} has it, which is no host; leave it running until it reaches one"
+    return {**result, "result": "unknown", "reason": reason}
+
+
+async def _any_answers(client: Client, nodes: list[str]) -> bool:
+    asking = [asyncio.create_task(client.challenge(node)) for node in nodes]
+    try:
+        with contextlib.suppress(TimeoutError):
+            for answer in asyncio.as_completed(asking, timeout=ANSWER_S):
+                with contextlib.suppress(QuarterdeckError):
+                    await answer
+                    return True
+        return False
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
