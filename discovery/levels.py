@@ -22,6 +22,7 @@ REDACTION = 4
 STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
 SKIPPED_CHANGES = 4
+SECRETS = 4
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

@@ -17,6 +17,7 @@ import msgspec
 
 from agent.alerts.alert_record import RECORD_KIND, Alert, KnownAlerts, with_news
 from agent.alerts.alert_silence import silenced_alert
+from agent.alerts.contact_results import ContactResults
 from agent.alerts.notifier_election import ELECTED, Candidate, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Acked, AdminState
@@ -84,7 +85,9 @@ class AlertManager:
         self.known_alerts = KnownAlerts()
         max_role = context.settings.max_role
         ban = "" if max_role == ADMIN else f'max_role = "{max_role}" allows no alerts to be sent'
-        self.contacts = Receivers(context.home.config, ban)
+        self.contacts = Receivers(
+            context.home.config, ban, context.place.secrets, ContactResults(context.journal)
+        )
         self.spec: dict[str, AlertSpec] = {}
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
@@ -164,6 +167,11 @@ class AlertManager:
         self._acked = state.acks
         if self._evaluator is not None:
             self._evaluator.admin_changed(state)
+
+    def contacts_changed(self) -> None:
+        """Elects again, because this node has got or lost the URL of a contact."""
+        self.publish_capabilities()
+        self._update_role()
 
     # --- election
 

@@ -8,11 +8,13 @@ from typing import Any
 
 import msgspec
 
+from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
 from agent.core.chain.admin.admin_state import AdminState, Silence
 from agent.core.lists.alerts import ALERTS
+from agent.core.lists.contacts import GAP
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
@@ -176,6 +178,7 @@ class AlertMethods:
                 "alerts": alerts.firing(),
                 "acked": alerts.acked(),
                 "silences": alerts.silences(),
+                GAP: msgspec.to_builtins(find_gap(alerts)),
             }
 
     async def own_alerts(self, link: Link, params: Any) -> Any:

@@ -1,20 +1,32 @@
 """Sends one notification through Apprise, in a process of its own (`python -m agent.alerts.apprising`).
 
-Reads JSON from stdin: `url`, `title`, `body`, `type`, `id`. If sending fails, the last line on stderr gives the
-reason, without the URL, which may hold a password.
+Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr gives the reason, without the URL, which
+may hold a password.
 
 Incident services such as PagerDuty get the alert's id as their key, so that its end closes the incident that its start
-opened. All others get plain text, whatever markup they know.
+opened. All others get plain text, whatever markup they know, and no more than they take.
 """
 
 from __future__ import annotations
 
+import bisect
 import json
 import logging
+import os
 import re
 import sys
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
 from urllib.parse import quote, urlencode
+
+import msgspec
+import requests
+
+from agent.alerts.send_attempt import SendFailure, SendRequest
+from agent.alerts.send_watch import SendWatch, failure_of_answer, failure_of_error
+from agent.core.secrets.contact_url import PING_SCHEMES, scheme_of
+from agent.process.system.root_certificates import trust_host_and_mozilla
 
 INCIDENT_KEYS = ("dedup", "alias", "entity_id")
 """Names that Apprise's incident services have for the key of an incident."""
@@ -24,48 +36,123 @@ MARKDOWN_CHATS = ("discord", "guilded", "fluxer", "mmost", "mattermost", "zulip"
 """Services that read every text as Markdown, though Apprise sends them plain text."""
 MARKUP = re.compile(r"[\\`*_~]")
 MENTION = re.compile(r"@(?=(?:everyone|here|channel|all)\b)")
-ANSWER_S = 30.0
+SENDER = "Quarterdeck"
+CONNECT_S, ANSWER_S = 10.0, 30.0
+PING_S = 8.0
+NTFY_BYTES = 3900
+"""ntfy takes 4,096 bytes. Beyond that it refuses a message, or makes an attachment of it."""
+CUT = "… (cut)"
+MARKUP_CHARS = 16
+"""Room for what Apprise puts between title and text."""
 
 
 def main() -> int:
-    asked = json.load(sys.stdin)
+    asked = msgspec.json.decode(sys.stdin.read(), type=SendRequest)
+
+    def report(failure: SendFailure) -> None:
+        line = msgspec.json.encode(failure).decode() if asked.as_json else failure.reason
+        print(f"\n{line}", file=sys.stderr, flush=True)
+
+    def give_up(failure: SendFailure) -> NoReturn:
+        report(failure)
+        os._exit(1)
+
+    trust_host_and_mozilla()
     try:
-        import apprise
-    except ImportError:
-        print("Apprise is not installed (quarterdeck[alerts])", file=sys.stderr)
-        return 1
-    log_lines: list[str] = []
+        failure = (
+            ping(asked.url) if asked.action == "ping" else by_apprise(asked, SendWatch(asked.url, give_up))
+        )
+    except Exception as why:  # its words may quote the URL
+        failure = SendFailure(f"sending failed with {type(why).__name__}")
+    if failure is not None:
+        report(failure)
+    return 0 if failure is None else 1
 
-    class Heard(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            log_lines.append(record.getMessage())
 
-    logger = logging.getLogger("apprise")
-    logger.handlers, logger.propagate = [Heard(logging.WARNING)], False
-    service = apprise.Apprise.instantiate(asked["url"])
-    if service is None:
-        print("Apprise can't read this URL", file=sys.stderr)
-        return 1
-    title, body, kind = asked["title"], asked["body"], asked["type"]
-    schema = asked["url"].partition("://")[0].lower()
-    if key := incident_key(service):
-        url = with_incident(asked["url"], service, key, asked["id"])
-        service = apprise.Apprise.instantiate(url) or service
-        kind = "failure" if kind == "info" else kind  # a test has to open an incident, too
-    elif schema.startswith(MARKDOWN_CHATS) and "format=" not in asked["url"]:
-        title, body = escaped(title), escaped(body)
-    if key and kind == "success" and schema in CLOSED_BY_ALIAS:
-        done = close_by_alias(service, schema, body)
-    else:
-        there = apprise.Apprise()
-        there.add(service)
-        text = apprise.NotifyFormat.TEXT
-        done = bool(there.notify(title=title, body=body, notify_type=kind, body_format=text))
-    if done:
-        return 0
-    why = " ".join((log_lines or ["the service rejected it"])[-1].split())
-    print(why.replace(asked["url"], "the URL"), file=sys.stderr)
-    return 1
+def ping(url: str) -> SendFailure | None:
+    """Requests a URL, and reads no more than the head of the answer."""
+    try:
+        with requests.get(url, headers={"User-Agent": SENDER}, timeout=PING_S, stream=True) as answer:
+            return None if answer.ok else failure_of_answer(answer, url)
+    except OSError as why:
+        return failure_of_error(why, url)
+
+
+def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
+    import apprise  # late: a ping doesn't need it
+
+    def make(url: str, **names: str) -> Any:
+        service = apprise.Apprise.instantiate(url, apprise.AppriseAsset(async_mode=False, **names))
+        if service is not None:
+            service.retry, service.optional = (
+                0,
+                False,
+            )  # the agent tries again, and has to know of each failure
+            if "cto=" not in url and "rto=" not in url:
+                service.socket_connect_timeout, service.socket_read_timeout = CONNECT_S, ANSWER_S
+        return service
+
+    with watch.watching():
+        if (service := make(asked.url, app_id=SENDER, app_desc=SENDER)) is None:
+            return SendFailure(why_unusable(asked.url), bad_url=True)
+        if asked.action == "check":
+            return None
+        title, body, kind, schema = asked.title, asked.body, asked.type, scheme_of(service.url())
+        escape: Callable[[str], str] = str
+        if key := incident_key(service):
+            # Under Apprise's own name, which is a part of the key of some incidents.
+            service = make(with_incident(asked.url, service, key, asked.id)) or service
+            kind = "failure" if kind == "info" else kind  # a test has to open an incident, too
+        elif schema.startswith(MARKDOWN_CHATS) and "format=" not in asked.url:
+            escape = escaped
+        title = escape(title)
+        if "overflow=" not in asked.url:
+            body = fitted(body, partial(fits, service, schema, title, escape))
+        if key and kind == "success" and schema in CLOSED_BY_ALIAS:
+            done = close_by_alias(service, schema, body)
+        else:
+            there = apprise.Apprise(service, asset=service.asset)
+            text = apprise.NotifyFormat.TEXT
+            done = bool(there.notify(title=title, body=escape(body), notify_type=kind, body_format=text))
+    return None if done else watch.failure("the service rejected it")
+
+
+def why_unusable(url: str) -> str:
+    """Returns `why; what to do` for a URL of which Apprise makes no service."""
+    from apprise.plugins import N_MGR, requirements
+
+    scheme = scheme_of(url)
+    if scheme in PING_SCHEMES:
+        return (
+            "Apprise knows no service at this URL; write ntfys://HOST/TOPIC for ntfy and jsons://HOST/PATH for a webhook, "
+            "or add --ping 1m to have it requested regularly"
+        )
+    if scheme not in N_MGR:
+        return f"Apprise knows no service {scheme}://; see https://appriseit.com/services/"
+    plugin = N_MGR[scheme]
+    if plugin.enabled:
+        forms = [form.replace("{schema}", scheme) for form in plugin.templates]
+        return f"not a whole URL for {plugin.service_name}; write it as {' or '.join(forms[:2]) or 'its manual says'}"
+    packages = ", ".join(requirements(plugin)["packages_required"])
+    needs = f"the Python package {packages}, which this host lacks" if packages else "a desktop"
+    return f"{plugin.service_name} needs {needs}; choose another service"
+
+
+def fits(service: Any, schema: str, title: str, escape: Callable[[str], str], body: str) -> bool:
+    """Returns True if the service takes this text in one message."""
+    if schema.startswith("ntfy"):  # Apprise sends JSON in ASCII, of which ntfy takes twice as much
+        return max(len(body.encode()), len(json.dumps(title + body)) // 2) <= NTFY_BYTES
+    shared = service.title_maxlen <= 0 or service.overflow_amalgamate_title
+    text = escape(body) + title * shared
+    return bool(len(text.encode("utf-16-le")) // 2 + MARKUP_CHARS * shared <= service.body_maxlen)
+
+
+def fitted(body: str, fit: Callable[[str], bool]) -> str:
+    """Returns the text, or as much of it as fits together with a note that it was cut."""
+    if fit(body):
+        return body
+    length = bisect.bisect(range(len(body)), False, key=lambda chars: not fit(body[:chars] + CUT))
+    return body[: max(0, length - 1)] + CUT
 
 
 def incident_key(service: Any) -> str:
@@ -87,7 +174,6 @@ def with_incident(url: str, service: Any, key: str, alert: str) -> str:
 
 def close_by_alias(service: Any, schema: str, note: str) -> bool:
     """Closes an alert of Opsgenie or Jira Service Management, which both have the same interface."""
-    import requests
     from apprise.plugins.jira import JIRA_API_LOOKUP
     from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
 
@@ -101,11 +187,9 @@ def close_by_alias(service: Any, schema: str, note: str) -> bool:
             verify=service.verify_certificate,
             timeout=ANSWER_S,
         )
-    except requests.RequestException as why:
-        logging.getLogger("apprise").warning("no connection: %s", type(why).__name__)
+    except requests.RequestException:
+        logging.getLogger("apprise").warning("no connection")  # `SendWatch` reads the error
         return False
-    if answer.status_code not in (200, 202):
-        logging.getLogger("apprise").warning("answered %s", answer.status_code)
     return answer.status_code in (200, 202)
 
 

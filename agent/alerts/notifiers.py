@@ -10,14 +10,25 @@ import asyncio
 import base64
 import contextlib
 import os
+import socket
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from agent.alerts.receivers import Receiver, ReceiverProblem, is_plain_json
+from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
+from agent.alerts.send_attempt import (
+    BUSY_STATUSES,
+    REASON_CHARS_MAX,
+    SendFailure,
+    SendRequest,
+    retry_after_s,
+    without_url,
+)
+from agent.core.secrets.contact_url import is_plain_json, url_problem
 from agent.daemons.exec_errors import start_error
 from agent.process.run_program import START_ERRORS, Program, run_to_end, status_of
 
@@ -26,9 +37,12 @@ ANSWER_S = 60.0
 """Seconds to wait for an answer. A slow receiver may have got the notification, so an early retry would send
 it twice."""
 PROGRAM_S = 60.0
-REASON_CHARS_MAX = 200
+PING_S = 12.0
+HEADERS_MAX = 100
 APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 """Apprise's names for the kinds of notifications."""
+Connected = Callable[[], Awaitable[object]]
+"""Runs when a `json://` receiver has taken the connection, before anything is sent. May raise ReceiverProblem."""
 
 
 class Notification(msgspec.Struct, frozen=True):
@@ -40,25 +54,59 @@ class Notification(msgspec.Struct, frozen=True):
     fields: Mapping[str, Any]
 
 
-async def notify(receiver: Receiver, word: Notification) -> None:
+def contact_test(name: str, node: str, mesh: str) -> Notification:
+    """Returns the test of a contact."""
+    text = f"This is a test of the contact {name} of mesh {mesh}, sent by {node}. Nothing is wrong."
+    return Notification(f"test from Quarterdeck on {node}"[:80], text, APPRISE_TYPES["test"], {"id": "test"})
+
+
+async def send(
+    contacts: Receivers, receiver: Receiver, word: Notification, connected: Connected | None = None
+) -> None:
+    """Makes one attempt as `notify`, and records its result for `qd contacts`. Raises only ReceiverProblem."""
+    try:
+        await notify(receiver, word, connected)
+    except Exception as why:
+        # a bug with one receiver must not make the others get a message again and again
+        problem = why if isinstance(why, ReceiverProblem) else ReceiverProblem(type(why).__name__)
+        contacts.record(receiver, str(problem))
+        raise problem from None
+    contacts.record(receiver, None)
+
+
+async def ping(contacts: Receivers, name: str) -> None:
+    """Requests the URL of a contact that was added with `--ping`. Raises ReceiverProblem."""
+    for receiver in contacts.receivers_of(name):
+        await send(contacts, receiver, Notification("", "", "", {}))
+
+
+async def notify(receiver: Receiver, word: Notification, connected: Connected | None = None) -> None:
     """Returns once the receiver has the notification. Raises ReceiverProblem with the reason if it fails."""
     if receiver.problem:
         raise ReceiverProblem(receiver.problem)
     if receiver.program:
         await _run(receiver.program, word)
+    elif receiver.is_ping:
+        await _by_apprise(SendRequest(receiver.url, action="ping"), PING_S)
     elif is_plain_json(receiver.url):
-        await _post(receiver.url, word)
+        await _post(receiver.url, word, connected)
     else:
-        await _by_apprise(receiver.url, word)
+        await _by_apprise(SendRequest(receiver.url, word.title, word.text, word.type, word.fields["id"]))
 
 
-async def _post(url: str, word: Notification) -> None:
+async def check_url(receiver: Receiver) -> None:
+    """Raises ReceiverProblem if Apprise can't use the receiver's URL on this host. Sends nothing."""
+    if not receiver.is_ping and not is_plain_json(receiver.url):
+        await _by_apprise(SendRequest(receiver.url, action="check"))
+
+
+async def _post(url: str, word: Notification, connected: Connected | None) -> None:
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port or 80
     except ValueError:
         # without urlsplit's own words, which may quote a password
-        raise ReceiverProblem("its URL is invalid; write it as json://HOST:PORT/PATH") from None
+        raise ReceiverProblem(url_problem(url)) from None
     body = msgspec.json.encode(
         {"version": "1.0", "title": word.title, "message": word.text, "attachments": [], "type": word.type}
     )
@@ -80,14 +128,17 @@ async def _post(url: str, word: Notification) -> None:
     try:
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await asyncio.open_connection(host, port)
+        if connected is not None:
+            await connected()
         writer.write(request)
         async with asyncio.timeout(ANSWER_S):
             status = await _status(reader)
-    except TimeoutError as why:
-        raise ReceiverProblem("no connection in time" if writer is None else "no answer in time") from why
+            pause_s = await _retry_after_s(reader) if status in BUSY_STATUSES else None
     except (OSError, ValueError) as why:
-        number = getattr(why, "errno", None) or 0
-        raise ReceiverProblem(os.strerror(number) if number > 0 else str(why) or type(why).__name__) from why
+        reason, unreached = _reason(why, url, connected=writer is not None), isinstance(why, OSError)
+        raise ReceiverProblem(
+            SendFailure(reason, unreached=unreached, never_connected=writer is None)
+        ) from None
     finally:
         if writer is not None:
             writer.close()
@@ -95,7 +146,17 @@ async def _post(url: str, word: Notification) -> None:
                 async with asyncio.timeout(1.0):
                     await writer.wait_closed()
     if not 200 <= status < 300:
-        raise ReceiverProblem(f"answered {status}")
+        raise ReceiverProblem(SendFailure(f"answered {status}", status, pause_s))
+
+
+def _reason(why: OSError | ValueError, url: str, *, connected: bool) -> str:
+    if isinstance(why, TimeoutError):
+        return "no answer in time" if connected else "no connection in time"
+    if isinstance(why, socket.gaierror):
+        return "the name of its server is not known"
+    if isinstance(why, OSError) and (why.errno or 0) > 0:
+        return os.strerror(why.errno or 0)
+    return str(why) if connected else without_url(str(why), url) or type(why).__name__
 
 
 async def _status(reader: asyncio.StreamReader) -> int:
@@ -110,19 +171,44 @@ async def _status(reader: asyncio.StreamReader) -> int:
             pass
 
 
+async def _retry_after_s(reader: asyncio.StreamReader) -> float | None:
+    """Returns the pause that the headers of an answer ask for."""
+    for _ in range(HEADERS_MAX):
+        name, colon, value = (await reader.readline()).decode("latin-1").partition(":")
+        if not colon:
+            break
+        if name.lower() == "retry-after":
+            return retry_after_s(value.strip(), time.time())
+    return None
+
+
 async def _run(program: tuple[str, ...], word: Notification) -> None:
     line = msgspec.json.encode(word.fields) + b"\n"
     status, output = await _process(program, line, PROGRAM_S)
     if status != 0:
-        raise ReceiverProblem(f"{program[0]} exited with {status}" + (f": {output}" if output else ""))
+        raise ReceiverProblem(
+            f"{program[0]} exited with {status}" + (f": {output[:REASON_CHARS_MAX]}" if output else "")
+        )
 
 
-async def _by_apprise(url: str, word: Notification) -> None:
-    asked = {"url": url, "title": word.title, "body": word.text, "type": word.type, "id": word.fields["id"]}
+async def _by_apprise(asked: SendRequest, within_s: float = ANSWER_S) -> None:
     argv = (sys.executable, "-P", "-m", "agent.alerts.apprising")
-    status, output = await _process(argv, msgspec.json.encode(asked), ANSWER_S)
-    if status != 0:
-        raise ReceiverProblem(output or "Apprise could not send it")
+    given = msgspec.json.encode(msgspec.structs.replace(asked, as_json=True))
+    try:
+        status, output = await _process(argv, given, within_s)
+    except ReceiverProblem as why:
+        if isinstance(why.__cause__, TimeoutError):
+            raise ReceiverProblem(SendFailure("no answer in time", unreached=True)) from None
+        raise
+    if status == 0:
+        return
+    try:
+        failure = msgspec.json.decode(output, type=SendFailure)
+    except msgspec.MsgspecError:
+        failure = SendFailure(
+            f"the process that sends it ended with {status}: {without_url(output, asked.url)}"
+        )
+    raise ReceiverProblem(failure)
 
 
 async def _process(argv: tuple[str, ...], given: bytes, within_s: float) -> tuple[int, str]:
@@ -138,4 +224,4 @@ async def _process(argv: tuple[str, ...], given: bytes, within_s: float) -> tupl
     except START_ERRORS as why:
         raise ReceiverProblem(await start_error(program, why)) from why
     lines = [line.strip() for line in errors.splitlines() if line.strip()]
-    return status_of(end), (lines[-1] if lines else "")[:REASON_CHARS_MAX]
+    return status_of(end), lines[-1] if lines else ""

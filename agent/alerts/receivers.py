@@ -1,17 +1,21 @@
-"""Finds the receivers that this node can notify: contacts in `config/contacts/`, one URL a line, and programs
-on this host."""
+"""Finds the receivers that this node can notify: the contacts of the mesh, those in `config/contacts/`, one URL a line,
+and programs on this host. A file wins over a contact of the mesh with the same name."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.alerts.contact_results import ContactResult, ContactResults
+from agent.alerts.send_attempt import SendFailure
+from agent.core.chain.admin.secrets import Contact
+from agent.core.secrets.contact_url import url_problem
+from agent.core.secrets.secret_store import SecretStore
 from agent.core.spec.alert_rules import ReceiverNeeds, is_url
 from agent.core.spec.spec_file import AlertSpec
 from agent.process.system.path_calls import find_program
@@ -26,7 +30,14 @@ PROGRAM = "run"
 
 
 class ReceiverProblem(Exception):
-    """Says why a receiver can't be notified from this node."""
+    """Says why a receiver can't be notified from this node. The attributes are those of `SendFailure`."""
+
+    def __init__(self, failure: SendFailure | str) -> None:
+        failure = SendFailure(failure) if isinstance(failure, str) else failure
+        super().__init__(failure.reason)
+        self.status, self.retry_after_s = failure.status, failure.retry_after_s
+        self.unreached, self.never_connected = failure.unreached, failure.never_connected
+        self.bad_url = failure.bad_url
 
 
 class Receiver(NamedTuple):
@@ -37,21 +48,15 @@ class Receiver(NamedTuple):
     program: tuple[str, ...] = ()
     problem: str = ""
     """Reason why this node can't notify it."""
+    contact: str = ""
+    """Name of the mesh's contact that it stands for."""
+    is_ping: bool = False
+    """True if its URL is only requested, and gets no message."""
 
     @property
     def target(self) -> object:
         """Returns a value that is equal for receivers with another name but the same URL or program."""
         return self.program or self.url or self.name
-
-
-def is_plain_json(url: str) -> bool:
-    """Returns True for a `json://` URL without options, which needs no Apprise."""
-    return url.lower().startswith("json://") and "?" not in url
-
-
-def has_apprise() -> bool:
-    """Returns True if `quarterdeck[alerts]` is installed. Doesn't import it."""
-    return importlib.util.find_spec("apprise") is not None
 
 
 async def _program_problem(program: str) -> str:
@@ -65,8 +70,18 @@ class Receivers:
     """Reads the contacts of one home whenever they are needed, so that a correction counts at once. `ban`: the reason
     why this host notifies nobody, if it doesn't."""
 
-    def __init__(self, config: Path, ban: str = "") -> None:
+    def __init__(
+        self,
+        config: Path,
+        ban: str = "",
+        store: SecretStore | None = None,
+        results: ContactResults | None = None,
+    ) -> None:
         self._ban = ban
+        self._store = store
+        self._results = results
+        self._opened: dict[str, str] = {}
+        """URLs of the mesh's contacts by digest, so that each is decrypted once."""
         self.folder = config / FOLDER
         self.slots = asyncio.Semaphore(CONCURRENT_MAX)
         """Limits the notifications that are sent at once."""
@@ -78,8 +93,26 @@ class Receivers:
         programs = {each.program for each in needs if each.program}
         self.program_problems = {program: await _program_problem(program) for program in programs}
 
+    @property
+    def _stored(self) -> Mapping[str, Contact]:
+        return {} if self._store is None else self._store.contacts
+
     def urls(self, name: str) -> list[str]:
-        """Returns the URLs of a contact. Raises ReceiverProblem if its file is missing or empty."""
+        """Returns the URLs of a contact. Raises ReceiverProblem if this host has none."""
+        if os.path.lexists(self.folder / name):
+            return [url for _, url in self._lines(name)]
+        if self._store is None or (contact := self._stored.get(name)) is None:
+            raise ReceiverProblem(f"contact {name}: not known; add it with `qd contacts add {name} URL`")
+        if contact.sha256 not in self._opened:
+            if (value := self._store.value(contact)) is None:
+                raise ReceiverProblem(f"contact {name}: this node doesn't have its URL")
+            in_force = {each.sha256 for each in self._stored.values()}
+            self._opened = {digest: url for digest, url in self._opened.items() if digest in in_force}
+            self._opened[contact.sha256] = value.decode("utf-8", "replace")
+        return [self._opened[contact.sha256]]
+
+    def _lines(self, name: str) -> list[tuple[int, str]]:
+        """Returns the URLs in a contact file, each behind the number of its line."""
         path = self.folder / name
         try:
             if not stat.S_ISREG(path.stat().st_mode):
@@ -88,8 +121,8 @@ class Receivers:
                 text = decode_text(file.read(FILE_MAX_BYTES), "replace")
         except OSError as why:
             raise ReceiverProblem(f"contact {name}: {(why.strerror or str(why)).lower()}") from why
-        lines = [line.strip() for line in text.splitlines()]
-        urls = [line for line in lines if line and not line.startswith("#")][:URLS_MAX]
+        lines = enumerate((line.strip() for line in text.splitlines()), 1)
+        urls = [(number, line) for number, line in lines if line and not line.startswith("#")][:URLS_MAX]
         if not urls:
             raise ReceiverProblem(f"contact {name}: its file has no URL")
         return urls
@@ -107,14 +140,11 @@ class Receivers:
         if self._ban:
             return self._ban
         try:
-            urls = [url for name in needs.contacts for url in self.urls(name)]
+            for name in needs.contacts:
+                self.urls(name)
         except ReceiverProblem as why:
             return str(why)
-        if program_problem:
-            return program_problem
-        if (needs.apprise or not all(map(is_plain_json, urls))) and not has_apprise():
-            return "Apprise is not installed (quarterdeck[alerts])"
-        return ""
+        return program_problem
 
     def receivers_for(self, alert: AlertSpec) -> Iterator[Receiver]:
         """Yields each receiver of an alert."""
@@ -125,16 +155,41 @@ class Receivers:
         for to in alert.to:
             if is_url(to):
                 yield Receiver(to, to)
-                continue
-            try:
-                urls = self.urls(to)
-            except ReceiverProblem as why:
-                yield Receiver(to, problem=str(why))
-                continue
-            for number, url in enumerate(urls, 1):
-                yield Receiver(to if len(urls) == 1 else f"{to} {number}", url)
+            else:
+                yield from (each for each in self.receivers_of(to) if not each.is_ping)
         if alert.run:
             yield Receiver(PROGRAM, program=tuple(alert.run))
+
+    def receivers_of(self, name: str) -> list[Receiver]:
+        """Returns a receiver for each URL of a contact, or one with the reason why it has none here."""
+        stored = self._stored.get(name)
+        receiver = Receiver(name, contact=name if stored else "", is_ping=bool(stored and stored.ping_ms))
+        try:
+            urls = self.urls(name)
+        except ReceiverProblem as why:
+            return [receiver._replace(problem=self._ban or str(why))]
+        names = [name] if len(urls) == 1 else [f"{name} {number}" for number in range(1, len(urls) + 1)]
+        return [
+            receiver._replace(name=each, url=url, problem=self._ban)
+            for each, url in zip(names, urls, strict=True)
+        ]
+
+    def record(self, receiver: Receiver, error: str | None) -> None:
+        """Notes how an attempt ended, if the receiver is a contact of the mesh."""
+        if self._results is not None and (contact := self._stored.get(receiver.contact)) is not None:
+            self._results.record(contact.sha256, error, {each.sha256 for each in self._stored.values()})
+
+    def result_of(self, contact: Contact) -> ContactResult:
+        return ContactResult() if self._results is None else self._results.of(contact.sha256)
+
+    def bad_lines(self) -> list[str]:
+        """Returns a sentence for each line of a contact file whose URL can't work."""
+        found = []
+        for name, *_ in self._files():
+            with contextlib.suppress(ReceiverProblem):
+                problems = ((number, url_problem(url)) for number, url in self._lines(name))
+                found += [f"{self.folder / name}, line {number}: {why}" for number, why in problems if why]
+        return found
 
     def readable_by_others(self) -> list[Path]:
         """Lists contact files that other users of this host can read. They may hold passwords."""
@@ -146,8 +201,11 @@ class Receivers:
         return found
 
     def fingerprint(self) -> tuple[object, ...]:
-        """Returns a value that changes whenever a contact file does."""
-        found: list[object] = []
+        """Returns a value that changes whenever a contact file does. `secrets_changed` tells of the mesh's contacts."""
+        return self._files()
+
+    def _files(self) -> tuple[tuple[str, int, int, int], ...]:
+        found = []
         try:
             with os.scandir(self.folder) as entries:
                 for entry in entries:
@@ -155,4 +213,4 @@ class Receivers:
                     found.append((entry.name, known.st_mtime_ns, known.st_size, known.st_mode))
         except OSError:
             return ()
-        return tuple(sorted(found, key=str))
+        return tuple(sorted(found))

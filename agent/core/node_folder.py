@@ -14,6 +14,7 @@ import msgspec
 
 from agent.core.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.core.chain.journal.postmortem import STATE_CHANGED_KIND, STOPPING_KIND
+from agent.core.secrets.secret_store import SecretStore, may_hold_secrets
 from agent.core.settings.config import Settings
 from agent.process.event_log import KEYS
 from agent.process.home import Home, RunEntry, make_identity, read_identity, write_private
@@ -50,6 +51,8 @@ class NodeFolder:
         for entry in home.running():
             if entry.mesh == settings.mesh and entry.name == self.name and entry.pid != os.getpid():
                 raise _already_running(home, settings.mesh, self.name, entry)
+        holder = may_hold_secrets(settings.kind, settings.max_role)
+        self.secrets = SecretStore(self.path / "secrets", self.identity, holder=holder)
         journal = self.path / "journal.db"
         former = read_facts(journal) if fresh else {}
         self._reserve = DiskReserve(self.path)

@@ -38,6 +38,8 @@ class NodeTopics:
         """Nodes were found on this LAN, of whatever mesh."""
         self.admin_state_changed: Topic[[AdminState]] = Topic()
         """Records of the admin chain were folded; there may be nothing new in the state."""
+        self.secrets_changed: Topic[[]] = Topic()
+        """Other secrets or contacts are in force, or a value of one has arrived."""
         self.spec_accepted: Topic[[FleetSpec]] = Topic()
         """Another fleet spec is in force."""
         self.replica_counts_changed: Topic[[Mapping[Key, int]]] = Topic()

@@ -125,6 +125,7 @@ class DaemonProcess:
         run = new_run(spec)
         stop_signal(spec)
         other_user(spec)
+        context.require_secrets(spec)
         process = cls(context, run, log, adopted=False)
         path = context.run_file(spec.name)
         try:

@@ -32,8 +32,8 @@ from discovery.errors import LocalError
 LOCK_TIMEOUT_S = 5.0
 PLACEMENT_KEYS = ("on", "count", "all", "after", "restart_on_update", "copy_log", "snapshot", "resources")
 """Keys of a spec about where and when a daemon runs. They say nothing about its process."""
-LATER_KEYS = ("resources", "unit", "container", "copy_log", "snapshot")
-"""Keys of a spec that an agent of version 0.1.0 or 0.2.0 refuses to read in a run file."""
+LATER_KEYS = ("resources", "unit", "container", "copy_log", "snapshot", "secrets")
+"""Keys of a spec that an agent of an earlier version refuses to read in a run file."""
 _DEFAULTS = DaemonSpec(name="")
 
 
@@ -63,10 +63,12 @@ class RunFile(msgspec.Struct, kw_only=True):
     """Watchdog period that the daemon has set by WATCHDOG_USEC=, instead of that in the spec. 0 is no watchdog."""
     log_file: FileId | None = None
     """The file that the output goes to, even if somebody has renamed it."""
+    secret_names: dict[str, str] = {}
+    """In the file: `secrets` of the spec, at a place where earlier versions ignore it."""
 
     def write(self, path: Path) -> None:
         """Writes the file, whole or not at all. Leaves out keys that earlier versions refuse. OSError."""
-        fields = msgspec.to_builtins(self)
+        fields = msgspec.to_builtins(self) | {"secret_names": self.spec.secrets}
         for key in LATER_KEYS:
             del fields["spec"][key]
         write_file(path, msgspec.json.encode(fields), durable=False)
@@ -91,6 +93,7 @@ def read_run(path: Path) -> RunFile | None:
             run = msgspec.json.decode(file.read(), type=RunFile)
     except (OSError, msgspec.MsgspecError):
         return None
+    run.spec = msgspec.structs.replace(run.spec, secrets=run.secret_names)
     return run if run.version == 1 and run.daemon == path.parent.name else None
 
 

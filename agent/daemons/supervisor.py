@@ -77,7 +77,7 @@ class Supervisor:
     `on_event` gets the events for the engine. `on_failure(daemon, reason)` gets failures of the supervisor itself,
     after which it goes on. `admit(daemon, resources)` returns True when the node has enough free for a class with
     these requirements. `adopted_units` are the units and containers that the spec names as daemons. `find_full_disk`
-    returns the full disk that may have made a daemon crash."""
+    returns the full disk that may have made a daemon crash, and `secret` the value of a secret."""
 
     def __init__(
         self,
@@ -91,6 +91,7 @@ class Supervisor:
         admit: Callable[[str, Resources | None], bool] = lambda daemon, resources: True,
         adopted_units: AdoptedUnits | None = None,
         find_full_disk: Callable[[DaemonSpec], Awaitable[FullDisk | None]] = _no_full_disk,
+        secret: Callable[[str], bytes | None] = lambda name: None,
     ) -> None:
         self._admit = admit
         self._adopted_units = adopted_units
@@ -106,6 +107,7 @@ class Supervisor:
             on_exit=self._on_process_end,
             on_snapshot=self.snapshots.publish,
             find_full_disk=find_full_disk,
+            secret=secret,
         )
         self._lock = SupervisorLock(folder / ".lock")
         self._specs: dict[str, DaemonSpec] = {}

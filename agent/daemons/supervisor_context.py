@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.reconciler.actions import DispatchError
 from agent.core.reconciler.inputs import DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec
 from agent.daemons.launch import environment, readiness_of, user_of
@@ -35,6 +36,8 @@ class SupervisorContext(msgspec.Struct):
     on_snapshot: Callable[[str], None]
     """Gets the name of a daemon that has reported a new snapshot, or that it will have one."""
     find_full_disk: Callable[[DaemonSpec], Awaitable[FullDisk | None]]
+    secret: Callable[[str], bytes | None]
+    """Returns the value of the secret with that name, if this host has it."""
     background_tasks: set[asyncio.Task[None]] = msgspec.field(default_factory=set)
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
@@ -74,4 +77,13 @@ class SupervisorContext(msgspec.Struct):
             variables["NOTIFY_SOCKET"] = socket_name(self.node_id, run.daemon, run.token, "n")
             if run.spec.watchdog_s is not None:
                 variables["WATCHDOG_USEC"] = str(int(run.spec.watchdog_s * 1e6))
-        return environment(run.spec, variables)
+        return environment(run.spec, self._secrets(run.spec) | variables)
+
+    def require_secrets(self, spec: DaemonSpec) -> None:
+        """Raises DispatchError if a secret of the daemon is missing. It may have been removed since the last start."""
+        for variable in spec.secrets.keys() - self._secrets(spec).keys():
+            raise DispatchError(f"secret {spec.secrets[variable]} is missing")
+
+    def _secrets(self, spec: DaemonSpec) -> dict[str, str]:
+        values = {variable: self.secret(name) for variable, name in spec.secrets.items()}
+        return {variable: os.fsdecode(value) for variable, value in values.items() if value is not None}

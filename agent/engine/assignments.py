@@ -318,6 +318,7 @@ class Assignments:
         self.plan = plan
         wanted = self._settling.step(self.spec, plan, now_ms)
         held |= self._find_lacking_resources(wanted, running)
+        held |= self._find_lacking_secrets(wanted, running)
         held |= {name: why for name, why in adopting.hold_reasons.items() if name in wanted}
         held |= {name: f"stopped by {by}" for name in wanted if (by := self.stopped_by(name)) is not None}
         held |= self.restore.hold_reasons(() if draining else wanted.keys() - held.keys(), running)
@@ -381,6 +382,15 @@ class Assignments:
             reservations.reserve(me, UNKNOWN, needs)
         new = sorted(declared.keys() - running)
         return {name: why for name in new if (why := reservations.reserve(me, has, declared[name]))}
+
+    def _find_lacking_secrets(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
+        """Returns daemons that can't start for lack of a secret, with the reason. Those that run keep running."""
+        why_missing = self._context.place.secrets.why_missing
+        return {
+            name: why
+            for name in wanted.keys() - running
+            if (why := next(filter(None, map(why_missing, wanted[name].secrets.values())), ""))
+        }
 
     def _settle_left_s(self) -> float:
         """Returns the seconds left to wait, after joining, for peers that this node has not met yet."""

@@ -17,7 +17,7 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import octets
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-from discovery.levels import BOUND_CERTIFICATES, ORDERS, ROLE_APPEND, UNDOING, supports, too_old
+from discovery.levels import BOUND_CERTIFICATES, ORDERS, ROLE_APPEND, SECRETS, UNDOING, supports, too_old
 from discovery.links import Link
 from discovery.member import Record
 from discovery.sshkey import Certificate
@@ -71,9 +71,15 @@ class BuildSupport:
 
     def refuse_without_trial(self) -> None:
         """Raises Refused `old_build` with the names of live nodes that can't go back to an earlier spec by themselves."""
+        _require(self._live_hosts(), UNDOING, "go back to the spec before by itself")
+
+    def refuse_without_secrets(self) -> None:
+        """Raises Refused `old_build` with the names of live hosts that know no secrets and no stored contacts."""
+        _require(self._live_hosts(), SECRETS, "store contacts and secrets")
+
+    def _live_hosts(self) -> list[Record]:
         hosts = self.hosts()
-        records = (member.record for member in self._fanout.live_members() if id_text(member.id) in hosts)
-        _require(records, UNDOING, "go back to the spec before by itself")
+        return [member.record for member in self._fanout.live_members() if id_text(member.id) in hosts]
 
     async def refuse_unanswered(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
         """Raises Refused `no_answer` or `too_late` unless each of these hosts (name by id) still has this spec on trial."""

@@ -103,4 +103,9 @@ class CommitChecks:
                 check_mesh(spec.alert, self._swim.local.record.mesh)
         except (LocalError, UnicodeDecodeError) as why:
             raise Refused("bad_spec", str(why)) from why
+        pinged = {name for name, contact in self._admin.state().contacts.items() if contact.ping_ms}
+        for alert in spec.alert:
+            for name in pinged.intersection(alert.to or ()):
+                what = f"alert {alert.name}: `to`: {name} was added with --ping, and gets no messages"
+                raise Refused("bad_spec", f"{what}; name another contact")
         return content

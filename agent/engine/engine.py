@@ -138,6 +138,7 @@ class Engine:
             admit=self._admit_class,
             adopted_units=self.adopting,
             find_full_disk=find_full_disk,
+            secret=context.place.secrets.secret,
         )
         self._disk_checks = Tasks("vitals")
         self._published_counts = (0, 0, 0)

@@ -300,8 +300,9 @@ class NodeChains:
             self.authority.require_roster_role(signer.blob, op.role, wall_ms(), "append")
             return await self.users.append(op, message, signature, by, content)
         await self._checks.check(op, signer, content, self.spec_record)
+        spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
         committed: Committed = await self.admin.commit_op(
-            message, signature, by, content, timeout_s=COMMIT_WAIT_S
+            message, signature, by, spec, timeout_s=COMMIT_WAIT_S
         )
         state = await self.admin.catch_up()
         self._topics.admin_state_changed.publish(state)

@@ -68,6 +68,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         ("chains", workload.chains.replicas.run),
         ("chains", workload.chains.follow_admin_chain),
         ("copies", workload.chains.users.run),
+        ("secrets", workload.secrets.run),
         ("services", workload.failed_services.run),
         ("changes", parts.api.methods.changes.tracker.run),
     ):

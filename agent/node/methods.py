@@ -5,11 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from agent.alerts.alert_gap import contact_checks
 from agent.alerts.alert_methods import AlertMethods
 from agent.alerts.alert_setup import make_alerts
+from agent.alerts.contact_methods import ContactMethods
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
@@ -18,6 +21,7 @@ from agent.core.lists.listing import Query, Report
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.processes import PROCESSES
+from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.unconfirmed import UNCONFIRMED
@@ -242,6 +246,8 @@ class NodeMethods:
         serve(JOBS, gather=self._job_methods.jobs)
         serve(OPERATORS, gather=self._chain_methods.operators)
         serve(ORDERS, gather=self._chain_methods.orders)
+        serve(CONTACTS, self._contact_methods.own_contacts, self._contact_methods.contacts)
+        serve(SECRETS, gather=self._chain_methods.secrets)
         serve(SPECS, gather=self._spec_methods.specs)
 
     def _make_alerts(self, member_rows: MemberRows) -> None:
@@ -259,6 +265,7 @@ class NodeMethods:
         self._alert_methods = AlertMethods(
             self._context, self.alerts, self._fanout, self._watch_methods.watch
         )
+        self._contact_methods = ContactMethods(self._context, self.alerts, self._fanout, self._lists)
 
     def _make_search(self) -> None:
         workload = self._workload
@@ -290,7 +297,7 @@ class NodeMethods:
             fanout=self._fanout,
             chains=chains,
             name_conflicts=network.name_conflicts,
-            alert_checks=self.alerts.doctor_checks,
+            alert_checks=lambda: [*self.alerts.doctor_checks(), *contact_checks(self.alerts)],
             failed_services=self._fleet_methods.failed_services,
         )
 
@@ -347,6 +354,7 @@ class NodeMethods:
             **workload.data.methods(),
             **workload.last_copies.methods(),
             **workload.snapshots.methods(),
+            **workload.secrets.methods(),
         }
 
     def _for_people(self) -> dict[str, Handler]:
@@ -390,5 +398,6 @@ class NodeMethods:
             **self._sshd_methods.methods(),
             **self.exec_sessions.methods(),
             **self._alert_methods.methods(),
+            **self._contact_methods.methods(),
             **self._search_methods.methods(),
         }

@@ -78,6 +78,10 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("orders", topics.alone, orders.joined_alone)
     latest("federation", network.connections.push_pull_done, federation.mark_synced)
 
+    latest("secrets", topics.members_changed, parts.workload.secrets.members_changed)
+    latest("placement", topics.secrets_changed, assignments.evaluate_soon)
+    latest("alerts", topics.secrets_changed, alerts.contacts_changed)
+    latest("secrets", topics.admin_state_changed, parts.workload.secrets.admin_changed)
     latest("members", topics.admin_state_changed, parts.api.rows.keep_admin_state)
     latest("inventory", topics.admin_state_changed, free_forgotten_places)
     latest("orders", topics.admin_state_changed, orders.admin_changed)

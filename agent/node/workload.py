@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from agent.alerts.new_contact import check_new_contact
 from agent.core.rights import OBSERVE
 from agent.engine.assignments import Assignments
 from agent.engine.build_support import BuildSupport
@@ -22,10 +23,12 @@ from agent.engine.engine import Engine
 from agent.engine.handlers.daemon_handlers import DaemonHandlers
 from agent.engine.handlers.node_handlers import NodeHandlers
 from agent.engine.handlers.op_handlers import OpHandlers
+from agent.engine.handlers.secret_handlers import SecretHandlers
 from agent.engine.handlers.service_handlers import ServiceHandlers
 from agent.engine.host_report import HostReporter
 from agent.engine.node_chains import NodeChains
 from agent.engine.node_tags import NodeTags
+from agent.engine.secret_sync import SecretSync
 from agent.exec.jobs.job_handlers import JobHandlers
 from agent.exec.jobs.job_manager import JobManager
 from agent.host.services.failed_services import FailedServices
@@ -59,6 +62,7 @@ class Workload(msgspec.Struct, frozen=True):
     snapshots: SnapshotCopies
     vitals: VitalsSampler
     jobs: JobManager
+    secrets: SecretSync
 
 
 def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack) -> Workload:
@@ -116,6 +120,10 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     jobs = JobManager(context, swim, router, fanout, engine, chains, host_services)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
+    secrets = SecretSync(context, fanout)
+    handlers |= SecretHandlers(
+        context, chains, build_support, secrets, partial(check_new_contact, context)
+    ).handlers()
     ops = OpProcessor(
         context,
         chains.authority,
@@ -147,6 +155,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         snapshots,
         VitalsSampler(record_vitals, context.home.state, disk_budget=permille(context.settings.disk_budget)),
         jobs,
+        secrets,
     )
 
 

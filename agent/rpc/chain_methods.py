@@ -7,6 +7,7 @@ from typing import Any
 
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.orders import ListedOrder
+from agent.core.lists.secrets import ListedSecret
 from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER, MESH, OPERATE, has_role, require_role
 from agent.engine.assignments import Assignments
@@ -138,6 +139,15 @@ class ChainMethods:
                 reason=order.reason,
             )
             for op_id, order in reversed(self._chains.admin.state().orders.items())
+        )
+
+    async def secrets(self, query: Query) -> Listing:
+        """Returns the secrets of the mesh by name."""
+        return Listing.of(
+            ListedSecret(
+                name=name, mesh=self._context.mesh, by=secret.by, at_ms=secret.at_ms, keys=secret.keys
+            )
+            for name, secret in sorted(self._chains.admin.state().secrets.items())
         )
 
     async def operators(self, query: Query) -> Listing:

@@ -80,6 +80,7 @@ class OpMethods:
                 "route": "local",
                 "max_role": me.max_role,
                 "level": LEVEL,
+                "key": me.pub.hex(),
                 "features": ["copy_keep", "confirm"],
             }
         name, request, started_at = target.record.name, {"target": id_text(target.id)}, time.monotonic()

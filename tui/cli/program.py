@@ -28,6 +28,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "confirm": ("tui.cli.confirm:confirm", "Keep changes that were made with --confirm."),
     "connect": ("tui.cli.ssh:connect", "Connect to a host's sshd (for ssh's ProxyCommand)."),
     "console": ("tui.cli.console:console", "Open the console."),
+    "contacts": ("tui.cli.contacts:contacts", "List, add, test and remove the contacts that get alerts."),
     "copy": ("tui.cli.copy_files:copy", "Copy files to many hosts."),
     "cordon": ("tui.cli.node_ops:cordon", "Give nodes no new work. What runs there continues."),
     "daemons": ("tui.cli.lists:daemons", "List the programs that the mesh runs (daemons)."),
@@ -73,6 +74,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "run": ("tui.cli.run_program:run_", "Run a command on many hosts."),
     "services": ("tui.cli.services:services", "List services, containers and daemons."),
     "search": ("tui.cli.search:search", "Find a text in events, logs, alerts, specs and everything else."),
+    "secrets": ("tui.cli.secrets:secrets", "List, set and remove secrets for your programs."),
     "silence": ("tui.cli.alerts:silence", "Mute alerts for a while."),
     "spawn": ("tui.cli.home_commands:spawn", "Start a node on this machine in the background."),
     "specs": ("tui.cli.specs:specs", "List the specs that were applied, and compare them."),
@@ -97,7 +99,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
     ),
     "Reach hosts": ("ssh", "run", "reboot", "jobs", "copy", "confirm", "reach", "connect"),
     "Services, containers and daemons": ("start", "stop", "restart"),
-    "Alerts": ("ack", "silence"),
+    "Alerts": ("contacts", "ack", "silence"),
     "Nodes": (
         *(
             "drain",
@@ -113,7 +115,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         ),
         *("restart-daemons", "clear-avoid", "drop-replicas", "invalidate-placement"),
     ),
-    "Run and store": ("apply", "specs", "put", "get", "append", "tail"),
+    "Run and store": ("apply", "specs", "secrets", "put", "get", "append", "tail"),
     "Keys and rights": ("operators", "rotate-key", "rekey"),
     "Set up by hand": ("init", "invite", "join", "agent", "spawn"),
 }

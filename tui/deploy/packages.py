@@ -36,6 +36,8 @@ from tui.deploy.platform import Platform
 
 LEAST = Version("0.2.0.dev0")
 """The first release that tells systemd when it is ready."""
+HOST_EXTRAS = ("nats",)
+"""Extras that an agent uses. `fido2` serves only the keys of operators."""
 FETCH_LIMIT_S = 600.0
 ARCHIVES_KEPT = 12
 COMPRESSION = 4
@@ -115,12 +117,13 @@ def gathered(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, P
     here = [(package, machine.runs(tags, own)) for package, tags in _installed(sys.path)]
     versions = {package.name: package.version for package, _ in here}
     given = _wheels(wheels, machine) if wheels is not None else []
+    extras = installed_extras(machine, [package for package, _ in here])
     asked: set[str] = set()
     while True:
         cached = (package for package, _ in _installed([str(cache)]))
         fetched = [each for each in cached if versions.get(each.name, each.version) == each.version]
         offers = [*given, *(package for package, runs in here if runs), *fetched]
-        found, missing = _collected(machine, offers)
+        found, missing = _collected(machine, offers, extras)
         if not missing:
             return found
         wanted = [f"{name}=={versions[name]}" if name in versions else text for name, text in missing.items()]
@@ -145,11 +148,25 @@ def _forget(names: Collection[str], cache: Path) -> None:
             shutil.rmtree(record)
 
 
-def _collected(machine: Platform, offers: Sequence[Package]) -> tuple[dict[str, Package], dict[str, str]]:
+def installed_extras(machine: Platform, here: Sequence[Package]) -> set[str]:
+    """Returns the extras for hosts whose packages are installed on this machine."""
+    own = next((package for package in here if package.name == DISTRIBUTION), None)
+    names = {package.name for package in here}
+    return {
+        extra
+        for extra in HOST_EXTRAS
+        if own is not None
+        and all(canonicalize_name(each.name) in names for each in own.needs(machine, [extra]))
+    }
+
+
+def _collected(
+    machine: Platform, offers: Sequence[Package], extras: Collection[str]
+) -> tuple[dict[str, Package], dict[str, str]]:
     """Returns the first offer for each required package, and the requirements that nobody offers."""
     found: dict[str, Package] = {}
     missing: dict[str, str] = {}
-    waiting, seen = [Requirement(DISTRIBUTION)], set[tuple[str, frozenset[str]]]()
+    waiting, seen = [Requirement(f"{DISTRIBUTION}[{','.join(extras)}]")], set[tuple[str, frozenset[str]]]()
     while waiting:
         wanted = waiting.pop()
         name = str(canonicalize_name(wanted.name))

@@ -11,6 +11,7 @@ from typing import Any
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
@@ -18,6 +19,7 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.processes import PROCESSES
+from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.unconfirmed import UNCONFIRMED
@@ -37,5 +39,7 @@ LISTS: dict[str, ListSpec[Any]] = {
         SPECS,
         OPERATORS,
         UNCONFIRMED,
+        CONTACTS,
+        SECRETS,
     )
 }

@@ -13,6 +13,8 @@ class Challenge(TypedDict):
     route: NotRequired[str]
     level: NotRequired[int]
     max_role: NotRequired[str]
+    key: NotRequired[str]
+    """The target's public key in hex, for which a secret is encrypted. Up to 0.3.0 it is missing."""
     features: NotRequired[list[str]]
     """Tells 0.3.0, which knows no levels, that the target isn't older than itself."""
 

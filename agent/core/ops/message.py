@@ -18,6 +18,7 @@ from msgspec import Meta
 from agent.core.ops.exec_args import SIZE_MAX_BYTES, Confirm, ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.order_args import OrderArgs, OrderRef
+from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
 from discovery.errors import LocalError, Refused
 
@@ -259,6 +260,9 @@ Args = (
     | OrderRef
     | JobArgs
     | JobRef
+    | SetSecret
+    | AddContact
+    | SecretRef
 )
 
 
@@ -372,6 +376,10 @@ VERBS: dict[str, Verb] = {
     "invite": Verb("invite", "admin", "invite", "invited", "a host", Invite, once=True, changes_host=False, own_event=True),
     "rotate_key": Verb("rotate_key", "admin", "change", "changed", "the mesh key", Retire, mesh_wide=True, once=True),
     "apply": Verb("apply_spec", "admin", "apply", "applied", "a spec", ApplySpec, mesh_wide=True),
+    "set_secret": Verb("set_secret", "admin", "set", "set", "a secret", SetSecret, mesh_wide=True),
+    "remove_secret": Verb("remove_secret", "admin", "remove", "removed", "a secret", SecretRef, mesh_wide=True),
+    "add_contact": Verb("add_contact", "admin", "add", "added", "a contact", AddContact, mesh_wide=True),
+    "remove_contact": Verb("remove_contact", "admin", "remove", "removed", "a contact", SecretRef, mesh_wide=True),
     "grant_operator": Verb("grant_operator", "admin", "grant", "granted", "an operator", Grant, mesh_wide=True),
     "revoke_operator": Verb("revoke_operator", "admin", "revoke", "revoked", "an operator", Revoke, mesh_wide=True),
 }  # fmt: skip

@@ -1,7 +1,7 @@
 """Rules for an `[[alert]]` of a spec, and the capabilities that a node needs to send the alert. Pure.
 
-Every member can read the spec, so it must not contain secrets: it names contacts, whose URLs are in files of the nodes
-that send alerts. Only URLs without a login are allowed in a spec.
+Every member can read the spec, so it must not contain secrets: it names contacts, whose URLs are stored
+apart. Only URLs without a login are allowed in a spec.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.core.lists import LISTS
+from agent.core.ops.secret_args import NAME_PATTERN
 from agent.core.quantities import duration_ms
 from agent.core.spec.spec_file import AlertSpec
 from discovery.errors import LocalError
@@ -20,8 +21,8 @@ SCHEMES = ("json", "xml", "form")
 """URL schemes that are allowed in a spec. The first one works without extra packages."""
 VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spec.for_alerts))
 """Views that alerts may use: their rows are states that last, or events that are reported once."""
-LATER_VIEWS = frozenset({"operators", "orders", "processes", "specs"})
-CONTACT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+LATER_VIEWS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
+CONTACT = re.compile(NAME_PATTERN)
 MAX_FOR_MS = 7 * 24 * 3600 * 1000
 MIN_AGAIN_MS = 1000
 
@@ -118,11 +119,10 @@ def _check_to(what: str, to: str) -> None:
     if not is_url(to):
         if not CONTACT.fullmatch(to):
             raise LocalError(
-                f"{what}: `to`: {printable(to)!r} is not a contact; name a file in "
-                f"config/contacts/, or write json://HOST/PATH"
+                f"{what}: `to`: {printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
             )
         return
-    cure = "put the URL into config/contacts/NAME on the nodes that send the alert, and write NAME here"
+    cure = "store the URL with `qd contacts add NAME URL`, and write NAME here"
     try:
         parts = urlsplit(to)
         login = "@" in parts.netloc or parts.port == 0

@@ -233,6 +233,11 @@ def _error_text(error: msgspec.ValidationError) -> str:
         )
     elif key.startswith("env["):
         message += '; write each value in quotes: env = { PORT = "80" }'
+    elif first == "secrets":
+        key, message = (
+            first,
+            'not the names of secrets; write secrets = { DB_PASSWORD = "db" }, and `qd secrets set db`',
+        )
     elif key == "readiness":
         message += "; use exec, sd_notify or none"
     elif key == "snapshot":
@@ -262,13 +267,7 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
             raise LocalError(
                 f"{what}: `{key}`: empty, too long, or with a NUL in it; leave it out or correct it"
             )
-    if len(daemon.env) > ENV_MAX:
-        raise LocalError(f"{what}: `env`: {len(daemon.env)} variables; {ENV_MAX} at most")
-    for variable in daemon.env:
-        if not variable or "=" in variable or "\0" in variable:
-            raise LocalError(
-                f"{what}: `env`: {printable(variable)!r} is not a valid name of a variable; correct it"
-            )
+    _check_variables(what, daemon)
     _check_signal(what, "stop_signal", daemon.stop_signal)
     for key in ControlHooks.__struct_fields__:
         hook = getattr(daemon.control, key)
@@ -284,6 +283,19 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
     if daemon.health is None:
         return daemon
     return msgspec.structs.replace(daemon, health=_check_health(what, daemon.health))
+
+
+def _check_variables(what: str, daemon: DaemonSpec) -> None:
+    for key, variables in (("env", daemon.env), ("secrets", daemon.secrets)):
+        if len(variables) > ENV_MAX:
+            raise LocalError(f"{what}: `{key}`: {len(variables)} variables; {ENV_MAX} at most")
+        for variable in variables:
+            if not variable or "=" in variable or "\0" in variable:
+                raise LocalError(
+                    f"{what}: `{key}`: {printable(variable)!r} is not a valid name of a variable; correct it"
+                )
+    for variable in sorted(daemon.env.keys() & daemon.secrets.keys()):
+        raise LocalError(f"{what}: `secrets`: {printable(variable)} is in `env`, too; keep one of them")
 
 
 def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:

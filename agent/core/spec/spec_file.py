@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from agent.core.ops.secret_args import SecretName
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms
 
 Seconds = Annotated[float, Meta(ge=0, le=7 * 24 * 3600)]
@@ -93,6 +94,8 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     everywhere."""
     env: dict[str, Text] = {}
     """Environment variables, added to the agent's: `{ PORT = "80" }`."""
+    secrets: dict[str, SecretName] = {}
+    """Environment variables that get the value of a [secret](programs.md#secrets): `{ DB_PASSWORD = "db" }`."""
     cwd: str | None = None
     """The working directory, an absolute path. Default: the agent's own."""
     user: str | None = None
@@ -143,7 +146,18 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 RESTARTING_KEYS = frozenset(
-    {"command", "entry_point", "unit", "container", "env", "cwd", "user", "readiness", "watchdog_s"}
+    {
+        "command",
+        "entry_point",
+        "unit",
+        "container",
+        "env",
+        "secrets",
+        "cwd",
+        "user",
+        "readiness",
+        "watchdog_s",
+    }
 )
 """Keys of a daemon that need a new process when they change. The others apply to the running process at once."""
 

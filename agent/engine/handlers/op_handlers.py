@@ -21,8 +21,8 @@ class Handler(NamedTuple):
     `done`. None for an op that is in force once a chain has it."""
     check: Callable[[Op], None] | None = None
     """Runs before anything of the op is committed."""
-    look: Callable[[Op], Awaitable[None]] | None = None
-    """The same, for a check that takes time."""
+    look: Callable[[Op, bytes | None], Awaitable[None]] | None = None
+    """The same, for a check that takes time, or needs the data that came beside the op."""
 
 
 class OpHandlers:
@@ -53,9 +53,9 @@ class OpHandlers:
         if check := self._handlers[op.verb].check:
             check(op)
 
-    async def look(self, op: Op) -> None:
+    async def look(self, op: Op, content: bytes | None) -> None:
         if look := self._handlers[op.verb].look:
-            await look(op)
+            await look(op, content)
 
     async def apply(self, op: Op, by: str) -> ApplyResult:
         apply = self._handlers[op.verb].apply

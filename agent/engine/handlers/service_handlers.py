@@ -23,7 +23,7 @@ class ServiceHandlers:
     def handlers(self) -> dict[str, Handler]:
         return dict.fromkeys(("start", "stop", "restart"), Handler(self._apply, look=self._look))
 
-    async def _look(self, op: Op) -> None:
+    async def _look(self, op: Op, content: bytes | None) -> None:
         """Raises Refused for missing and for protected services."""
         target = await self._resolve(op.args_as(Service))
         if isinstance(target, FoundService):

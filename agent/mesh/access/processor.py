@@ -115,8 +115,8 @@ class Applier(Protocol):
     def check(self, op: Op) -> None:
         """Refused if the op can't be applied now. It is called again when the op is applied."""
 
-    async def look(self, op: Op) -> None:
-        """Refused as by `check`, after a slower look at the host."""
+    async def look(self, op: Op, content: bytes | None) -> None:
+        """Refused as by `check`, after a slower look at the host, and at the data that the op names by its hash."""
 
     async def apply(self, op: Op, by: str) -> ApplyResult | tuple[str, str, str | None]:
         """Applies the op for the operator `by`. Refused `bad_state`, `unsupported`, …."""
@@ -460,7 +460,7 @@ class OpProcessor:
                 applied = ApplyResult(DONE, State.LEAVING.word, "it was already leaving")
             else:
                 self._applier.check(op)
-                await self._applier.look(op)
+                await self._applier.look(op, content)
                 if self._ledger is not None:
                     commit = partial(self._ledger.commit, op, message, signature, operator.comment, content)
                     recorded = (await self._with_reserve(op, commit)).recorded

@@ -64,7 +64,7 @@ class AcceptingNode:
     def check(self, op: Op) -> None:
         return None
 
-    async def look(self, op: Op) -> None:
+    async def look(self, op: Op, content: bytes | None) -> None:
         return None
 
     async def apply(self, op: Op, by: str) -> ApplyResult:

@@ -172,6 +172,9 @@ class AdminFold:
             now.specs,
             dict(now.jobs),
             dict(now.orders),
+            now.secrets,
+            now.contacts,
+            now.contacts_since_ms,
         )
 
     @property

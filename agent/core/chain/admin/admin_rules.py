@@ -8,7 +8,7 @@ void. A revocation is not voided by the cut that it makes itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -29,6 +29,7 @@ from agent.core.chain.admin.admin_state import (
     parse_grant,
 )
 from agent.core.chain.admin.orders import Order, with_end, with_order
+from agent.core.chain.admin.secrets import Contact, Secret, past_limit
 from agent.core.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import (
@@ -47,8 +48,11 @@ from agent.core.ops.message import Grant as GrantLine
 from agent.core.ops.message import Silence as Silencing
 from agent.core.ops.operators_file import Line, LoginSource, match_operator
 from agent.core.ops.order_args import OrderArgs, OrderRef
+from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+
+S = TypeVar("S", bound=Secret)
 
 MAINTENANCE_STATES = frozenset(
     {"active", "entering_maintenance", "maintenance", "drain_failed", "exiting_maintenance", "recovery"}
@@ -186,6 +190,8 @@ class Rules:
             if (orders := with_end(state.orders, args.order, "withdrawn", f"by {by}")) is None:
                 raise VoidRecord("ended", f"no order {args.order} waits")
             state.orders = orders
+        elif isinstance(args, SetSecret | AddContact | SecretRef):
+            _change_secrets(state, event, op, by)
         elif op.verb == "kill":
             was = state.nodes.get(message.target, Desired())
             state.nodes[message.target] = msgspec.structs.replace(was, ended=Ended(at_ms))
@@ -321,6 +327,31 @@ def _change_job(state: Folded, verb: str, args: JobRef, by: str) -> None:
     state.jobs = {**state.jobs, args.job: changed}
 
 
+def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:
+    """Stores or removes a secret or a contact."""
+    args, at_ms = op.args, event.dated_ms
+    if why := past_limit(args, state.secrets, state.contacts):
+        raise VoidRecord("too_many", why)
+    if isinstance(args, SetSecret):
+        state.secrets = {**state.secrets, args.name: Secret(args.sha256, by, at_ms, event.keys)}
+    elif isinstance(args, AddContact):
+        builtin = args.builtin and args.ping_ms is None
+        contact = Contact(args.sha256, by, at_ms, event.keys, args.service, builtin, args.ping_ms)
+        state.contacts = {**state.contacts, args.name: contact}
+    elif op.verb == "remove_secret":
+        state.secrets = _without(state.secrets, op.args_as(SecretRef).name, "secret")
+    else:
+        state.contacts = _without(state.contacts, op.args_as(SecretRef).name, "contact")
+    notified = any(contact.ping_ms is None for contact in state.contacts.values())
+    state.contacts_since_ms = (state.contacts_since_ms or at_ms) if notified else None
+
+
+def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
+    if name not in stored:
+        raise VoidRecord("unknown", f"the mesh has no such {noun}; `qd {noun}s` lists them")
+    return {other: each for other, each in stored.items() if other != name}
+
+
 def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     if event.verb == "spec_undone":
         return _undo_spec(state, event)
@@ -379,6 +410,9 @@ _BRANCHES = (
     OrderRef,
     JobArgs,
     JobRef,
+    SetSecret,
+    AddContact,
+    SecretRef,
 )
 """Arguments for which `Rules._fold` has a branch."""
 

@@ -7,6 +7,7 @@ from typing import Any, Literal
 import msgspec
 
 from agent.core.chain.admin.orders import Order
+from agent.core.chain.admin.secrets import Contact, Secret
 from agent.core.chain.hlc import BEGINNING, Position
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.job_args import JobArgs
@@ -177,6 +178,10 @@ class AdminState(msgspec.Struct, frozen=True):
 
     orders: dict[str, Order] = {}
     """Orders for hosts that are or were away, by op id, oldest first."""
+    secrets: dict[str, Secret] = {}
+    contacts: dict[str, Contact] = {}
+    contacts_since_ms: int | None = None
+    """Time since which the mesh has had a contact that gets messages; None if it has none."""
 
     def desired(self, node: str) -> Desired:
         """Returns the desired state of a node. Without any op it is the default."""
@@ -199,6 +204,9 @@ class Folded(msgspec.Struct):
     specs: tuple[Spec, ...] = ()
     jobs: dict[str, Job] = {}
     orders: dict[str, Order] = {}
+    secrets: dict[str, Secret] = {}
+    contacts: dict[str, Contact] = {}
+    contacts_since_ms: int | None = None
 
     def copy(self) -> Folded:
         return Folded(
@@ -213,6 +221,9 @@ class Folded(msgspec.Struct):
             self.specs,
             dict(self.jobs),
             dict(self.orders),
+            self.secrets,
+            self.contacts,
+            self.contacts_since_ms,
         )
 
 

@@ -37,6 +37,7 @@ from agent.core.ops.message import (
     signed_ms,
 )
 from agent.core.ops.order_args import OrderArgs, OrderRef
+from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery import sshsig
 from discovery.errors import LocalError, QuarterdeckError, RemoteError
 from discovery.identity import id_text
@@ -236,6 +237,8 @@ def _subject(args: Args) -> str:
             return some_names(args.ids)
         case Silence():
             return args.locator
+        case SetSecret() | AddContact() | SecretRef():
+            return args.name
         case Chains():
             return some_names(args.chains)
     return ""

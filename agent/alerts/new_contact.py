@@ -1,0 +1,35 @@
+"""Checks a contact on the host that is about to store it."""
+
+from __future__ import annotations
+
+from agent.alerts.contact_results import ContactResults
+from agent.alerts.receivers import Receiver, ReceiverProblem
+from agent.core.node_context import NodeContext
+from agent.core.ops.secret_args import UNREACHED, AddContact
+from agent.core.secrets.contact_url import login_hint, url_problem
+from discovery.errors import Refused
+
+
+async def check_new_contact(context: NodeContext, args: AddContact, value: bytes) -> None:
+    """Raises Refused `bad_url` for a URL that this host can't use. With `args.test` it sends a test, and raises Refused
+    `unreached` or `not_accepted` if that fails."""
+    from agent.alerts import notifiers  # late: only a node that sends needs it
+
+    url, is_ping = value.decode("utf-8", "replace"), args.ping_ms is not None
+    if why := url_problem(url, ping=is_ping):
+        raise Refused("bad_url", why)
+    receiver = Receiver(args.name, url, is_ping=is_ping)
+    try:
+        if args.test:
+            await notifiers.notify(receiver, notifiers.contact_test(args.name, context.name, context.mesh))
+        else:
+            await notifiers.check_url(receiver)
+    except ReceiverProblem as why:
+        if why.bad_url:
+            raise Refused("bad_url", str(why)) from why
+        cure = login_hint(url) or "check the URL, or add it without a test with --no-test"
+        code = UNREACHED if why.never_connected else "not_accepted"
+        raise Refused(code, f"{context.name} could not send the test: {why}; {cure}") from why
+    if args.test:
+        in_force = {contact.sha256 for contact in context.place.secrets.contacts.values()}
+        ContactResults(context.journal).record(args.sha256, None, in_force)

@@ -1,0 +1,77 @@
+"""The list of a mesh's contacts, without their URLs, and the warning that alerts may reach nobody."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
+from agent.core.lists.secrets import Keys
+
+
+class ListedContact(Listed, frozen=True, kw_only=True):
+    name: Annotated[str, Doc("its name, for `to` in an alert")]
+    mesh: Mesh = None
+    service: Annotated[str, Doc("the scheme of its URL, such as `ntfy`", kind="word")]
+    builtin: Annotated[bool, Doc("true if it gets the built-in alerts")]
+    ping_ms: Annotated[int | None, Doc("time between two requests of its URL; null: it gets messages")] = None
+    by: Annotated[str, Doc("who added it")]
+    at_ms: Annotated[int, Doc("when it was added")]
+    last_sent_at_ms: Annotated[int | None, Doc("when it last accepted a message, test or ping")] = None
+    last_error: Annotated[
+        str | None, Doc("why the last attempt failed; null if it didn't", role="operate")
+    ] = None
+    last_tried_at_ms: Annotated[int | None, Doc("when the last attempt ended")] = None
+    keys: Keys = ()
+
+
+CONTACTS = ListSpec(
+    "contacts",
+    ListedContact,
+    "the contacts that alerts are sent to",
+    identity=("mesh", "name"),
+    other_meshes=None,
+    timeout_s=2.0,
+)
+GAP = "alert_gap"
+"""Key of an `AlertGap` in this list's answer, and in the frames that consoles follow."""
+
+
+class AlertGap(msgspec.Struct, frozen=True):
+    """Says why trouble may reach nobody: no alert has a receiver, no host can send, or one host alone can."""
+
+    code: Literal["no_contact", "no_sender", "one_sender"]
+
+    @classmethod
+    def read(cls, given: object) -> AlertGap | None:
+        """Returns the gap in an answer; None if there is none, or one that only a later version knows."""
+        try:
+            return msgspec.convert(given, cls)
+        except msgspec.ValidationError:
+            return None
+
+    @property
+    def brief(self) -> str:
+        return _GAPS[self.code][0]
+
+    @property
+    def sentence(self) -> str:
+        return _GAPS[self.code][1]
+
+
+_GAPS = {
+    "no_contact": (
+        "no contact",
+        "nobody would be notified of trouble; add a contact with `qd contacts add phone ntfy://ntfy.sh/TOPIC`",
+    ),
+    "no_sender": (
+        "no sender",
+        "nobody would be notified of trouble, because no host can send alerts; `qd contacts test` says why",
+    ),
+    "one_sender": (
+        "one sender",
+        "only one host can send alerts, so it can't report its own failure; add another host, or a service outside with "
+        "`qd contacts add NAME URL --ping 1m`",
+    ),
+}

@@ -1,0 +1,29 @@
+"""The list of a mesh's secrets, without their values."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
+
+Keys = Annotated[
+    tuple[str, ...], Doc("fingerprints of the key that signed it, and of that key's CA if it has one")
+]
+
+
+class ListedSecret(Listed, frozen=True, kw_only=True):
+    name: Annotated[str, Doc("its name, for `secrets` in a spec")]
+    mesh: Mesh = None
+    by: Annotated[str, Doc("who set it")]
+    at_ms: Annotated[int, Doc("when it was set")]
+    keys: Keys = ()
+
+
+SECRETS = ListSpec(
+    "secrets",
+    ListedSecret,
+    "the names of the secrets that a mesh keeps for its programs",
+    identity=("mesh", "name"),
+    asks="nobody",
+    other_meshes=None,
+)

@@ -1,0 +1,194 @@
+"""`qd contacts`: the URLs to which a mesh sends its alerts."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from agent.core.lists.contacts import CONTACTS, GAP, AlertGap
+from agent.core.lists.listing import Listing
+from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS
+from agent.core.quantities import duration_ms
+from agent.core.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
+from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.levels import if_old
+from discovery.wording import span_text
+from tui.cli.common import STDIN, Scope, document, out, run, say, scoped
+from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
+from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+    from tui.keys.signers import Fields
+
+TEST_S = 90.0
+"""Time for a test. A host gives a service one minute."""
+
+
+class _Tested(msgspec.Struct):
+    name: str
+    node: str
+    error: str | None
+
+
+@click.group(invoke_without_command=True)
+@scoped()
+@click.pass_context
+def contacts(ctx: click.Context, scope: Scope) -> None:
+    """List the contacts that get alerts, with the time of the last message and the last error. No command prints a URL.
+
+    \b
+    Example:
+      qd contacts
+    """
+    if ctx.invoked_subcommand is None:
+        found = run(read_list(scope, CONTACTS))
+        print_list(scope, CONTACTS, found, empty="no contacts")
+        _say_gap(found)
+
+
+@contacts.command("add")
+@click.argument("name")
+@click.argument("url", metavar="URL|-")
+@click.option("--no-test", is_flag=True, help="Store it without sending a test first.")
+@click.option("--no-builtin", is_flag=True, help="Send it only the alerts that name it in `to`.")
+@click.option(
+    "--ping",
+    metavar="DURATION",
+    help="Send no messages, but request this http or https URL at this interval (from 5s). A service outside then "
+    "notices when all your hosts are silent.",
+)
+@scoped()
+def add(scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None) -> int:
+    """Have a host send a test to URL, and store it as the contact NAME if the service accepts that. From then on it gets
+    the built-in alerts. The same NAME again replaces the contact.
+
+    URL: for ntfy, mail, Telegram, Slack, Discord or another service of https://appriseit.com/services/. With `-` it
+    comes from standard input, and stays out of your shell's history.
+
+    \b
+    Example:
+      qd contacts add phone ntfy://ntfy.sh/TOPIC
+    """
+    check_name("contacts add", name)
+    what, ping_ms = f"contacts add {name}", None if ping is None else _interval_ms(ping)
+    given = read_value(what, "URL") if url == STDIN else checked_value(what, "URL", url.encode())
+    try:
+        url = given.decode("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        raise Fail(USAGE, f"{what}: the URL is not UTF-8; save it in that encoding") from None
+    if why := url_problem(url, ping=ping_ms is not None):
+        raise Fail(FAILED, f"{what}: {why}")
+    service = scheme_of(url) if ping_ms else _service_of(url)
+    fields = {
+        "name": name,
+        "service": service,
+        "builtin": not no_builtin,
+        "ping_ms": ping_ms,
+        "test": not no_test,
+    }
+    does = f"is requested every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
+    return run(
+        _add(scope, fields, url, "gets the alerts that name it" if no_builtin and not ping_ms else does)
+    )
+
+
+def _interval_ms(text: str) -> int:
+    try:
+        interval_ms = duration_ms(text)
+    except ValueError as why:
+        raise Fail(USAGE, f"contacts add: --ping: {why}") from why
+    if not PING_MIN_MS <= interval_ms <= PING_MAX_MS:
+        raise Fail(USAGE, f"contacts add: --ping {text}: out of range; give from 5s to 1d")
+    return interval_ms
+
+
+def _service_of(url: str) -> str:
+    """Returns the scheme of a URL; for a webhook as its service shows it, the scheme that Apprise has for it."""
+    if scheme_of(url) not in PING_SCHEMES:
+        return scheme_of(url)
+    import apprise
+
+    service = apprise.Apprise.instantiate(url)
+    return scheme_of(url if service is None else service.url())
+
+
+async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
+    from tui.ops.store_value import store_value
+
+    name = str(fields["name"])
+    async with await connect_to_mesh(scope) as client:
+        result = await store_value(client, await scope.signer(), "add_contact", fields, url.encode(), TEST_S)
+        tested = f"{result['target']} sent a test; " if fields["test"] else ""
+        done = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {does}"
+        return print_outcome(scope, "contacts add", name, result, done)
+
+
+@contacts.command("test")
+@click.argument("name", required=False)
+@scoped()
+def test(scope: Scope, name: str | None) -> int:
+    """Have the host that sends alerts send a test to the contact NAME, or to every contact.
+
+    \b
+    Example:
+      qd contacts test phone
+    """
+    return run(_test(scope, name))
+
+
+async def _test(scope: Scope, name: str | None) -> int:
+    async with await connect_to_mesh(scope) as client:
+        try:
+            answer = await client.call("test_contact", {"name": name}, TEST_S)
+            rows = msgspec.convert(answer["rows"], list[_Tested])
+        except Refused as why:
+            raise if_old(why, client.name) from None
+        except (msgspec.ValidationError, KeyError, TypeError) as why:
+            raise RemoteError(f"{client.name} sent an invalid answer; does it run another version?") from why
+    if scope.json:
+        document(
+            [{**msgspec.to_builtins(row), "mesh": client.mesh, "sent": row.error is None} for row in rows]
+        )
+    for row in rows:
+        if row.error is not None:
+            cure = "check the service, or replace the URL with `qd contacts add`"
+            say(
+                error_line(
+                    f"contact {row.name}: {row.node} could not send the test: {row.error}; {cure}",
+                    FAILED,
+                    None,
+                )
+            )
+        elif not scope.json:
+            out(f"contact {row.name}: {row.node} sent a test")
+    return OK if rows and all(row.error is None for row in rows) else FAILED
+
+
+@contacts.command("remove")
+@click.argument("name")
+@scoped("yes", "timeout")
+def remove(scope: Scope, name: str) -> int:
+    """Remove the contact NAME, and delete its URL on every host.
+
+    \b
+    Example:
+      qd contacts remove phone
+    """
+    return run(remove_named(scope, "contact", name))
+
+
+async def say_alert_gap(client: Client) -> None:
+    """Says on stderr if trouble in the client's mesh would reach nobody, or only through one host."""
+    with contextlib.suppress(QuarterdeckError):
+        _say_gap(await client.fetch(CONTACTS))
+
+
+def _say_gap(found: Listing) -> None:
+    if (gap := AlertGap.read(found.more.get(GAP))) is not None:
+        say(gap.sentence)

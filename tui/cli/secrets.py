@@ -1,0 +1,129 @@
+"""`qd secrets`, and the steps that it shares with `qd contacts`: both keep a value that no command shows again."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.secrets import SECRETS
+from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
+from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
+from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.send_op import print_failure, printed_row, send_op
+from tui.exit_codes import USAGE, Fail
+
+if TYPE_CHECKING:
+    from tui.ops.op_result import OpResult
+
+
+@click.group(invoke_without_command=True)
+@scoped()
+@click.pass_context
+def secrets(ctx: click.Context, scope: Scope) -> None:
+    """List the names of the secrets that the mesh keeps for your programs. No command prints a value.
+
+    A daemon gets one as a variable, with `secrets = { DB_PASSWORD = "db" }` in the spec.
+
+    \b
+    Example:
+      qd secrets
+    """
+    if ctx.invoked_subcommand is None:
+        print_list(scope, SECRETS, run(read_list(scope, SECRETS)), empty="no secrets")
+
+
+@secrets.command("set")
+@click.argument("name")
+@scoped("timeout")
+def set_(scope: Scope, name: str) -> int:
+    """Store the secret NAME in the mesh, or replace it. A daemon gets the new value at its next start.
+
+    The value comes from standard input, or is asked for on a terminal. It has 8 KiB at most; one line end at its end is
+    dropped.
+
+    \b
+    Example:
+      qd secrets set db < password.txt
+    """
+    check_name("secrets set", name)
+    return run(_set(scope, name, read_value(f"secrets set {name}", "value")))
+
+
+async def _set(scope: Scope, name: str, value: bytes) -> int:
+    from tui.ops.store_value import store_value
+
+    async with await connect_to_mesh(scope) as client:
+        signer = await scope.signer()
+        result = await store_value(client, signer, "set_secret", {"name": name}, value, scope.timeout_s)
+    return print_outcome(scope, "secrets set", name, result, f"secret {name}: stored in mesh {client.mesh}")
+
+
+@secrets.command("remove")
+@click.argument("name")
+@scoped("yes", "timeout")
+def remove(scope: Scope, name: str) -> int:
+    """Delete the secret NAME on every host. A daemon that needs it keeps running, and can't start again.
+
+    \b
+    Example:
+      qd secrets remove db
+    """
+    return run(remove_named(scope, "secret", name))
+
+
+def check_name(command: str, name: str) -> None:
+    """Fails for an invalid name, without quoting it: it may be the value."""
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise Fail(USAGE, f"{command}: NAME is not a name; {NAME_RULE}")
+
+
+def read_value(what: str, noun: str) -> bytes:
+    """Returns standard input without one line end at its end. A terminal doesn't show what is typed."""
+    if is_terminal(sys.stdin):
+        typed = click.prompt(noun, "", hide_input=True, show_default=False, err=True)
+        return checked_value(what, noun, str(typed).encode("utf-8", "surrogateescape"))
+    data = sys.stdin.buffer.read(VALUE_MAX_BYTES + 3) if sys.stdin is not None else b""
+    return checked_value(what, noun, re.sub(rb"\r?\n\Z", b"", data))
+
+
+def checked_value(what: str, noun: str, value: bytes) -> bytes:
+    """Returns the value if a mesh can keep it."""
+    if not value:
+        raise Fail(USAGE, f"{what}: the {noun} is empty; give it on standard input")
+    if len(value) > VALUE_MAX_BYTES:
+        raise Fail(
+            USAGE, f"{what}: the {noun} is larger than 8 KiB; give one of {VALUE_MAX_BYTES:,} bytes at most"
+        )
+    if b"\0" in value:
+        raise Fail(
+            USAGE, f"{what}: the {noun} has a NUL byte, which no variable can hold; encode it, as with base64"
+        )
+    return value
+
+
+async def remove_named(scope: Scope, noun: str, name: str) -> int:
+    """Removes a secret or a contact."""
+    from tui.ops.sender import Target
+
+    command = f"{noun}s remove"
+    check_name(command, name)
+    async with await connect_to_mesh(scope) as client:
+        question = f"remove the {noun} {name} from mesh {client.mesh}?"
+        (result,) = await send_op(scope, f"remove_{noun}", [(Target.agent(client), {"name": name})], question)
+    return print_outcome(scope, command, name, result, f"{noun} {name}: removed from mesh {client.mesh}")
+
+
+def print_outcome(scope: Scope, command: str, name: str, result: OpResult, done: str) -> int:
+    """Prints the line `done` or the error, and returns the exit status."""
+    status = print_failure(command, name, result)
+    if scope.json:
+        document([{**printed_row(result), "name": name}])
+    elif not status:
+        out(done)
+    if not status and result["reason"]:
+        say(result["reason"])
+    return status

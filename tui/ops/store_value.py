@@ -1,0 +1,72 @@
+"""Sends the op that stores a secret or a contact, with its value encrypted for the host that takes it."""
+
+from __future__ import annotations
+
+from agent.core.ops.secret_args import UNREACHED
+from agent.core.secrets.envelope import digest_of, seal
+from agent.core.secrets.secret_store import may_hold_secrets
+from discovery.errors import QuarterdeckError, Refused, RemoteError
+from discovery.identity import id_text, node_id
+from discovery.levels import too_old
+from tui.client.client import Client, Row
+from tui.keys.signers import Fields, Signer
+from tui.ops.op_result import OpResult, blank_result, outcome_of
+from tui.ops.sender import OpSender, Target, target_of
+
+HOSTS_TRIED = 3
+
+
+async def holders(client: Client) -> list[Target]:
+    """Returns the running nodes of the client's mesh that may hold values: the answering one first, workstations last.
+    Refused `max_role` if there is none."""
+
+    def may(row: Row) -> bool:
+        running = row.get("state") not in ("dead", "leaving", "updating") and not row.get("away")
+        return running and may_hold_secrets(str(row.get("kind")), row.get("max_role") or "admin")
+
+    def rank(row: Row) -> tuple[object, ...]:
+        return (
+            bool(row.get("workstation")),
+            row.get("id") != client.id,
+            row.get("state") != "alive",
+            row.get("name"),
+        )
+
+    if rows := sorted(filter(may, await client.nodes(client.mesh)), key=rank):
+        return [target_of(row, client) for row in rows]
+    why = "no running host may hold contacts and secrets"
+    raise Refused("max_role", f'mesh {client.mesh}: {why}; that takes one with max_role = "admin"')
+
+
+async def store_value(
+    client: Client, signer: Signer, verb: str, fields: Fields, value: bytes, timeout_s: float
+) -> OpResult:
+    """Returns the result of the first host that answers, and that gets a connection for the test of a contact."""
+    results = []
+    for target in (await holders(client))[:HOSTS_TRIED]:
+        try:
+            envelope = seal(value, await _key_of(target))
+        except QuarterdeckError as why:
+            result: OpResult = {**blank_result(verb, target.id), **outcome_of(why, sent=False)}
+        else:
+            args = {**fields, "sha256": digest_of(envelope)}
+            result = await OpSender(client, signer).attempt(
+                verb, target.id, args, timeout_s, content=envelope
+            )
+        if result["result"] != "unreachable" and result["code"] != UNREACHED:
+            return target.named_in(result)
+        results.append(target.named_in(result))
+    return next((result for result in results if result["code"] == UNREACHED), results[0])
+
+
+async def _key_of(target: Target) -> bytes:
+    """Returns the public key of a node. Its id is the beginning of that key, so a node on the way can't name another."""
+    if (text := (await target.client.challenge(target.id)).get("key")) is None:
+        raise Refused("old_build", too_old(target.name, to="store contacts and secrets"))
+    try:
+        key = bytes.fromhex(text)
+    except ValueError:
+        key = b""
+    if len(key) != 32 or id_text(node_id(key)) != target.id:
+        raise RemoteError(f"{target.client.name} named a key that isn't that of {target.name}")
+    return key
