@@ -20,6 +20,7 @@ BROKEN = {
     "agent.engine.copies.data_service:DataService.start": "copies",
     "agent.engine.copies.data_service:DataService.note": "copies",
     "agent.engine.host_report:HostReporter.take_vitals": "reports",
+    "agent.engine.secret_sync:SecretSync.run": "secrets",
     "agent.exec.exec_sessions:ExecSessions.begin_changes": "undo",
     "agent.exec.running_commands:RunningCommands.adopt": "commands",
     "agent.exec.jobs.job_manager:JobManager.begin": "jobs",

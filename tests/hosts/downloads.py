@@ -1,7 +1,8 @@
-"""Downloads what the test hosts are made of, once: a Debian system, the agent's Python and the packages for it.
+"""Downloads what the test hosts are made of, once: a Debian system, the agent's Python and its packages, and servers
+that receive alerts.
 
 All are kept below /var/tmp/quarterdeck-hosts, or where `QD_TEST_HOSTS` says. Each program takes its sources from this
-machine's own settings. `python -m tests.hosts.downloads` fetches all three.
+machine's own settings. `python -m tests.hosts.downloads` fetches all of them.
 """
 
 from __future__ import annotations
@@ -85,6 +86,15 @@ def agent_python() -> Path:
     return made_once(CACHE / f"python-{PYTHON}", make)
 
 
+def receiver_programs() -> Path:
+    """Returns a folder with conda-forge's `ntfy` and `mailpit`, a mail server that shows what it got."""
+
+    def make(folder: Path) -> None:
+        run("micromamba", "create", "-qy", "-p", folder, "-c", "conda-forge", "ntfy", "mailpit")
+
+    return made_once(CACHE / "receivers", make) / "bin"
+
+
 def dependency_wheels() -> Path:
     """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt."""
     pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
@@ -101,4 +111,4 @@ def dependency_wheels() -> Path:
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda download: download(), (debian_template, dependency_wheels)))
+        list(pool.map(lambda download: download(), (debian_template, dependency_wheels, receiver_programs)))

@@ -16,6 +16,7 @@ from tests.fleet.terminal import Terminal
 from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
+from tests.hosts.receivers import Receivers
 from tests.needs import needs
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
 HOSTS = ("web-1", "web-2", "db-1")
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 MANUAL = README + "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md")))
+STATE, TOPIC = "/var/lib/quarterdeck/state", "lab-7f3k"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 
 
@@ -64,6 +66,11 @@ def user(operator: Operator, hosts: list[NspawnHost]) -> User:
     return User(operator)
 
 
+@pytest.fixture(scope="module")
+def receivers(operator: Operator, hosts: list[NspawnHost]) -> Receivers:
+    return Receivers(operator.machine, hosts)
+
+
 def first_spec() -> str:
     """Returns the spec below "A first program"."""
     section = (ROOT / "docs/programs.md").read_text(encoding="utf-8").partition("## A first program\n\n")[2]
@@ -94,6 +101,49 @@ def test_console_shows_all_hosts(user: User, operator: Operator) -> None:
         assert "console" in {row["kind"] for row in operator.ask("nodes", "--via", "web-1")}
         console.keys("q")
         console.shows("LEFT 0")
+
+
+def test_phone_gets_a_test_and_becomes_a_contact(
+    user: User, operator: Operator, receivers: Receivers
+) -> None:
+    assert "nobody would be notified" in user.types("qd doctor")
+    refused = operator.qd("contacts", "add", "phone", f"ntfy://ntfy.sh/{TOPIC}")
+    assert refused.returncode == 1 and "certificate is not trusted" in refused.stderr
+    receivers.install_certificate()
+    user.types("qd contacts add phone ntfy://ntfy.sh/TOPIC", TOPIC=TOPIC)
+    (message,) = receivers.on_phone(TOPIC)
+    assert message["title"].startswith("test from Quarterdeck") and "Nothing is wrong" in message["message"]
+    assert "phone" in user.types("qd contacts")
+
+
+def test_mail_goes_out_with_starttls_and_a_login(
+    user: User, operator: Operator, receivers: Receivers
+) -> None:
+    url = "mailtos://ops:{}@smtp.example.org?from=qd@example.org&to=you@example.org"
+    for password, why in (("pa/ss@7f3k", "%2F for /"), ("wrong", "refused the login")):
+        refused = operator.qd("contacts", "add", "mail", url.format(password))
+        assert refused.returncode == 1 and why in refused.stderr and password not in refused.stderr
+    operator.output(f"echo '{url.format('pa%2Fss%407f3k')}' | qd contacts add mail -")
+    assert user.types("qd contacts test").count("sent a test") == 2
+    assert [("Nothing is wrong" in mail["Text"], mail["HTML"]) for mail in receivers.mails()] == [
+        (True, "")
+    ] * 2
+    user.types("qd contacts remove NAME", NAME="mail")
+
+
+def test_secret_is_typed_unseen_and_stands_in_no_file(user: User, hosts: list[NspawnHost]) -> None:
+    with user.opens("qd secrets set db") as terminal:
+        terminal.shows("value:")
+        terminal.keys("hunter2-7f3k", "Enter")
+        assert "hunter2" not in terminal.shows("stored in mesh lab")
+    assert "db" in user.types("qd secrets")
+    for host in hosts:
+        wait_for(
+            lambda host=host: host.output(f"ls {STATE}/*/*/secrets | wc -l") == "2\n",
+            "it has both values",
+            60,
+        )
+        assert host.ssh(f"grep -rlaD skip 7f3k {STATE} /var/log /run/log").stdout == ""
 
 
 def test_command_runs_on_all_hosts(user: User) -> None:

@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.operators import OPERATORS
+from agent.core.lists.secrets import SECRETS
 from agent.core.unanswered import Unanswered
+from discovery import levels
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, say, scoped
@@ -170,7 +174,7 @@ def revoke(scope: Scope, who: str, from_now: bool) -> None:
 
     KEY: its fingerprint, or its name as `qd operators` shows it. Commands signed with it that the answering node
     doesn't know yet are void on all nodes, also if they arrive later. If the spec in force is one of them, the spec
-    before it counts again.
+    before it counts again. The contacts and secrets that it made stay, and are listed.
 
     \b
     Example:
@@ -183,6 +187,7 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "operators")
         rows = [row for row in (await client.fetch(OPERATORS)).rows if not row.get("revoked")]
+        made = await _made_by(client, who, rows)
     found = [row for row in rows if who in (row.get("fingerprint"), row.get("comment"))]
     if not found:
         known = ", ".join(sorted(str(row.get("comment")) for row in rows))
@@ -194,12 +199,31 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     if not from_now and last is None:
         last = [0, 0, "0" * 16, 0]
     args = {"fingerprint": found[0].get("fingerprint"), "last": None if from_now else last}
-    return await _change(scope, "revoke_operator", args, f"take all rights from {who} in")
+    return await _change(scope, "revoke_operator", args, f"take all rights from {who} in", made)
 
 
-async def _change(scope: Scope, verb: str, args: Mapping[str, object], change: str) -> int:
+async def _made_by(client: Client, who: str, operators: Sequence[Row]) -> dict[str, list[str]]:
+    """Returns the names of what a key has stored and what outlasts its rights, by the list that has them."""
+    keys = {
+        row.get("fingerprint") for row in operators if who in (row.get("fingerprint"), row.get("comment"))
+    }
+    if not levels.supports(client.hello, levels.SECRETS):
+        return {}
+    return {
+        spec.name: [row["name"] for row in (await client.fetch(spec)).rows if keys.intersection(row["keys"])]
+        for spec in (CONTACTS, SECRETS)
+    }
+
+
+async def _change(
+    scope: Scope,
+    verb: str,
+    args: Mapping[str, object],
+    change: str,
+    made: Mapping[str, list[str]] | None = None,
+) -> int:
     """Signs a change of the list of operators and has the answering node commit it. `change` describes it, up to the name of
-    the mesh."""
+    the mesh. `made`: as of `_made_by`, for a key that is revoked."""
     from tui.ops.sender import Target
 
     async with await scope.attach() as client:
@@ -209,9 +233,14 @@ async def _change(scope: Scope, verb: str, args: Mapping[str, object], change: s
         )
     status = print_failure(verb.replace("_", " "), client.name, result)
     if scope.json:
-        document([printed_row(result)])
+        document([printed_row(result) | ({} if made is None else {"made": made})])
     elif not status:
         out(f"{change} mesh {client.mesh}: done")
+        for kind, names in (made or {}).items():
+            if names:
+                out(
+                    f"{kind} that this key made stay in force: {', '.join(names)}; replace or remove them with `qd {kind}`"
+                )
     return status
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -183,10 +184,10 @@ def remove(scope: Scope, name: str) -> int:
     return run(remove_named(scope, "contact", name))
 
 
-async def say_alert_gap(client: Client) -> None:
-    """Says on stderr if trouble in the client's mesh would reach nobody, or only through one host."""
+async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
+    """Says on stderr if trouble in a mesh would reach nobody, or only through one host."""
     with contextlib.suppress(QuarterdeckError):
-        _say_gap(await client.fetch(CONTACTS))
+        _say_gap(await (await connect()).fetch(CONTACTS))
 
 
 def _say_gap(found: Listing) -> None:

@@ -115,6 +115,7 @@ def _typed_options(**given: Any) -> dict[str, Any]:
 
 
 async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], python: str | None) -> int:
+    from tui.cli.contacts import say_alert_gap
     from tui.cli.deploy_console_key import ConsoleKeys
     from tui.cli.deploy_mesh import MeshMembership
     from tui.cli.workstation_offer import offer_to_end
@@ -192,6 +193,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             await console_keys.grant(place, new_hosts=any(map(_is_new, up)))
             await membership.introduce_meshes()
             await offer_to_end(scope, membership.mesh, asks)
+            await say_alert_gap(membership.client)
     return status
 
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 LEAST_CELLS, LEAST_LINES = 40, 10
 """Below this a terminal is told to be too small."""
+GAP_VIEWS = ("fleet", "alerts", "contacts")
 MESH_ROOM = 20
 """Columns of the header that are kept for the meshes when a warning needs room."""
 
@@ -132,7 +133,16 @@ class FrameLines:
         lines += self._tries(cells)
         if app.size.height >= 16 and app.view_for_keys() != "fleet":  # which tells it on top
             lines += self._notice(now, cells, 2 if app.size.height < 40 else 3)
-        return lines
+        return lines + self._alert_gap(cells)
+
+    def _alert_gap(self, cells: int) -> list[Line]:
+        """Returns the warning that trouble may reach nobody. It is no trouble itself, so it stands in few views."""
+        app = self._app
+        if app.fleet.alert_gap is None or app.size.height < 16 or app.view_for_keys() not in GAP_VIEWS:
+            return []
+        return [
+            [(" ", "text"), (part, "degraded")] for part in wrap(app.fleet.alert_gap.sentence, cells - 2)[:2]
+        ]
 
     def _tries(self, cells: int) -> list[Line]:
         """Returns suggestions for a first start."""

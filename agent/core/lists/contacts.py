@@ -52,26 +52,12 @@ class AlertGap(msgspec.Struct, frozen=True):
             return None
 
     @property
-    def brief(self) -> str:
-        return _GAPS[self.code][0]
-
-    @property
     def sentence(self) -> str:
-        return _GAPS[self.code][1]
+        return _SENTENCES[self.code]
 
 
-_GAPS = {
-    "no_contact": (
-        "no contact",
-        "nobody would be notified of trouble; add a contact with `qd contacts add phone ntfy://ntfy.sh/TOPIC`",
-    ),
-    "no_sender": (
-        "no sender",
-        "nobody would be notified of trouble, because no host can send alerts; `qd contacts test` says why",
-    ),
-    "one_sender": (
-        "one sender",
-        "only one host can send alerts, so it can't report its own failure; add another host, or a service outside with "
-        "`qd contacts add NAME URL --ping 1m`",
-    ),
+_SENTENCES = {
+    "no_contact": "nobody would be notified of trouble; add a contact: `qd contacts add NAME URL`",
+    "no_sender": "nobody would be notified of trouble: no host can send alerts; `qd doctor` and `qd contacts test` say why",
+    "one_sender": "only one host can send alerts, and not of its own failure; add a host, or `qd contacts add --ping`",
 }

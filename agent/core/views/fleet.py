@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.lists.contacts import GAP, AlertGap
 from agent.core.views.events import EventRow, RecentEvents
 from agent.core.views.formatting import age, countdown, list_of, mappings, minute, number
 from agent.core.views.glyphs import RANK, UNICODE, UNSEEN
@@ -417,6 +418,8 @@ class Fleet:
         self._counted = 0
         self.firing = 0
         """Number of alerts in the attached node's mesh that fire and are neither acked nor silenced."""
+        self.alert_gap: AlertGap | None = None
+        """Why trouble may reach nobody, if that is so."""
         self.acked: list[str] = []
         """A sentence for each alert there that fires and is acked: the operator, the alert, and the reason."""
         self.silences: list[str] = []
@@ -466,6 +469,7 @@ class Fleet:
             self.me = dict(me)
         if change.full or "alerts" in frame:
             self.firing = int(number(frame.get("alerts")) or 0)
+            self.alert_gap = AlertGap.read(frame.get(GAP))
             self.acked = [
                 acked_text(alert) for alert in list_of(frame.get("acked")) if isinstance(alert, Mapping)
             ]

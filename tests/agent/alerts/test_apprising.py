@@ -7,10 +7,6 @@ import subprocess
 import sys
 from typing import Any
 
-import pytest
-
-from agent.alerts.receivers import has_apprise
-
 TEXT = "web-1: degraded: <lost+found> & more *x* @everyone"
 KEY, UUID = "a" * 20, "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"
 INCIDENTS = {
@@ -36,8 +32,6 @@ SHOWN = {
 
 def requests_for(*asked: tuple[str, str]) -> list[list[Any]]:
     """Returns the requests for (URL, type of notification)."""
-    if not has_apprise():
-        pytest.skip("needs Apprise")
     common = {"title": "host down: web-1", "body": TEXT, "id": "k3f9a2"}
     given = json.dumps([{**common, "url": url, "type": kind} for url, kind in asked])
     argv = [sys.executable, "-W", "ignore", "-m", "tests.agent.alerts.sent_requests"]

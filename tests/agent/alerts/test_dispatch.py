@@ -12,8 +12,7 @@ import pytest
 
 from agent.alerts.alert_record import Alert
 from agent.alerts.dispatch import dispatch, make_notification
-from agent.alerts.receivers import Receivers, has_apprise
-from agent.core.spec.alert_rules import needs_of
+from agent.alerts.receivers import Receivers
 from agent.core.spec.spec_file import AlertSpec
 from tests.fleet.alert_receiver import AlertReceiver
 
@@ -29,8 +28,6 @@ def reported(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "f
 
 
 def test_json_receiver_gets_the_same_request_as_from_apprise(tmp_path: Path) -> None:
-    if not has_apprise():
-        pytest.skip("needs Apprise")
     with AlertReceiver() as receiver:
         assert reported(tmp_path, receiver.url, f"{receiver.url}?method=POST") == {}
         ours, theirs = ({k: v for k, v in printed.items() if k != "at"} for printed in receiver.received)
@@ -60,12 +57,11 @@ def test_invalid_url_does_not_stop_other_notifications(tmp_path: Path, url: str)
         assert len(receiver.received) == 1
 
 
-def test_invalid_contact_reports_what_the_node_lacks(tmp_path: Path) -> None:
+def test_invalid_line_of_a_contact_file_is_named_with_its_escape(tmp_path: Path) -> None:
     (tmp_path / "contacts").mkdir()
-    (tmp_path / "contacts" / "oncall").write_text("mailtos://me:pa[ss@127.0.0.1\n")
-    needs = needs_of(AlertSpec(name="host down", when="fleet", to=["oncall"]))
-    lacks = "" if has_apprise() else "Apprise is not installed (quarterdeck[alerts])"
-    assert Receivers(tmp_path).missing(needs) == lacks
+    (tmp_path / "contacts" / "oncall").write_text("# ours\nmailtos://me:pa/ss@127.0.0.1\n")
+    (line,) = Receivers(tmp_path).bad_lines()
+    assert "oncall, line 2: " in line and "%2F for /" in line and "pa/ss" not in line
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -101,5 +97,5 @@ def test_program_gets_the_alert_as_json_and_its_last_line_is_reported(tmp_path: 
 def test_missing_contact_is_named(tmp_path: Path) -> None:
     with AlertReceiver() as receiver:
         failed = reported(tmp_path, "oncall", receiver.url)
-        assert failed == {"oncall": "contact oncall: no such file or directory"}
+        assert failed == {"oncall": "contact oncall: not known; add it with `qd contacts add oncall URL`"}
         assert len(receiver.received) == 1

@@ -82,6 +82,9 @@ METHODS: dict[str, set[str]] = {
     "own_unsendable": MEMBER,
     "own_search": MEMBER | MESHES,
     "test_alert": OPERATING | MEMBER,
+    **dict.fromkeys(("contacts", "secrets"), PEOPLE),
+    "test_contact": OPERATING,
+    **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(("daemons", "failures", "others_events", "past", "history", "chains", "holders"), PEOPLE),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs"), PEOPLE),
@@ -249,6 +252,9 @@ OPS: dict[str, Need] = {
     "apply": Need("admin", EVERYWHERE, {"sha256": hashlib.sha256(SPEC).hexdigest()}),
     "job": Need("admin", EVERYWHERE, {"batches": [["0" * 16]], "until_ms": NOW_MS}),
     **dict.fromkeys(("job_pause", "job_resume", "job_cancel"), Need("admin", EVERYWHERE, {"job": ulid(3)})),
+    "set_secret": Need("admin", EVERYWHERE, {"name": "db", "sha256": HASH}),
+    "add_contact": Need("admin", EVERYWHERE, {"name": "db", "sha256": HASH, "service": "ntfy"}),
+    **dict.fromkeys(("remove_secret", "remove_contact"), Need("admin", EVERYWHERE, {"name": "db"})),
     "grant_operator": Need("admin", EVERYWHERE, {"line": line(NODES[4], "new", "observe")}),
     "revoke_operator": Need("admin", EVERYWHERE, {"fingerprint": fingerprint(NODES[4])}),
 }
@@ -319,6 +325,15 @@ class World:
             [
                 event(A, 1, Stamp(NOW_MS - 10, 0), body_of(gone, OPS1)),
                 event(NODES[1], 1, Stamp(NOW_MS - 10, 0), body_of(order, OPS1)),
+                *(
+                    event(
+                        NODES[1],
+                        number,
+                        Stamp(NOW_MS - 10, number),
+                        body_of(mesh_op(verb, OPS[verb].fields, 10 + number, NODES[1]), OPS1),
+                    )
+                    for number, verb in enumerate(("set_secret", "add_contact"), 2)
+                ),
             ]
         )
         self.fold.advance()

@@ -21,6 +21,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from packaging.requirements import Requirement
 
 from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
@@ -91,6 +92,15 @@ def test_wheels_of_a_folder_are_taken_first_newest_and_fitting(tmp_path: Path) -
         "two": "1.0",
     }
     assert b"cp313" in dict(found["one"].contents())["one/__init__.py"]
+
+
+def test_hosts_get_an_extra_only_if_it_is_installed_here() -> None:
+    def package(name: str, *requires: str) -> packages.Package:
+        return packages.Package(name, "1", tuple(map(Requirement, requires)), list)
+
+    own = package("quarterdeck", "nats-py; extra == 'nats'", "pytest; extra == 'dev'")
+    assert packages.installed_extras(NEW, [own, package("pytest")]) == set()
+    assert packages.installed_extras(NEW, [own, package("nats-py")]) == {"nats"}
 
 
 def test_names_are_hostnames_in_small_letters_and_a_second_equal_one_is_numbered() -> None:
@@ -216,7 +226,7 @@ def test_host_of_another_processor_gets_the_versions_that_are_installed_here(
     install("msgspec", "999.0")
     found = gathered(other, tmp_path, None)
     assert found["msgspec"].version == importlib.metadata.version("msgspec")
-    assert len([*tmp_path.glob("msgspec-*")]) == 1
+    assert len([*tmp_path.glob("msgspec-*")]) == 1 and "nats-py" in found
     asked.clear()
     assert gathered(other, tmp_path, None).keys() == found.keys() and not asked
 

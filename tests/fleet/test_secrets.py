@@ -1,0 +1,160 @@
+"""Tests of contacts and secrets in a mesh: which hosts get a value, and that it shows nowhere."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.harness import BIN, Agent, Fleet, wait_for
+from tests.fleet.test_upgrade import released_agent
+from tests.stored.releases import code_of
+
+pytestmark = pytest.mark.fleet
+
+PASSWORD = "hunter2-7f3k"
+
+
+def set_secret(fleet: Fleet, name: str, value: bytes, *more: str) -> subprocess.CompletedProcess[bytes]:
+    argv = [str(BIN / "qd"), "secrets", "--home", str(fleet.home), "set", name, *more]
+    return subprocess.run(argv, input=value, env=fleet.env, capture_output=True, timeout=60, check=False)
+
+
+def values_on(agent: Agent) -> set[str]:
+    return {
+        path.name for path in (agent.fleet.home / "state" / agent.mesh / agent.name).glob("secrets/[!.]*")
+    }
+
+
+def files_with(folder: Path, text: str) -> list[str]:
+    found = subprocess.run(
+        ["grep", "-rlsF", "-D", "skip", text, folder], capture_output=True, text=True, check=False
+    )
+    return found.stdout.splitlines()
+
+
+def apply_daemon(fleet: Fleet, folder: Path, more: str = "") -> subprocess.CompletedProcess[str]:
+    """Applies a daemon that writes its secret into a file that has its node's name."""
+    script = f'printf %s "$DB" >{folder}/$QD_NODE_NAME; exec sleep 600'
+    daemon = (
+        f'name = "shop"\ncommand = {json.dumps(["sh", "-c", script])}\nall = true\nsecrets = {{ DB = "db" }}'
+    )
+    (folder / "spec.toml").write_text(f"[[daemon]]\n{daemon}\n{more}")
+    return fleet.qd("apply", str(folder / "spec.toml"))
+
+
+def wait_for_value(folder: Path, node: str, value: str) -> None:
+    path = folder / node
+    wait_for(lambda: path.exists() and path.read_text() == value, f"the daemon on {node} has {value}")
+
+
+def test_contact_and_secret_reach_the_hosts_and_show_nowhere(
+    fleet: Fleet, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    folder = tmp_path_factory.mktemp("daemon")
+    agents = fleet.boot("a", "b")
+    with AlertReceiver() as receiver:
+        url = receiver.url.replace("//", f"//ops:{PASSWORD}@")
+        receiver.status = 500
+        refused = fleet.qd("contacts", "add", "phone", url)
+        assert (
+            refused.returncode == 1 and refused.stderr.count("\n") == 1 and "answered 500" in refused.stderr
+        )
+        listed = fleet.qd("contacts", "--json")
+        assert json.loads(listed.stdout) == [] and "nobody would be notified" in listed.stderr
+        receiver.status = 200
+        assert (
+            fleet.qd("contacts", "add", "phone", url).returncode == 0
+            and len(receiver.of("phone", "info")) == 1
+        )
+        receiver.status = 503
+        assert fleet.qd("contacts", "test", "--via", "b").returncode == 1
+        (row,) = fleet.qd_json("contacts")
+        assert (row["service"], row["builtin"], row["last_error"]) == ("json", True, "answered 503")
+        assert row["last_sent_at_ms"] is not None
+
+    assert apply_daemon(fleet, folder).returncode == 0
+    wait_for(lambda: fleet.qd("daemons").stdout.count("secret db is missing") == 2, "both hold it back")
+    assert set_secret(fleet, "db", f"{PASSWORD}\n".encode()).returncode == 0
+    for agent in agents:
+        wait_for_value(folder, agent.name, PASSWORD)
+        wait_for(lambda agent=agent: len(values_on(agent)) == 2, f"{agent.name} has both values")
+    assert files_with(fleet.home, PASSWORD) == [] and PASSWORD not in str([agent.events for agent in agents])
+    assert fleet.qd("contacts", "remove", "phone").returncode == 0
+    wait_for(lambda: [len(values_on(agent)) for agent in agents] == [1, 1], "the URL is deleted")
+
+
+@pytest.mark.soak
+def test_late_and_returning_hosts_get_the_new_value_and_a_limited_one_none(
+    fleet: Fleet, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    folder = tmp_path_factory.mktemp("daemon")
+    first, away = fleet.boot("a", "away")
+    limited = fleet.agent("limited", "--max-role", "operate").start()
+    fleet.converged([first, away, limited])
+    assert set_secret(fleet, "db", b"old", "--via", "limited").returncode == 0
+    assert apply_daemon(fleet, folder).returncode == 0
+    wait_for_value(folder, "away", "old")
+    wait_for_value(folder, "a", "old")
+    old = values_on(away)
+    away.signal(signal.SIGKILL)
+    away.wait_exit()
+    assert set_secret(fleet, "db", b"new", "--via", "a").returncode == 0
+    pids = {row["node"]: row["pid"] for row in fleet.qd_json("daemons", "--via", "a")}
+    assert fleet.qd("rotate-key", "--via", "a").returncode == 0
+    late = fleet.agent("late").start()
+    away.start()
+    wait_for_value(folder, "late", "new")
+    wait_for(
+        lambda: values_on(away) == values_on(late) == values_on(first) != old, "all have the new one alone"
+    )
+    assert (folder / "away").read_text() == (folder / "a").read_text() == "old" and values_on(
+        limited
+    ) == set()
+    assert fleet.qd("restart", "away/shop", "--yes").returncode == 0
+    wait_for_value(folder, "away", "new")
+
+    assert fleet.qd("secrets", "remove", "db").returncode == 0
+    wait_for(lambda: not any(map(values_on, (first, away, late))), "all have deleted it")
+    assert {row["node"]: row["pid"] for row in fleet.qd_json("daemons")}["a"] == pids["a"]
+
+
+@pytest.mark.soak
+def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
+    (agent,) = fleet.boot("a")
+    for value, why in ((b"\n", b"empty"), (b"x" * 8193, b"8 KiB"), (b"a\0b", b"NUL")):
+        done = set_secret(fleet, "db", value)
+        assert (done.returncode, done.stderr.count(b"\n")) == (2, 1) and why in done.stderr
+    for words, why in (
+        (("json://ops:pa/ss@127.0.0.1:9/",), "%2F"),
+        (("nosuch://x", "--no-test"), "nosuch://"),
+        (("json://127.0.0.1:9/", "--ping", "1m"), "http://"),
+        (("http://127.0.0.1:9/", "--ping", "1s"), "5s"),
+    ):
+        refused = fleet.qd("contacts", "add", "phone", *words)
+        assert refused.returncode and refused.stderr.count("\n") == 1 and why in refused.stderr
+    assert fleet.qd_json("secrets") == fleet.qd_json("contacts") == [] and values_on(agent) == set()
+    assert set_secret(fleet, "db", b"x" * 8192 + b"\r\n").returncode == 0
+    assert (
+        fleet.qd("contacts", "add", "outside", "http://127.0.0.1:9/", "--ping", "1d", "--no-test").returncode
+        == 0
+    )
+    refused = apply_daemon(fleet, tmp_path, '[[alert]]\nname = "x"\nwhen = "fleet"\nto = ["outside"]\n')
+    assert refused.returncode and "--ping" in refused.stderr
+
+
+@pytest.mark.soak
+def test_living_host_of_0_3_0_refuses_contacts_secrets_and_their_key_in_a_spec(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    new = fleet.agent("new").start()
+    fleet.converged([new, released_agent(fleet, "old", code_of("0.3.0", tmp_path)).start()])
+    for via in ("new", "old"):
+        refused = fleet.qd("contacts", "add", "phone", "json://127.0.0.1:9/", "--no-test", "--via", via)
+        assert refused.returncode == 1 and "old runs an older version" in refused.stderr
+        assert b"old_build" in set_secret(fleet, "db", b"x", "--via", via).stderr
+    assert "old_build" in apply_daemon(fleet, tmp_path).stderr and values_on(new) == set()
