@@ -10,6 +10,7 @@ opened. All others get plain text, whatever markup they know, and no more than t
 from __future__ import annotations
 
 import bisect
+import html
 import json
 import logging
 import os
@@ -93,18 +94,19 @@ def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
         return service
 
     with watch.watching():
-        if (service := make(asked.url, app_id=SENDER, app_desc=SENDER)) is None:
+        if (service := make(asked.url)) is None:
             return SendFailure(why_unusable(asked.url), bad_url=True)
         if asked.action == "check":
             return None
         title, body, kind, schema = asked.title, asked.body, asked.type, scheme_of(service.url())
         escape: Callable[[str], str] = str
         if key := incident_key(service):
-            # Under Apprise's own name, which is a part of the key of some incidents.
             service = make(with_incident(asked.url, service, key, asked.id)) or service
             kind = "failure" if kind == "info" else kind  # a test has to open an incident, too
-        elif schema.startswith(MARKDOWN_CHATS) and "format=" not in asked.url:
-            escape = escaped
+        else:  # the name of the sender is a part of the key of some incidents, so there it stays
+            service = make(asked.url, app_id=SENDER, app_desc=SENDER)
+            if schema.startswith(MARKDOWN_CHATS) and "format=" not in asked.url:
+                escape = escaped
         title = escape(title)
         if "overflow=" not in asked.url:
             body = fitted(body, partial(fits, service, schema, title, escape))
@@ -143,7 +145,9 @@ def fits(service: Any, schema: str, title: str, escape: Callable[[str], str], bo
     if schema.startswith("ntfy"):  # Apprise sends JSON in ASCII, of which ntfy takes twice as much
         return max(len(body.encode()), len(json.dumps(title + body)) // 2) <= NTFY_BYTES
     shared = service.title_maxlen <= 0 or service.overflow_amalgamate_title
-    text = escape(body) + title * shared
+    text = html.escape(escape(body) + title * shared, quote=False).replace(
+        "\n", "\r\n"
+    )  # as some services get it
     return bool(len(text.encode("utf-16-le")) // 2 + MARKUP_CHARS * shared <= service.body_maxlen)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import ssl
+import re
 from pathlib import Path
 
 import certifi
@@ -16,6 +16,7 @@ SYSTEM_FILES = (
     "/etc/ssl/cert.pem",
 )
 """Bundles of Debian, Red Hat, SUSE and Alpine. A Python that `qd deploy` brings may look in none of them."""
+_CERTIFICATE = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----[^-]+-----END [A-Z ]*CERTIFICATE-----")
 VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE")
 
 
@@ -23,16 +24,16 @@ def trust_host_and_mozilla() -> None:
     """Makes `ssl` and `requests` trust both for the rest of this process, and the files that their variables name."""
     own = next((path for path in SYSTEM_FILES if Path(path).is_file()), None)
     named = map(os.environ.get, (*VARIABLES, "CURL_CA_BUNDLE"))
+    found: list[bytes] = []
+    for path in filter(None, (certifi.where(), own, *named)):
+        with contextlib.suppress(OSError):
+            found += _CERTIFICATE.findall(Path(path).read_bytes())
     try:
         bundle = _unnamed_file()
+        os.write(bundle, b"\n".join(dict.fromkeys(found)))
     except OSError:
         os.environ.setdefault("SSL_CERT_FILE", own or certifi.where())
         return
-    for path in dict.fromkeys(filter(None, (certifi.where(), own, *named))):
-        with contextlib.suppress(OSError):
-            if path != certifi.where():  # a damaged file would spoil the whole bundle
-                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
-            os.write(bundle, Path(path).read_bytes() + b"\n")
     os.environ.update(dict.fromkeys(VARIABLES, f"/proc/self/fd/{bundle}"))
 
 
