@@ -82,7 +82,7 @@ def ping(url: str) -> SendFailure | None:
 def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
     import apprise  # late: a ping doesn't need it
 
-    def make(url: str, **names: str) -> Any:
+    def make(url: str, **names: Any) -> Any:
         service = apprise.Apprise.instantiate(url, apprise.AppriseAsset(async_mode=False, **names))
         if service is not None:
             service.retry, service.optional = (
@@ -121,7 +121,7 @@ def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
 
 def why_unusable(url: str) -> str:
     """Returns `why; what to do` for a URL of which Apprise makes no service."""
-    from apprise.plugins import N_MGR, requirements
+    from apprise.plugins import N_MGR
 
     scheme = scheme_of(url)
     if scheme in PING_SCHEMES:
@@ -135,7 +135,8 @@ def why_unusable(url: str) -> str:
     if plugin.enabled:
         forms = [form.replace("{schema}", scheme) for form in plugin.templates]
         return f"not a whole URL for {plugin.service_name}; write it as {' or '.join(forms[:2]) or 'its manual says'}"
-    packages = ", ".join(requirements(plugin)["packages_required"])
+    required = plugin.requirements.get("packages_required") or ()
+    packages = required if isinstance(required, str) else ", ".join(required)
     needs = f"the Python package {packages}, which this host lacks" if packages else "a desktop"
     return f"{plugin.service_name} needs {needs}; choose another service"
 

@@ -16,8 +16,8 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
     from agent.alerts import notifiers  # late: only a node that sends needs it
 
     url, is_ping = value.decode("utf-8", "replace"), args.ping_ms is not None
-    if why := url_problem(url, ping=is_ping):
-        raise Refused("bad_url", why)
+    if problem := url_problem(url, ping=is_ping):
+        raise Refused("bad_url", problem)
     receiver = Receiver(args.name, url, is_ping=is_ping)
     try:
         if args.test:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -115,7 +115,7 @@ def _service_of(url: str) -> str:
         return scheme_of(url)
     import apprise
 
-    service = apprise.Apprise.instantiate(url)
+    service: Any = apprise.Apprise.instantiate(url)
     return scheme_of(url if service is None else service.url())
 
 
