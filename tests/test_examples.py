@@ -18,8 +18,9 @@ import pytest
 from agent.alerts.alert_record import Alert
 from agent.alerts.dispatch import make_notification
 from agent.alerts.notifiers import notify
-from agent.alerts.receivers import Receiver, is_plain_json
+from agent.alerts.receivers import Receiver
 from agent.core.ops.operators_file import parse_operators
+from agent.core.secrets.contact_url import is_plain_json
 from agent.core.spec.parser import read_spec
 from bench.__main__ import SUBJECTS
 from tests.fleet.sshd import Sshd
