@@ -20,7 +20,7 @@ from agent.alerts.dispatch import make_notification
 from agent.alerts.notifiers import notify
 from agent.alerts.receivers import Receiver
 from agent.core.ops.operators_file import parse_operators
-from agent.core.secrets.contact_url import is_plain_json
+from agent.core.secrets.contact_url import url_problem
 from agent.core.spec.parser import read_spec
 from bench.__main__ import SUBJECTS
 from tests.fleet.sshd import Sshd
@@ -99,13 +99,10 @@ def test_mail_recipe_gives_sendmail_a_message_with_headers_for_one_recipient(tmp
     assert set(notification.fields) | {"firing", "over"} == set(re.findall(r"`(\w+)`", keys))
 
 
-def test_contacts_that_need_no_further_package_are_sent_by_the_agent_itself() -> None:
-    [row] = [line for line in page("alerts.md").splitlines() if "| nothing" in line]
-    urls = [
-        example("alerts.md", "json://").strip(),
-        *re.findall(r"`(\w+://\S*)`", row.partition("nothing")[0]),
-    ]
-    assert len(urls) == 2 and all(map(is_plain_json, urls))
+def test_each_url_in_the_table_of_contacts_is_accepted() -> None:
+    table = page("alerts.md").partition("| for | URL |")[2].partition("\n\n")[0]
+    urls = re.findall(r"`(\w+://[^`]+)`", table.replace(":PORT", ":8090"))
+    assert len(urls) > 4 and [url for url in urls if url_problem(url)] == []
 
 
 @pytest.mark.parametrize("name", ["access.md", "meshes.md"])

@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-import certifi
+import certifi  # Apprise and requests both require it
 
 SYSTEM_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",

@@ -31,10 +31,18 @@ METHODS = {
     "ssh": ("connect", "sshd"),
     "reach": ("reach", "own_reach"),
     "alerts --test": ("test_alert",),
+    "contacts": ("contacts",),
+    "secrets": ("secrets",),
+    "contacts test": ("test_contact", "own_test_contact"),
+    "secrets set": ("secret_values", "keep_secret"),
 }
 """The methods behind each command that signs nothing."""
 OPS = {
     "reboot": "job",
+    "contacts add": "add_contact",
+    "contacts remove": "remove_contact",
+    "secrets set": "set_secret",
+    "secrets remove": "remove_secret",
     "rotate-key": "rotate_key",
     "operators grant": "grant_operator",
     "operators revoke": "revoke_operator",

@@ -214,6 +214,7 @@ def test_agent_restarts_exactly_the_forecast_daemons() -> None:
         "unit": "web.service",
         "container": "web",
         "env": {"A": "1"},
+        "secrets": {"B": "db"},
         "cwd": "/",
         "user": "u",
         "readiness": "sd_notify",
