@@ -119,8 +119,9 @@ class GossipPool:
                 task.add_done_callback(self._checks.discard)
             case SendOverLink():
                 self.link_messages.publish(effect)
-            case SshHello():
-                self.ssh_hellos.publish(effect)
+            case SshHello(addr=addr):
+                if self.port.may_reach(addr):
+                    self.ssh_hellos.publish(effect)
             case PersistIncarnation(incarnation=incarnation):
                 self._on_persist(incarnation)
             case _:
@@ -144,7 +145,7 @@ class GossipPool:
         """Opens a new TCP connection to each address at once, and reports each result."""
 
         async def one(addr: Addr) -> None:
-            outcome = await connect_outcome(addr)
+            outcome = await connect_outcome(addr) if self.port.may_reach(addr) else "error"
             self.swim.connect_result(node, incarnation, addr, outcome, self._clock())
 
         await asyncio.gather(*(one(a) for a in addrs))

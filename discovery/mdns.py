@@ -14,6 +14,7 @@ import importlib
 import ipaddress
 import logging
 import re
+import socket
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -35,7 +36,8 @@ OnFound = Callable[[str, int, list[Addr]], None]
 
 
 class Mdns:
-    """Advertises one node and browses for others, on the running event loop."""
+    """Advertises one node and browses for others, on the running event loop. With `interface`, which has `addrs`,
+    nothing is sent or received on any other one."""
 
     def __init__(
         self,
@@ -46,8 +48,10 @@ class Mdns:
         on_found: OnFound,
         on_problem: Callable[[str], None],
         announce: bool = True,
+        interface: str | None = None,
     ) -> None:
         self._announce = announce
+        self._interface = interface
         self._mesh = mesh
         self._node = node
         self._addrs = [(host, port) for host, port in addrs]
@@ -67,6 +71,8 @@ class Mdns:
             _silence()
             advertised, interfaces = await loop.run_in_executor(None, plan_advertising, self._addrs)
             self._zeroconf = library.AsyncZeroconf(interfaces=interfaces)
+            if self._interface is not None:
+                await self._keep_on(self._interface)
             self._browser = library.AsyncServiceBrowser(
                 self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
             )
@@ -77,6 +83,12 @@ class Mdns:
                 await (await register(self._info, cooperating_responders=True))
         except Exception as why:
             self._report_problem("mDNS does not work here", why)
+
+    async def _keep_on(self, interface: str) -> None:
+        """Ties all sockets to one interface. zeroconf listens at every address, and would answer a direct query there."""
+        await self._zeroconf.zeroconf.async_wait_for_start()
+        for reader in self._zeroconf.zeroconf.engine.readers:
+            reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
 
     async def update(self, addrs: Iterable[Addr]) -> None:
         """Advertises new addresses, on the interfaces chosen at the start."""

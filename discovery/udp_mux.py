@@ -113,10 +113,13 @@ class Receiver(Protocol):
 
 
 class UdpMux:
-    """Reads the socket while a pool is attached. All calls and callbacks happen on the event loop's thread.
+    """Reads its sockets while a pool is attached. All calls and callbacks happen on the event loop's thread.
 
     `on_incompatible(addr, theirs, ours)` reports a datagram of another wire version, once for all pools. `counters` has
     the datagrams that no pool could open, by reason code, and failed sends.
+
+    A node that is kept on some addresses has a socket for each (`add_socket`). `source_for(host)` then returns the address
+    from which to send to a host, or None for a host to which this node must not talk.
     """
 
     def __init__(
@@ -124,11 +127,14 @@ class UdpMux:
         sock: socket.socket,
         *,
         on_incompatible: Callable[[Addr, int, int], None],
+        source_for: Callable[[str], str | None] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters: Counter[str] = Counter()
         self._sock = sock
-        self._within_ipv6 = sock.family == socket.AF_INET6
+        self._sockets = {str(sock.getsockname()[0]): sock}
+        """All sockets by their address, `sock` included."""
+        self._source_for = source_for
         self._on_incompatible = on_incompatible
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -142,7 +148,8 @@ class UdpMux:
         if pool in self._pools:
             return
         if not self._pools:
-            self._loop.add_reader(self._sock.fileno(), self._on_readable)
+            for sock in self._sockets.values():
+                self._loop.add_reader(sock.fileno(), self._on_readable, sock)
         self._pools = (*self._pools, pool)
 
     def detach(self, pool: Receiver) -> None:
@@ -151,46 +158,67 @@ class UdpMux:
             return
         self._pools = tuple(p for p in self._pools if p is not pool)
         if not self._pools:
-            self._loop.remove_reader(self._sock.fileno())
+            for sock in self._sockets.values():
+                self._loop.remove_reader(sock.fileno())
+
+    def add_socket(self, sock: socket.socket) -> None:
+        """Takes a socket that is bound to a further address."""
+        self._sockets[sock.getsockname()[0]] = sock
+        if self._pools:
+            self._loop.add_reader(sock.fileno(), self._on_readable, sock)
+
+    def remove_socket(self, host: str) -> None:
+        """Closes the socket of that address."""
+        sock = self._sockets.pop(host)
+        if self._pools:
+            self._loop.remove_reader(sock.fileno())
+        sock.close()
+
+    def may_reach(self, addr: Addr) -> bool:
+        """Returns True if this node may talk to that address, by UDP and by TCP."""
+        return self._source_for is None or self._source_for(addr[0]) is not None
 
     def close(self) -> None:
-        """Closes the socket, even if pools are still attached."""
+        """Closes the sockets, even if pools are still attached."""
         if not self._closed:
             self._closed = True
-            if self._pools:
-                self._loop.remove_reader(self._sock.fileno())
+            for host in list(self._sockets):
+                self.remove_socket(host)
             self._pools = ()
-            self._sock.close()
 
     def send(self, packet: bytes, addr: Addr) -> None:
         """Sends one datagram. A failure is counted and otherwise ignored, because any datagram may be lost."""
         if self._closed:
             return
-        target = (map_ipv4(addr[0]), addr[1]) if self._within_ipv6 else addr
+        sock = self._sock if self._source_for is None else self._sockets.get(self._source_for(addr[0]) or "")
+        if sock is None:
+            return
+        target = (map_ipv4(addr[0]), addr[1]) if sock.family == socket.AF_INET6 else addr
         for _ in range(2):
             try:
-                self._sock.sendto(packet, target)
+                sock.sendto(packet, target)
                 return
             except BlockingIOError:
                 self.counters["send_full"] += 1
                 return
             except ConnectionRefusedError:
-                self._read_errors_soon()  # this error belongs to an earlier datagram; the present one is still unsent
+                # this error belongs to an earlier datagram; the present one is still unsent
+                self._read_errors_soon(sock)
             except OSError as why:
                 self.counters[f"send_{errno.errorcode.get(why.errno or 0, 'error').lower()}"] += 1
-                self._read_errors_soon()
+                self._read_errors_soon(sock)
                 return
 
-    def _on_readable(self) -> None:
+    def _on_readable(self, sock: socket.socket) -> None:
         now = self._clock()
         heard: list[Receiver] = []
         for _ in range(RECEIVE_BATCH):
             try:
-                packet, source = self._sock.recvfrom(2048)
+                packet, source = sock.recvfrom(2048)
             except (BlockingIOError, InterruptedError):
                 break
             except OSError:
-                if not self._read_errors():
+                if not self._read_errors(sock):
                     break
                 continue
             addr = (unmap_ipv4(source[0]), source[1])
@@ -237,7 +265,7 @@ class UdpMux:
                     refusal = why
         raise refusal or UnknownKey("sealed with a key of no pool on this node")
 
-    def _read_errors(self) -> bool:
+    def _read_errors(self, sock: socket.socket) -> bool:
         """Reads the socket's error queue and informs the pools. Returns True if the queue had entries."""
         if self._closed:
             return False
@@ -245,7 +273,7 @@ class UdpMux:
         found = False
         for _ in range(RECEIVE_BATCH):
             try:
-                _, ancillary, _, addr = self._sock.recvmsg(0, 512, socket.MSG_ERRQUEUE)
+                _, ancillary, _, addr = sock.recvmsg(0, 512, socket.MSG_ERRQUEUE)
             except OSError:
                 break
             found = True
@@ -262,6 +290,6 @@ class UdpMux:
                 pool.flush()
         return found
 
-    def _read_errors_soon(self) -> None:
+    def _read_errors_soon(self, sock: socket.socket) -> None:
         """Reads the error queue after the present callback, because a pool may be sending inside another one's."""
-        self._loop.call_soon(self._read_errors)
+        self._loop.call_soon(self._read_errors, sock)

@@ -12,6 +12,7 @@ from agent.core.node_topics import NodeTopics
 from agent.core.settings.config import Settings
 from agent.process.event_log import EventLog
 from agent.process.home import Home, read_identity
+from agent.process.system.bind_scope import BindScope
 from discovery.identity import Identity
 from discovery.member import Addr
 
@@ -36,7 +37,9 @@ class NodeContext(msgspec.Struct, frozen=True):
     spare_folder: Path | None
     """Folder in memory for the commands of a node whose disk is full."""
     awaited_name: str | None
-    """The host name of `bind`, if it had no address at the start. The node listens on loopback then."""
+    """The name in `bind`, if it was neither an interface nor a name of this host at the start. It may become either."""
+    bind_scope: BindScope | None = None
+    """The interface or network of `bind`, or `awaited_name` as an interface. `settings.bind` is 127.0.0.1 then."""
 
     @property
     def id(self) -> int:

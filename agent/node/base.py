@@ -26,6 +26,7 @@ from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Home
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
+from agent.process.system.bind_scope import LOOPBACK, BindScope
 from agent.process.system.os_info import read_system_name
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
@@ -82,12 +83,8 @@ async def open_base(
     stack.add(folder.journal)
     times.end_step("journal")
 
-    awaited_name = None
-    if settings.kind != "console" and settings.bind not in ANY_ADDRESS:
-        address = await asyncio.to_thread(addresses.numeric_host, settings.bind)
-        if not addresses.is_numeric((address, 0)):
-            awaited_name, address = address, "127.0.0.1"
-        settings = msgspec.structs.replace(settings, bind=address)
+    address, bind_scope, awaited_name = await _read_bind(settings)
+    settings = msgspec.structs.replace(settings, bind=address)
     udp, tcp = _bind(settings, folder.journal)
     port = tcp.getsockname()[1]
     folder.journal.set(LAST_PORT, port)
@@ -108,6 +105,7 @@ async def open_base(
         system_name=await read_system_name(),
         spare_folder=spare,
         awaited_name=awaited_name,
+        bind_scope=bind_scope,
     )
     events.restore(folder.load_events())
     for problem in folder.journal.problems:
@@ -126,6 +124,19 @@ async def open_base(
         log=log,
         run_files=run_files,
     )
+
+
+async def _read_bind(settings: Settings) -> tuple[str, BindScope | None, str | None]:
+    """Returns the address of the node's first sockets, its `bind_scope` and its `awaited_name`."""
+    bind = settings.bind
+    if (scope := BindScope.of(bind)) is not None:
+        return LOOPBACK, scope, None
+    if settings.kind == "console" or bind in ANY_ADDRESS:
+        return bind, None, None
+    address = await asyncio.to_thread(addresses.numeric_host, bind)
+    if addresses.is_numeric((bind, 0)) or addresses.is_own(address):
+        return address, None, None
+    return LOOPBACK, BindScope(bind), bind
 
 
 def _bind(settings: Settings, journal: Journal) -> tuple[socket.socket, socket.socket]:

@@ -36,7 +36,8 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
         await parts.api.methods.alerts.close()
     if reason == "update":
         assignments.hand_over()
-        if not (context.place.read_only or context.awaited_name):  # else nobody ordered this new start
+        is_ordered = not (context.place.read_only or parts.network.advertised.restarts_to_bind)
+        if is_ordered:
             await engine.hand_over_daemons()
     else:
         with contextlib.suppress(QueueFull, LoopClosed):

@@ -16,6 +16,7 @@ from agent.node.absence import allowed_absence_s
 from agent.node.base import Base
 from agent.node.part_stack import PartStack
 from agent.process.system import addresses
+from agent.process.system.bind_scope import own_addrs
 from agent.rpc.resolve import NodeNames
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
@@ -63,7 +64,8 @@ def make_gossip(base: Base, stack: PartStack) -> Gossip:
         shared_key=SharedKeys(context.identity.key).key_for,
     )
     keyring, pool_name = base.kept_keys.ring.keyring(), f"mesh/{context.mesh}"
-    port = UdpMux(base.udp, on_incompatible=topics.incompatible_peer.publish)
+    source_for = None if context.bind_scope is None else context.bind_scope.source_for
+    port = UdpMux(base.udp, on_incompatible=topics.incompatible_peer.publish, source_for=source_for)
     stack.add(port)
     pool = GossipPool(
         swim,
@@ -92,7 +94,7 @@ def _first_record(context: NodeContext) -> Record:
         incarnation=journal.next_incarnation(),
         version=1,
         state=State.JOINING,
-        addrs=addresses.advertised_addresses(settings.bind, context.local_addr[1], settings.advertise),
+        addrs=own_addrs(context.bind_scope, settings.bind, context.local_addr[1], settings.advertise),
         build=context.build,
         host=addresses.host_fingerprint(),
         maintenance=before.maintenance.value,

@@ -8,6 +8,7 @@ from agent.engine.handlers.order_pickup import OrderPickup
 from agent.mesh.network.clock_skew import ClockSkew
 from agent.mesh.network.connections import SyncNotes
 from agent.mesh.network.duplicate_identity import refuse_duplicate
+from agent.mesh.network.scope_sockets import ScopeSockets
 from agent.node.group_socket import GroupSocket
 from agent.node.member_events import MemberEvents
 from agent.node.part_stack import PartStack
@@ -101,6 +102,10 @@ def _listen(parts: Parts, stack: PartStack) -> None:
         stack.add(part)
     network.connections.serve(methods, notes)
     api.listener.serve(methods)
+    if (scope := parts.base.context.bind_scope) is not None:
+        sockets = ScopeSockets(parts.base.context, scope, parts.gossip.port, api.listener, network.advertised)
+        stack.add(sockets)
+        sockets.begin()
     group_socket = GroupSocket(parts.base.context)
     stack.add(group_socket)
     tasks.of("group socket").retrying(group_socket.begin)(methods)

@@ -39,7 +39,7 @@ class Network(msgspec.Struct, frozen=True):
 def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
     """Returns the links, routes and keys of a node, and its part among other meshes."""
     context, swim, pool = base.context, gossip.swim, gossip.pool
-    connections = ConnectionPool(pool, context.identity, partial(usable_addrs, swim))
+    connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool))
     keys = KeyRotation(
         base.key_file,
         base.kept_keys,

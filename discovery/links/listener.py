@@ -20,7 +20,7 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import asyncssh
@@ -155,9 +155,13 @@ class Listener:
     def serve(self, methods: Mapping[str, Handler]) -> None:
         """Listens from now on, and serves these methods on each link."""
         self.methods = methods
-        self._sock.setblocking(False)
-        self._sock.listen(BACKLOG)
-        self._accepting = asyncio.create_task(self._accept())
+        self._accepting = asyncio.create_task(self.accept_on(self._sock))
+
+    def accept_on(self, listening: socket.socket) -> Coroutine[Any, Any, None]:
+        """Listens on a bound TCP socket at once, and returns the endless work of accepting its connections."""
+        listening.setblocking(False)
+        listening.listen(BACKLOG)
+        return self._accept(listening)
 
     @property
     def waiting(self) -> int:
@@ -182,11 +186,11 @@ class Listener:
 
     # --- new connections
 
-    async def _accept(self) -> None:
+    async def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                sock, peer = await loop.sock_accept(self._sock)
+                sock, peer = await loop.sock_accept(listening)
             except OSError:
                 self.counters["accept_error"] += 1
                 await asyncio.sleep(_ACCEPT_PAUSE_S)

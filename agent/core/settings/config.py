@@ -101,7 +101,7 @@ def _command_words(flags: Mapping[str, Any]) -> dict[str, list[str]]:
 
 def _check_tags(settings: Settings) -> None:
     """Raises LocalError if the tags don't fit into the member record with its largest other fields."""
-    from agent.process.system.addresses import advertised_addresses
+    from agent.process.system.bind_scope import BindScope, own_addrs
 
     kind = settings.kind
     record = Record(
@@ -112,7 +112,7 @@ def _check_tags(settings: Settings) -> None:
         incarnation=0,
         version=0,
         state=State.JOINING,
-        addrs=advertised_addresses(settings.bind, 65535, settings.advertise),
+        addrs=own_addrs(BindScope.of(settings.bind), settings.bind, 65535, settings.advertise),
         build=12 * "0",
         host=bytes(8),
         tags=settings.tag,

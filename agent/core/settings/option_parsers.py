@@ -5,6 +5,7 @@ They raise ValueError("why; what to do") if the value is invalid.
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import shlex
 from collections.abc import Callable
@@ -122,6 +123,20 @@ def host(value: Any) -> str:
     if _HOST.fullmatch(word) or (":" in word and _IPV6.fullmatch(word)):
         return word
     raise ValueError("not a host name or address; give it without a port")
+
+
+def bind(value: Any) -> str:
+    """Parses an address, a host name, the name of an interface, or a network. A network of one address is that address."""
+    word = text(value)
+    try:
+        if "/" not in word:
+            return host(word)
+        network = ipaddress.ip_network(word, strict=False)
+    except ValueError:
+        raise ValueError(
+            "not an interface, network, address or host name; write it as wg0 or 100.64.0.0/10, without a port"
+        ) from None
+    return str(network.network_address if network.num_addresses == 1 else network)
 
 
 def backbone(value: Any) -> str:

@@ -74,10 +74,12 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     ),
     Option(
         "bind",
-        parse.host,
-        "Address to listen on. `::` stands for all IPv4 and IPv6 addresses. The agent waits for one that comes later.",
+        parse.bind,
+        "Address to listen on; `::` stands for all IPv4 and IPv6 addresses. With an interface or a network, such as "
+        "tailscale0 or 100.64.0.0/10, the agent listens there and on 127.0.0.1, and talks to other nodes only there. It "
+        "waits for an address that comes later.",
         "::",
-        metavar="HOST",
+        metavar="HOST|INTERFACE|NETWORK",
     ),
     Option(
         "port",

@@ -11,7 +11,8 @@ import time
 
 from agent.core.node_context import NodeContext
 from agent.process.shutdown import Shutdown
-from agent.process.system.addresses import advertised_addresses, is_loopback, is_missing, is_numeric, resolve
+from agent.process.system.addresses import is_loopback, is_missing, is_numeric, is_own, numeric_host
+from agent.process.system.bind_scope import is_interface, own_addrs
 from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
@@ -32,37 +33,63 @@ class AdvertisedAddrs:
         me = self._context = context
         self._pool = pool
         self._configured = me.settings.advertise
-        self._local_only = me.awaited_name is None and all(
-            host.startswith(LOOPBACK) for host in me.settings.advertise or (me.settings.bind,)
-        )
+        scope = me.bind_scope
+        bound = (me.settings.bind,) if scope is None else tuple(scope.addresses) or (scope.name,)
+        self._local_only = all(host.startswith(LOOPBACK) for host in me.settings.advertise or bound)
         self.addrs: list[Addr] = [(host, port) for host, port in pool.swim.local.record.addrs]
         """The addresses that were told last. They stay when the host has no address any more."""
         self.changed = asyncio.Event()
         """Set when the addresses change; a reader clears it."""
         self.awaited: str | None = None
-        """The address of `bind`, until the host has it."""
+        """The address, interface or network of `bind`, while the host has no address there."""
+        self.restarts_to_bind = False
+        """True once the node starts again by itself, to bind the address of a host name."""
 
     async def await_bind(self, life: Shutdown) -> None:
         """Waits until the host has the address that the node is bound to, and then makes the node known. A node that waits
         for a host name starts again to bind its address; its daemons run on."""
         context, name = self._context, self._context.awaited_name
-        host = name or context.local_addr[0]
-        if name is None and not is_missing(host):
-            return
-        self.awaited = host
-        reason = (
-            f"this host doesn't have {host} yet; daemons run, but nobody can reach this node. "
-            "If the address is wrong, correct `bind`"
-        )
-        context.events.emit("address.awaited", reason=reason)
-        while not await asyncio.to_thread(resolve, (name, 0)) if name else is_missing(host):  # noqa: ASYNC110
-            await asyncio.sleep(BIND_CHECK_S)
-        self.awaited = None
-        context.events.emit("address.arrived", reason=host)
-        if name is not None:
-            life.request_stop("update")
-        context.topics.addrs_changed.publish(self.addrs)
+        if (scope := context.bind_scope) is not None:
+            if not scope.addresses:
+                self._begin_waiting(scope.name)
+            while name and not is_interface(name):
+                if is_own(await asyncio.to_thread(numeric_host, name)):
+                    self._end_waiting()
+                    self.restarts_to_bind = True
+                    life.request_stop("update")
+                    return
+                await asyncio.sleep(BIND_CHECK_S)
+        elif is_missing(host := context.local_addr[0]):
+            self._begin_waiting(host)
+            while is_missing(host):  # noqa: ASYNC110
+                await asyncio.sleep(BIND_CHECK_S)
+            self._end_waiting()
+
+    def scope_changed(self) -> None:
+        """Takes note that the host has other addresses on the interface or in the network of `bind`, or none."""
+        scope = self._context.bind_scope
+        assert scope is not None
+        self.refresh()
+        if scope.addresses:
+            self._end_waiting()
+        else:
+            self._begin_waiting(scope.name)
         self.changed.set()
+
+    def _begin_waiting(self, what: str) -> None:
+        self.awaited = what
+        lacks = f"doesn't have {what} yet" if is_numeric((what, 0)) else f"has no address in {what} now"
+        reason = (
+            f"this host {lacks}; daemons run, but nobody can reach this node. If `bind` is wrong, correct it"
+        )
+        self._context.events.emit("address.awaited", reason=reason)
+
+    def _end_waiting(self) -> None:
+        if self.awaited is not None:
+            self._context.events.emit("address.arrived", reason=self.awaited)
+            self.awaited = None
+            self._context.topics.addrs_changed.publish(self.addrs)
+            self.changed.set()
 
     async def watch(self) -> None:
         """Checks the addresses again and again."""
@@ -101,8 +128,8 @@ class AdvertisedAddrs:
         return external or found
 
     def _read(self) -> list[Addr]:
-        settings = self._context.settings
-        return advertised_addresses(settings.bind, self._context.local_addr[1], settings.advertise)
+        me = self._context
+        return own_addrs(me.bind_scope, me.settings.bind, me.local_addr[1], me.settings.advertise)
 
     def _update(self, found: list[Addr]) -> None:
         if found == self.addrs:

@@ -24,7 +24,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
 from discovery.links import Handler, Link
 from discovery.member import Addr, Member
-from discovery.swim import SendOverLink, Swim
+from discovery.swim import SendOverLink
 from discovery.topic import Topic
 
 DIAL_TIMEOUT_S = 3.0
@@ -52,13 +52,13 @@ class SyncNotes(Protocol):
     def heard(self, node: int, note: Any, *, act: bool = False) -> None: ...
 
 
-def usable_addrs(swim: Swim, member: Member) -> list[Addr]:
-    """Returns the addresses at which this node may dial a member: first the one that answered last, and loopback only on
-    its own host."""
-    same_host = member.record.host == swim.local.record.host
+def usable_addrs(pool: GossipPool, member: Member) -> list[Addr]:
+    """Returns the addresses at which this node may dial a member: first the one that answered last, loopback only on its
+    own host, and none outside the interface or network of `bind`."""
+    same_host = member.record.host == pool.swim.local.record.host
     addrs = [member.addr] if member.addr else []
     addrs += [(host, port) for host, port in member.record.addrs]
-    return [addr for addr in dict.fromkeys(addrs) if same_host or not is_loopback(addr)]
+    return [a for a in dict.fromkeys(addrs) if (same_host or not is_loopback(a)) and pool.port.may_reach(a)]
 
 
 class ConnectionPool:

@@ -41,6 +41,8 @@ async def refuse_duplicate(me: NodeContext, addrs: Sequence[Addr], own_calls: Ca
     own_addrs = [(str(host), int(port)) for host, port in addrs]
     last_addrs = journal.get(LAST_ADDRS, [], list[Addr])
     old_addrs = [addr for addr in last_addrs if addr not in own_addrs]
+    if me.bind_scope is not None:
+        old_addrs = [addr for addr in old_addrs if me.bind_scope.source_for(addr[0])]
     answered = await asyncio.gather(*(_has_own_key(addr, identity) for addr in old_addrs))
     for addr in [addr for addr, has_key in zip(old_addrs, answered, strict=True) if has_key]:
         calls_before = own_calls()

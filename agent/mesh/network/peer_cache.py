@@ -55,6 +55,10 @@ class PeerCache:
         before = [(str(a[0]), int(a[1])) for a in self._journal.get(self._old_key, [])]
         return list(dict.fromkeys([*self._times(), *before]))
 
+    def further_addrs(self) -> list[Addr]:
+        """Returns the other addresses that those members had."""
+        return self._journal.get(f"{self._key}_further", [], list[Addr])
+
     def schedule_write(self, swim: Swim) -> None:
         """Saves the members soon, after one has joined."""
         if self._pending_write is None:
@@ -73,10 +77,13 @@ class PeerCache:
             if not t.has_left and t.record.addrs
         }
         times = select_peers(self._times(), present, lost_at, now_s)
+        further = {a for m in swim.members.values() if m.present for a in m.record.addrs} - times.keys()
         with contextlib.suppress(
             Refused
         ):  # the journal counts the refusal; a full disk is reported elsewhere
             self._journal.set(self._key, sorted([*addr, at] for addr, at in times.items()))
+            if further:
+                self._journal.set(f"{self._key}_further", sorted(map(list, further))[:PEERS_MAX])
 
     def _times(self) -> dict[Addr, int]:
         return {

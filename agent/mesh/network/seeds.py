@@ -6,6 +6,7 @@ Each address is greeted once, and the node there proves itself: a source is trus
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 
 from agent.core.chain.journal.journal import REMEMBERED
@@ -47,6 +48,8 @@ class Seeds:
     def start(self) -> None:
         """Greets all known addresses. Without any, the node is alive at once."""
         seeds = self.peer_cache.addrs()
+        if self._context.bind_scope is not None:  # it may have met the members outside of it
+            seeds += self.peer_cache.further_addrs()
         local = self._home_nodes()
         self._greet([*local, *seeds])
         named = list(dict.fromkeys([*self._context.settings.join, *self._invitation_addrs()]))
@@ -136,19 +139,29 @@ class Seeds:
         advertised = self._advertised
         while True:
             advertised.changed.clear()
-            mdns = Mdns(
-                mesh=self._context.mesh,
-                node=self._context.id,
-                addrs=advertised.addrs,
-                on_found=self._on_mdns_found,
-                on_problem=self._on_mdns_problem,
-                announce=self._context.settings.kind != "console",
-            )
-            try:
-                await mdns.start()
+            async with contextlib.AsyncExitStack() as stack:
+                for interface, addrs in self._mdns_interfaces().items():
+                    mdns = Mdns(
+                        mesh=self._context.mesh,
+                        node=self._context.id,
+                        addrs=addrs,
+                        on_found=self._on_mdns_found,
+                        on_problem=self._on_mdns_problem,
+                        announce=self._context.settings.kind != "console",
+                        interface=interface,
+                    )
+                    stack.push_async_callback(mdns.close)
+                    await mdns.start()
                 await advertised.changed.wait()
-            finally:
-                await mdns.close()
+
+    def _mdns_interfaces(self) -> dict[str | None, list[Addr]]:
+        """Returns the addresses to announce, by the interface to which `bind` keeps them; None stands for any."""
+        if (scope := self._context.bind_scope) is None:
+            return {None: self._advertised.addrs}
+        found: dict[str | None, list[Addr]] = {}
+        for host, interface in scope.addresses.items():
+            found.setdefault(interface, []).append((host, self._context.local_addr[1]))
+        return found
 
     def _on_mdns_found(self, mesh: str, node: int, addrs: list[Addr]) -> None:
         """Greets a node on the LAN if it is of this mesh. The backbone gets its address in any case."""

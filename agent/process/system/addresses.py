@@ -10,7 +10,7 @@ import socket
 from pathlib import Path
 
 from agent.process.host_text import host_text
-from agent.process.system.interfaces import interface_addresses
+from agent.process.system.interfaces import Address, interface_addresses
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import MAX_ADDRS, Addr
 
@@ -32,20 +32,26 @@ def advertised_addresses(bind: str, port: int, advertise: tuple[str, ...] = ()) 
         return [split_advertised(text, port) for text in advertise][:MAX_ADDRS]
     if bind != EVERY_IPV4 and bind not in ANY_ADDRESS:
         return [(numeric_host(bind), port)]
-    passing = flagged_addresses(UNSTABLE_FLAGS)
-    found: list[Addr] = []
-    for name, address in sorted(interface_addresses(), key=lambda each: each[0]):
-        if CONTAINER_BRIDGES.fullmatch(name) or (address.version == 6 and bind == EVERY_IPV4):
-            continue
+    found = [
+        (str(address), port)
+        for name, address in sorted(stable_addresses(), key=lambda each: each[0])
         if not (
             address.is_loopback
-            or address.is_link_local
-            or address.is_multicast
-            or address.is_unspecified
-            or address in passing
-        ):
-            found.append((str(address), port))
+            or CONTAINER_BRIDGES.fullmatch(name)
+            or (address.version == 6 and bind == EVERY_IPV4)
+        )
+    ]
     return sorted(found, key=lambda a: ":" in a[0])[:MAX_ADDRS] or [("127.0.0.1", port)]
+
+
+def stable_addresses() -> list[tuple[str, Address]]:
+    """Returns this host's addresses that can be advertised, each with the name of its interface, IPv4 first."""
+    passing = flagged_addresses(UNSTABLE_FLAGS)
+    return [
+        (label.partition(":")[0], address)  # `eth0:1` is a further address of eth0
+        for label, address in interface_addresses()
+        if not (address.is_link_local or address.is_multicast or address.is_unspecified or address in passing)
+    ]
 
 
 def flagged_addresses(flags: int) -> set[ipaddress.IPv6Address]:
@@ -81,6 +87,11 @@ def is_missing(host: str) -> bool:
     except OSError as why:
         return why.errno == errno.EADDRNOTAVAIL
     return False
+
+
+def is_own(host: str) -> bool:
+    """Returns True if this is a numeric address that this host has now."""
+    return is_numeric((host, 0)) and not is_missing(host)
 
 
 def resolve(addr: Addr) -> list[Addr]:

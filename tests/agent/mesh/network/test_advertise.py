@@ -29,11 +29,11 @@ class Host:
         self.reported: list[list[Addr]] = []
         self.moved: list[list[Addr]] = []
         self.events: list[str] = []
-        monkeypatch.setattr(module, "advertised_addresses", lambda *_: list(self.has))
+        monkeypatch.setattr(module, "own_addrs", lambda *_: list(self.has))
         me: Any = SimpleNamespace(
             name="web1",
             settings=SimpleNamespace(bind=bind, advertise=advertise),
-            awaited_name=None,
+            bind_scope=None,
             local_addr=LOOPBACK[0],
             topics=NodeTopics(),
             events=SimpleNamespace(emit=lambda kind, reason: self.events.append(reason)),

@@ -1,0 +1,80 @@
+"""Sockets of a node whose `bind` is an interface or a network: one pair for each address that the host has there.
+
+They come and go with these addresses. The pair on 127.0.0.1 is the node's first one, and always stays.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+from agent.core.node_context import NodeContext
+from agent.mesh.network.advertise import BIND_CHECK_S, AdvertisedAddrs
+from agent.process.system.bind_scope import LOOPBACK, BindScope
+from agent.process.tasks import Tasks
+from agent.process.ticker import tick
+from discovery.errors import LocalError
+from discovery.links import Listener
+from discovery.udp_mux import UdpMux, bind_pair
+
+
+class ScopeSockets:
+    """Listens at the addresses of a scope, and tells `advertised` when they change."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        scope: BindScope,
+        port: UdpMux,
+        listener: Listener,
+        advertised: AdvertisedAddrs,
+    ) -> None:
+        self._context = context
+        self._scope = scope
+        self._port = port
+        self._listener = listener
+        self._advertised = advertised
+        self._tasks = Tasks("addresses")
+        self._accepting: dict[str, asyncio.Task[None]] = {}
+        self._failed: set[str] = set()
+        """Addresses that couldn't be bound, as reported."""
+
+    def begin(self) -> None:
+        """Listens at the present addresses, and follows them from now on."""
+        self._update()
+        self._tasks.keep_running(self._follow)
+
+    async def close(self) -> None:
+        """Closes the TCP sockets. Those for UDP belong to the port."""
+        await self._tasks.close()
+
+    async def _follow(self) -> None:
+        while True:
+            await tick(BIND_CHECK_S)
+            before = self._scope.addresses
+            self._scope.refresh()
+            self._update()
+            if self._scope.addresses != before:
+                self._advertised.scope_changed()
+
+    def _update(self) -> None:
+        wanted = self._scope.addresses.keys() - {LOOPBACK}
+        for host in self._accepting.keys() - wanted:
+            self._accepting.pop(host).cancel()
+            self._port.remove_socket(host)
+        self._failed &= wanted
+        for host in wanted - self._accepting.keys():
+            try:
+                udp, tcp = bind_pair(host, self._context.local_addr[1], early=True)
+            except LocalError as why:
+                if host not in self._failed:
+                    self._context.events.emit("address.awaited", reason=f"{host}: {why}")
+                self._failed.add(host)
+            else:
+                self._port.add_socket(udp)
+                self._accepting[host] = self._accept(tcp)
+
+    def _accept(self, tcp: socket.socket) -> asyncio.Task[None]:
+        task = self._tasks.spawn(self._listener.accept_on(tcp))
+        task.add_done_callback(lambda _: tcp.close())
+        return task

@@ -1,0 +1,71 @@
+"""The interface or network to which the setting `bind` keeps a node, such as `tailscale0` or `100.64.0.0/10`."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import socket
+
+from agent.process.system.addresses import advertised_addresses, stable_addresses
+from discovery.member import MAX_ADDRS, Addr
+
+INTERFACE_NAME_MAX = 15
+LOOPBACK = "127.0.0.1"
+
+
+class BindScope:
+    """One interface or network. The host may get and lose its addresses there at any time."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._network = ipaddress.ip_network(name) if "/" in name else None
+        self.addresses: dict[str, str] = {}
+        """This host's addresses there, each with its interface, as of the last `refresh`. IPv4 comes first."""
+        self.refresh()
+
+    @classmethod
+    def of(cls, bind: str) -> BindScope | None:
+        """Returns the scope if `bind` is a network, or an interface that exists now."""
+        return cls(bind) if "/" in bind or is_interface(bind) else None
+
+    def refresh(self) -> None:
+        """Reads this host's addresses again."""
+        found = [
+            (address, interface)
+            for interface, address in stable_addresses()
+            if (interface == self.name if self._network is None else address in self._network)
+        ]
+        found = [each for each in found if not each[0].is_loopback] or found
+        self.addresses = {str(address): interface for address, interface in found[:MAX_ADDRS]}
+
+    def source_for(self, host: str) -> str | None:
+        """Returns the address from which this host sends to `host`, or None if the route there leaves the scope."""
+        try:
+            target = ipaddress.ip_address(host)
+        except ValueError:
+            return None
+        if target.is_loopback and target.version == 4:
+            return LOOPBACK
+        if self._network is not None and target not in self._network:
+            return None
+        family = socket.AF_INET if target.version == 4 else socket.AF_INET6
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, 9))  # sends nothing: the kernel only chooses the route
+            if (source := str(probe.getsockname()[0])) in self.addresses:
+                return source
+        return None
+
+
+def own_addrs(scope: BindScope | None, bind: str, port: int, advertise: tuple[str, ...]) -> list[Addr]:
+    """Returns the addresses for the member record of a node with these settings. Loopback only if there is no other."""
+    if scope is None or advertise:
+        return advertised_addresses(bind, port, advertise)
+    return [(host, port) for host in scope.addresses or (LOOPBACK,)]
+
+
+def is_interface(name: str) -> bool:
+    """Returns True if this host has a network interface of that name now."""
+    try:
+        return len(name) <= INTERFACE_NAME_MAX and ":" not in name and socket.if_nametoindex(name) > 0
+    except OSError:
+        return False
