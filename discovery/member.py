@@ -96,6 +96,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Number of roles that the node's `max_role` is below admin."""
     limited_and_cordoned: bool = False
     """True if an operator has cordoned a limited node, whose `cordoned` is always True."""
+    outside: Annotated[bytes, Meta(max_length=4)] = b""
+    """IPv4 address of the NAT router that the node is behind, as a member outside saw it; empty if it knows of none."""
 
     @property
     def id(self) -> int:
@@ -172,9 +174,10 @@ LONGEST: dict[str, object] = {
     "holds": True,
     "limited_and_cordoned": True,
     "back_within_s": 2**31,
+    "outside": bytes(4),
 }
 """Fields that change, with their longest values. The tags of a node have to leave room for these."""
-NEWER_BYTES = 6
+NEWER_BYTES = 12
 """Bytes of the fields that 0.2.0 didn't have. `keeps` makes room for them, so that no node has to give up tags."""
 DROPPABLE = ("tells", "keeps")
 """Fields that are left out of a record that is too long, after it has lost its causes and its reason was cut."""

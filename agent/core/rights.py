@@ -109,7 +109,7 @@ RIGHTS: dict[str, Right] = {
     "greet": Right(READERS, ADMIN),
     "own_greet": Right(MEMBERS),
     # Between nodes.
-    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "arrive", "keyring"),
+    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "arrive", "keyring"),
     **_each(Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin"),
     **_each(Right(MEMBERS), "chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"),
     **_each(Right(MEMBERS), "holdings", "holdings_changed", "place", "evict", "confirm", "migrate"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.mesh.network.relay import RELAYING_KINDS, Relay
+from agent.mesh.network.relay import Relay
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.link_auth import LinkAuth
@@ -16,6 +16,7 @@ from agent.process.build_id import CodeWatch
 from agent.rpc.member_rows import MemberRows
 from discovery.links import Listener
 from discovery.member import Member
+from discovery.nat import is_across_nat
 
 
 class Api(msgspec.Struct, frozen=True):
@@ -43,6 +44,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         swim.udp_unreachable,
         swim.load_history,
         machine=federation.inventory.machine,
+        is_across_nat=lambda member: is_across_nat(member, swim.local.record),
     )
     rows.keep_admin_state(workload.chains.admin.state())
     code = CodeWatch(context.name, context.build, workload.engine.daemons.outdated_classes)
@@ -68,7 +70,6 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         mesh=context.mesh,
         find=find_node,
         usable_addrs=connections.usable_addrs,
-        may_relay=lambda: context.settings.kind in RELAYING_KINDS,
         open_link=connections.open_link,
         accept_socket=listener.accept_socket,
     )

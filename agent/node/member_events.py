@@ -16,6 +16,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
 from discovery.lifecycle import THERE_BEFORE, Evidence, State
 from discovery.member import Addr, Member, addr_text
+from discovery.nat import is_across_nat
 from discovery.swim.effects import (
     Changed,
     Effect,
@@ -114,7 +115,7 @@ class MemberEvents:
     def _tell_if_lost(self, member: Member) -> None:
         """Tells once that a member lives without UDP between it and this node, and once that it gets through again."""
         lost = member.id in self._swim.udp_unreachable
-        if lost and member.id not in self._lost:
+        if lost and member.id not in self._lost and not is_across_nat(member, self._swim.local.record):
             self._lost.add(member.id)
             reason = f"UDP is blocked between {member.record.name} and {self._context.name}; TCP works"
             self._about("udp.lost", member.id, member.record.name, reason=reason)

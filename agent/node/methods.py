@@ -292,7 +292,7 @@ class NodeMethods:
         self._doctor_methods = DoctorMethods(
             SelfChecks(self._context, network.federation, chains, code_watch),
             self._gossip.swim,
-            network.connections,
+            network.paths,
             local_node=self._local_node,
             fanout=self._fanout,
             chains=chains,
@@ -340,6 +340,7 @@ class NodeMethods:
             "push_pull": members.push_pull,
             "gossip": members.gossip,
             "by_relay": members.by_relay,
+            "echo": network.paths.echo,
             "backbone_push_pull": members.backbone_push_pull,
             "knock": partial(answer_join, pool),
             "directory": network.federation.directory_server.directory,

@@ -14,6 +14,8 @@ from agent.mesh.federation.known_meshes import KnownMeshes
 from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.connections import ConnectionPool, usable_addrs
+from agent.mesh.network.nat_watch import NatWatch
+from agent.mesh.network.reachability import PathChecks
 from agent.mesh.network.router import Router
 from agent.mesh.network.seeds import Seeds
 from agent.mesh.network.ssh_join import SshJoin
@@ -32,6 +34,8 @@ class Network(msgspec.Struct, frozen=True):
     ssh_join: SshJoin
     invitations: Invitations
     router: Router
+    nat: NatWatch
+    paths: PathChecks
     federation: Federation
     name_conflicts: NameConflicts
 
@@ -70,6 +74,7 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         connections,
         mesh_identity=meshes.identity,
         relays=meshes.relays,
+        members=meshes.members,
     )
     federation = Federation(
         context, pool, base.life, base.tasks.of("federation"), connections, router, meshes, name_of
@@ -83,6 +88,8 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         SshJoin(context, pool, keys, base.tasks.of("links")),
         invitations,
         router,
+        NatWatch(pool, connections),
+        PathChecks(swim, connections, router),
         federation,
         NameConflicts(context, gossip.port, swim, keys, seeds),
     )

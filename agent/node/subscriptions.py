@@ -70,6 +70,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("chains", topics.members_changed, parts.workload.chains.replicas.members_changed)
     latest("federation", topics.own_record_changed, federation.members_changed)
     latest("federation", topics.addrs_changed, federation.backbone.update_addrs)
+    latest("links", topics.addrs_changed, parts.network.nat.moved)
     latest("seeds", topics.addrs_changed, greet_from_new_addrs)
     once("federation", topics.lan_addrs_found, federation.backbone.greet)
     latest("members", topics.synced, end_joining)

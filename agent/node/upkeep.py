@@ -35,6 +35,7 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
         check_code,
         network.connections.close_idle,
         network.router.close_idle,
+        network.nat.keep_links,
         lambda: workload.snapshots.check(workload.engine.daemons.names()),
         partial(_look_after_disk, parts),
     )

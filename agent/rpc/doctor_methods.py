@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -20,8 +19,7 @@ from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts
 from agent.mesh.network.call_params import mapping
-from agent.mesh.network.connections import ConnectionPool
-from agent.mesh.network.reachability import check_members, check_reachability
+from agent.mesh.network.reachability import PathChecks
 from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
 from agent.process.host_text import with_host_text
@@ -49,7 +47,7 @@ class DoctorMethods:
         self,
         self_checks: SelfChecks,
         swim: Swim,
-        connections: ConnectionPool,
+        paths: PathChecks,
         *,
         local_node: LocalNode,
         fanout: Fanout,
@@ -60,7 +58,7 @@ class DoctorMethods:
     ) -> None:
         self._self_checks = self_checks
         self._swim = swim
-        self._is_reachable = partial(check_reachability, connections)
+        self._paths = paths
         self._local_node = local_node
         self._fanout = fanout
         self._chains = chains
@@ -72,7 +70,7 @@ class DoctorMethods:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
         way, failed, notes, pages = await asyncio.gather(
-            check_members(others, self._swim.udp_unreachable, self._is_reachable),
+            self._paths.check(others),
             self._failed_services(),
             self._service_notes(),
             self._fanout.ask(

@@ -33,7 +33,8 @@ class MemberMethods:
         received, sync_notes = mapping(params), self._connections.notes
         for name, notes in sync_notes.items():
             notes.heard(sender, received.get(name))
-        return {"body": answer, **{name: notes.note() for name, notes in sync_notes.items()}}
+        own_notes = {name: notes.note() for name, notes in sync_notes.items()}
+        return {"body": answer, "seen_at": link.addr[0], **own_notes}
 
     async def by_relay(self, link: Link, params: Any) -> Any:
         """Marks the caller's link as one that goes through a relay."""

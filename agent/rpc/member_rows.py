@@ -20,6 +20,7 @@ from discovery.identity import id_text
 from discovery.levels import WORKSTATIONS, level_of, supports
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record, Vitals, addr_text
+from discovery.nat import is_behind_nat
 from discovery.wire import PAST_UNKNOWN
 
 MIB = 1 << 20
@@ -45,6 +46,9 @@ class MemberRows(msgspec.Struct):
     """Members whose last packet had another wire version."""
     machine: Callable[[int], HostFacts | None] = lambda node: None
     """Returns the facts that a member of this mesh sends about its host."""
+
+    is_across_nat: Callable[[Member], bool] = lambda member: False
+    """Returns True for a member whose router keeps out this node's datagrams, which is no fault."""
 
     planned: Mapping[int, Mapping[str, Planned]] = msgspec.field(default_factory=dict)
     """Cordons, drains and maintenances that operators have begun, for members of this mesh."""
@@ -122,6 +126,7 @@ class MemberRows(msgspec.Struct):
             "level": level_of(record),
             "max_role": record.max_role,
             "udp": None if mine or gone else member.id not in self.lost,
+            "behind_nat": is_behind_nat(member) and not gone,
             "incompatible": member.id in self.incompatible,
             "expired": False,
         }
@@ -160,7 +165,7 @@ class MemberRows(msgspec.Struct):
         return "; ".join(filter(None, (member.record.reason, self._udp_problem(member)))) or None
 
     def _udp_problem(self, member: Member) -> str:
-        if member.id not in self.lost:
+        if member.id not in self.lost or self.is_across_nat(member):
             return ""
         return f"UDP is blocked between it and {self.resolve(self.me)}"
 
@@ -248,6 +253,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "workstation": None,
         "level": None,
         "max_role": None,
+        "behind_nat": None,
         "causes": [],
     }
 

@@ -12,6 +12,7 @@ import pytest
 from discovery.member import addr_text
 from tests.fleet.harness import Agent, wait_for
 from tests.fleet.namespaces import Host, lan
+from tests.needs import need
 
 pytestmark = pytest.mark.fleet
 
@@ -94,6 +95,45 @@ def test_agent_bound_to_an_address_that_comes_later_runs_its_daemons_and_joins_t
         a.wait("address.arrived")
         b.wait("node.joined", node="a")
         assert one.qd("nodes", "--via", "a").returncode == 0 and not a.of("node.defect")
+
+
+def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(tmp_path: Path) -> None:
+    def ip(host: Host, words: str) -> None:
+        subprocess.run(["ip", "-n", host.namespace, *words.split()], check=True, timeout=60)
+
+    def sockets(*options: str) -> set[str]:
+        listed = subprocess.run(
+            [*one.inside, "ss", "-nH", *options], capture_output=True, text=True, timeout=60
+        )
+        return {line.split()[4] for line in listed.stdout.splitlines()}
+
+    need("ss", "nft")
+    with lan(tmp_path) as net:
+        vpn = net.segment()
+        one, two = net.host(), net.host(net.segments[0], vpn)
+        count = "table ip t { chain out { type filter hook output priority 0; oifname eth0 counter; }; }"
+        subprocess.run([*one.inside, "nft", count], check=True, timeout=60)
+        b = two.agent("b").start()
+        a = one.agent("a", "--join", two.seed, "--join", two.seed_on(vpn))
+        a.argv[a.argv.index("--bind") + 1] = "vpn0"
+        assert "vpn0" in a.start().wait("address.awaited")["reason"]
+        assert sockets("-tul") == {"127.0.0.1:7420"}
+
+        vpn.plug(one.namespace, 1, "vpn0")
+        b.wait("node.joined", node="a")
+        assert sockets("-tul", "sport = 7420") == {"127.0.0.1:7420", "10.77.1.1:7420"}
+
+        ip(one, "link del vpn0")
+        vpn.plug(one.namespace, 111, "vpn0")
+        a.wait("node.moved", reason="now reached at 10.77.1.111:7420, no longer at 10.77.1.1:7420")
+        wait_for(lambda: two.qd("cordon", "a", "--yes", "--via", "b").returncode == 0, "b reaches a again")
+        assert sockets("-tul", "sport = 7420") == {"127.0.0.1:7420", "10.77.1.111:7420"}
+        wait_for(lambda: sockets("-tul", "sport = 5353"), "mDNS runs")
+        wait_for(lambda: all("%vpn0" in each for each in sockets("-tul", "sport = 5353")), "mDNS is on vpn0")
+        sent = subprocess.run(
+            [*one.inside, "nft", "list ruleset"], capture_output=True, text=True, timeout=60
+        )
+        assert "counter packets 0 " in sent.stdout and not a.of("node.defect")
 
 
 def test_agent_bound_to_a_name_that_comes_later_runs_its_daemons_and_binds_it_then(tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ ANSWERS: dict[str, Answer] = {
             "max_role": "the highest role that anybody has there; null: the agent that answers doesn't know",
             "tags": "its labels, by name",
             "rtt_ms": "round-trip time from the answering node",
+            "behind_nat": "true if it is behind a NAT router; null: the agent that answers doesn't know",
             "udp": "true if UDP works between these two",
             "last_seen_ms": "time since the answering node heard of it",
             "period_ms": "how often `cpu`, `mem` and `disk` are updated; they are outdated after three periods",

@@ -128,6 +128,8 @@ def row_note(row: Row) -> str:
         notes.append("workstation")
     if row.get("max_role") not in (None, "admin"):
         notes.append(f"max_role {clean(row['max_role'])}")
+    if row.get("behind_nat"):
+        notes.append("behind NAT")
     notes += _maintenance_notes(row)
     if row.get("orders"):
         notes.append(_whole(row).orders_text)

@@ -42,7 +42,7 @@ def complete_row(row: Row) -> Row:
     """Adds the keys that an older agent's row lacks. There `host` meant something else than the hostname."""
     if "away" not in row:
         row = {**row, **dict.fromkeys(("host", "os", "uptime_ms")), "away": False}
-    return {"workstation": None, "level": None, "max_role": None, "causes": None, **row}
+    return {"workstation": None, "level": None, "max_role": None, "behind_nat": None, "causes": None, **row}
 
 
 def is_left(row: Row) -> bool:

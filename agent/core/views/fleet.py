@@ -353,6 +353,8 @@ def node_marks(
         found.append(
             (f"max_role {max_role}", "text", "refuses what needs a higher role; the spec leaves it out")
         )
+    if row.flag("behind_nat"):
+        found.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))
     if holds:
         found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
     if me and row.id == me:

@@ -261,6 +261,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     _hidden("overdue", "flag", "whether it is out of service beyond the planned end"),
     hidden("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
     _hidden("workstation", "flag", "whether it is an operator's own machine"),
+    _hidden("behind_nat", "flag", "whether it is behind a NAT router"),
     _hidden("max_role", "text", "the highest role that anybody has there"),
     _hidden("os", "text", "the operating system of its host"),
     hidden("uptime", "duration", "how long its host has been up", lambda r, now: r.figure("uptime_ms")),

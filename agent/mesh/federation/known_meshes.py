@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -10,7 +11,7 @@ from agent.core.chain.journal.journal import Journal
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
 from agent.mesh.federation.directory_client import publisher_member
-from agent.mesh.network.router import relays_among
+from agent.mesh.network.relay_choice import relays_among
 from discovery.directory import Directory
 from discovery.errors import LocalError
 from discovery.identity import Identity, verify
@@ -42,8 +43,15 @@ class KnownMeshes:
         member = self.directory.find(node)
         return None if member is None else member.record.name
 
+    def members(self, mesh: str) -> Iterable[Member]:
+        """Returns the other nodes of that mesh."""
+        if mesh == self._mesh:
+            return self._swim.members.values()
+        listing = self.directory.meshes.get(mesh)
+        return () if listing is None or listing.expired else listing.members.values()
+
     def relays(self, mesh: str) -> list[Member]:
-        """Returns the members that may relay to that mesh, best first."""
+        """Returns the gateways, consoles and publisher of that mesh, best first."""
         if mesh == self._mesh:
             return relays_among(self._swim.members.values())
         listing = self.directory.meshes.get(mesh)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
-from agent.mesh.network.router import relays_among
+from agent.mesh.network.relay_choice import relays_among
 from agent.process.shutdown import Shutdown
 from discovery.lease_claim import STAND_INS, TIERS
 from discovery.levels import STANDING_IN, supports

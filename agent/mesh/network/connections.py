@@ -1,8 +1,8 @@
 """SSH links of one node to the members of its mesh: sentinels, push/pull, and calls to any member.
 
 The node that needs a link first opens it, and both ends use it. Sentinel links stay open, so that the death of a
-process is noticed when its connections close. One link to a gateway stays open too, so that other nodes can reach this
-node where nobody can dial it. Other links are closed after IDLE_CLOSE_S without use.
+process is noticed when its connections close. Links to a gateway and to public hosts stay open too, so that other nodes
+can reach this node where nobody can dial it. Other links are closed after IDLE_CLOSE_S without use.
 """
 
 from __future__ import annotations
@@ -83,11 +83,16 @@ class ConnectionPool:
         """State that is compared beside membership, by the name under which its note travels."""
         self.push_pull_done: Topic[[]] = Topic()
         """Each push/pull that this node started, after its end."""
+        self.seen_at: Topic[[int, str]] = Topic()
+        """A member that this node has dialled, and the address from which it got that connection."""
         self.links = OpenLinks()
         self._dialling: dict[int, asyncio.Task[Link]] = {}
         self._queued: dict[int, asyncio.Task[Link]] = {}
         self._dial_slots = asyncio.Semaphore(QUEUED_DIALS_MAX)
-        self._sentinels: dict[int, asyncio.Task[None]] = {}
+        self._sentinels: tuple[int, ...] = ()
+        self._outside: tuple[int, ...] = ()
+        self._kept: dict[int, asyncio.Task[None]] = {}
+        """The task that keeps a link open, for each of those members."""
         self._gateways: tuple[int, ...] = ()
         self._gateways_changed = asyncio.Event()
         self.gateway: int | None = None
@@ -176,11 +181,21 @@ class ConnectionPool:
     def keep_sentinels(self, nodes: tuple[int, ...]) -> None:
         """Sets the members to which sentinel links are kept. Missing links are opened after a random delay; links to
         other members may then close as idle."""
-        for node in self._sentinels.keys() - set(nodes):
-            self._sentinels.pop(node).cancel()
+        self._sentinels = nodes
+        self._update_kept()
+
+    def keep_outside_links(self, nodes: tuple[int, ...]) -> None:
+        """Sets the public hosts to which links are kept, as to sentinels."""
+        self._outside = nodes
+        self._update_kept()
+
+    def _update_kept(self) -> None:
+        nodes = dict.fromkeys((*self._sentinels, *self._outside))
+        for node in self._kept.keys() - nodes.keys():
+            self._kept.pop(node).cancel()
         for node in nodes:
-            if node not in self._sentinels and not self._closing:
-                self._sentinels[node] = self._tasks.keep_running(partial(self._keep_sentinel, node))
+            if node not in self._kept and not self._closing:
+                self._kept[node] = self._tasks.keep_running(partial(self._keep_link, node))
 
     def keep_gateway_link(self, nodes: tuple[int, ...]) -> None:
         """Keeps a link open to one of these gateways: the first that can be dialled, and the next one when that link
@@ -240,7 +255,7 @@ class ConnectionPool:
         """Closes links without use for IDLE_CLOSE_S that this node dialled and need not keep. Unresponsive links are
         closed at either end, once no call runs on them."""
         for node, link in self.links.idle_links(time.monotonic()):
-            is_kept = node in self._sentinels or node == self.gateway
+            is_kept = node in self._kept or node == self.gateway
             if self.links.is_unresponsive(link) or (link.dialled and not is_kept):
                 self._tasks.spawn(link.close())
 
@@ -275,7 +290,7 @@ class ConnectionPool:
         self.add_link(link)
         return link
 
-    async def _keep_sentinel(self, node: int) -> None:
+    async def _keep_link(self, node: int) -> None:
         await asyncio.sleep(random.uniform(0, SENTINEL_JITTER_S))
         retry_s = RETRY_FIRST_S
         while True:
@@ -339,9 +354,12 @@ class ConnectionPool:
         try:
             request = swim.push_pull_request(time.monotonic())
             params = {"body": request, **{name: notes.note() for name, notes in self.notes.items()}}
-            answer = await self.call_queued(member, "push_pull", params, PUSH_PULL_TIMEOUT_S)
+            link = await self._queued_link(member)
+            answer = await self.call_over(member.id, link, "push_pull", params, PUSH_PULL_TIMEOUT_S)
             swim.push_pull_merge(answer["body"], member.id, time.monotonic())
             self.push_pull_done.publish()
+            if link.dialled and isinstance(host := answer.get("seen_at"), str):
+                self.seen_at.publish(member.id, host)
             for name, notes in self.notes.items():
                 notes.heard(member.id, answer.get(name), act=True)
         except (QuarterdeckError, KeyError, TypeError):

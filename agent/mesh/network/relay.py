@@ -4,7 +4,7 @@ A caller names a member by its id, never a host or a port. The bytes go to an ad
 SSH server answers there, or over a link that the member keeps to this node. They are an SSH connection in which caller
 and member prove their keys to each other: this node can cut it, but not read it.
 
-Refusals, each counted as `relay_CODE`: `not_a_gateway` · `login` this login may not · `unknown` no current member ·
+Refusals, each counted as `relay_CODE`: `login` this login may not · `unknown` no current member ·
 `full` too many tunnels · `share` too many tunnels of this login · `no_route` the member can't be reached from here.
 Also counted: `relay_idle`, closed without a byte for `idle_s`.
 """
@@ -27,13 +27,13 @@ from discovery.links import Handler, IdleTimeout, Link, SocketStream, Tunnel, Tu
 from discovery.links.ssh_channel import set_tcp_options
 from discovery.links.tunnel import Stream
 from discovery.member import Addr, Member, addr_text
+from discovery.nat import is_behind_nat
 
 CONNECT_TIMEOUT_S = 1.5
 """For all addresses of a member together, up to the banner of its SSH server."""
 HEAD_START_S = 0.1
 HELD_LINK_TIMEOUT_S = 3.0
 SSH_BANNER = b"SSH-2.0-"
-RELAYING_KINDS = ("gateway", "console")
 
 _NODE_ID = re.compile(r"[0-9a-f]{16}")
 
@@ -52,9 +52,9 @@ class RelayLimits(msgspec.Struct, frozen=True):
 class Relay:
     """Serves the methods `relay` and `arrive` of one node.
 
-    `find(id)` returns a member of any mesh in view. `may_relay()` returns True if this node is of a kind that relays.
-    `held(id)` returns an open link with that member of this node's own mesh. `take(sock, addr)` gives a connection to
-    this node's own listener (`Listener.take`).
+    `find(id)` returns a member of any mesh in view.
+    `open_link(id)` returns an open link with that member of this node's own mesh. `accept_socket(sock, addr)` gives a
+    connection to this node's own listener.
     """
 
     def __init__(
@@ -64,7 +64,6 @@ class Relay:
         mesh: str,
         find: Callable[[int], Member | None],
         usable_addrs: Callable[[Member], list[Addr]],
-        may_relay: Callable[[], bool],
         open_link: Callable[[int], Link | None],
         accept_socket: Callable[[socket.socket, Addr], str | None],
         limits: RelayLimits | None = None,
@@ -73,7 +72,6 @@ class Relay:
         self._mesh = mesh
         self._find = find
         self._usable_addrs = usable_addrs
-        self._may_relay = may_relay
         self._open_link = open_link
         self._accept_socket = accept_socket
         self._limits = limits or RelayLimits()
@@ -108,8 +106,6 @@ class Relay:
     def _authorize(self, link: Link, params: Any) -> Member:
         """Returns the member that the caller asked for, if this login may reach it."""
         login, name = link.login, self._name
-        if not self._may_relay():
-            raise self._refusal("not_a_gateway", f"{name} is not a gateway and relays no connections")
         text = params.get("target") if isinstance(params, dict) else None
         if not isinstance(text, str) or not _NODE_ID.fullmatch(text):
             raise self._refusal("unknown", "not a node id: a relay connects only to members")
@@ -122,26 +118,33 @@ class Relay:
 
     async def _open_route(self, target: Member, *, only_held: bool) -> tuple[Stream, str]:
         """Returns a stream to the target, and the way that it takes: `dialled` or `held`."""
-        why = "was not tried directly"
-        if not only_held:
+        ways = (
+            ["held"] if only_held else ["held", "dialled"] if is_behind_nat(target) else ["dialled", "held"]
+        )
+        failures = []
+        for way in ways:
             try:
-                return await self._connect(target), "dialled"
-            except QuarterdeckError as error:
-                why = str(error)
-        held = self._open_link(target.id)
-        if held is None:
-            why += ", and it has no open link to this gateway"
-        else:
-            try:
-                return await held.tunnel("arrive", {}, HELD_LINK_TIMEOUT_S), "held"
-            except QuarterdeckError as error:
-                why += f", and through its own link: {error}"
-        raise self._refusal("no_route", f"{self._name} can't reach {target.record.name}: {why}")
+                return await (
+                    self._connect(target) if way == "dialled" else self._over_held_link(target)
+                ), way
+            except QuarterdeckError as why:
+                failures.append(str(why))
+        raise self._refusal(
+            "no_route", f"{self._name} can't reach {target.record.name}: {', and '.join(failures)}"
+        )
+
+    async def _over_held_link(self, target: Member) -> Tunnel:
+        if (held := self._open_link(target.id)) is None:
+            raise Unreachable(f"it has no open link to {self._name}")
+        try:
+            return await held.tunnel("arrive", {}, HELD_LINK_TIMEOUT_S)
+        except QuarterdeckError as why:
+            raise Unreachable(f"through its own link: {why}") from why
 
     async def _connect(self, target: Member) -> SocketStream:
         addrs = self._usable_addrs(target)
         if not addrs:
-            raise Unreachable("has no address that this gateway can connect to")
+            raise Unreachable("has no address that this node can connect to")
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 return await first_success(
@@ -154,10 +157,10 @@ class Relay:
         except TimeoutError as why:
             raise Unreachable(f"no answer within {CONNECT_TIMEOUT_S:g} s") from why
 
-    # --- calls from gateways
+    # --- calls from relays
 
     async def _arrive(self, link: Link, params: Any, tunnel: Tunnel) -> None:
-        """Takes a caller that a gateway relays to this node. The listener sees a connection from the gateway's
+        """Takes a caller that a member relays to this node. The listener sees a connection from that member's
         address."""
         login = link.login
         member = self._find(login.node) if login.kind == "member" and login.node is not None else None
@@ -236,6 +239,3 @@ async def _connect_ssh(addr: Addr) -> SocketStream:
     except BaseException:
         sock.close()
         raise
-
-
-__all__ = ["RELAYING_KINDS", "Relay", "RelayLimits"]

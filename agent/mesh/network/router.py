@@ -25,12 +25,13 @@ from agent.mesh.network.happy_eyeballs import (
     shared_task,
 )
 from agent.mesh.network.open_links import OpenLinks
-from agent.mesh.network.relay import RELAYING_KINDS
+from agent.mesh.network.relay_choice import further_relays
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity, id_text
 from discovery.links import Link, SocketStream, Tunnel, dial, splice
 from discovery.member import Member
+from discovery.nat import is_behind_nat
 
 Via = Literal["direct", "relay"]
 
@@ -46,6 +47,8 @@ LATE_ANSWER_S = 4.0
 """Time for an unresponsive link to answer where no other route exists."""
 ROUTE_HEAD_START_S = 0.7
 """Time for which the preferred route is tried alone."""
+NAT_HEAD_START_S = 0.1
+"""The same for a direct link to a node behind NAT: enough in its own LAN, and a list waits only 1 s for a node."""
 PROBE_AFTER_S = 0.5
 """A call without an answer after this time has its link probed."""
 PROBE_TIMEOUT_S = 0.8
@@ -56,7 +59,7 @@ HANDSHAKE_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_S = 12.0
 LOGIN_RETRY_S = (0.3, 0.7, 1.5)
 MAX_RELAYS = 4
-"""Number of relays of the target's mesh that are tried, and of this node's own mesh."""
+"""Number of gateways and consoles of the target's mesh that are tried, and of this node's own mesh."""
 MAX_RELAYED_LINKS = 12
 """Links through relays at the same time: a relay allows 16 tunnels for one key. A new link closes an idle one, or
 waits."""
@@ -68,18 +71,12 @@ KEEPALIVE_S = 45.0
 KEEPALIVE_TIMEOUT_S = 5.0
 
 
-def relays_among(members: Iterable[Member], publisher: int | None = None) -> list[Member]:
-    """Returns the members that relay, in the order in which they are tried: gateways by id, then consoles by id. The
-    mesh's publisher comes first of its kind."""
-    relays = [m for m in members if m.present and m.record.kind in RELAYING_KINDS]
-    return sorted(relays, key=lambda m: (m.record.kind != "gateway", m.id != publisher, m.id))
-
-
 class Router:
     """Links to nodes of any mesh, and calls to them, with the route that they took.
 
-    `relays(mesh)` returns the members that may relay to that mesh, best first, without this node. `mesh_identity` is the
-    key of this node's mesh, or None when this node holds none; then it can't log in to other meshes.
+    `relays(mesh)` returns the gateways and consoles of that mesh, best first, and `members(mesh)` all its nodes; both
+    without this node. `mesh_identity` is the key of this node's mesh, or None when this node holds none; then it can't log
+    in to other meshes.
     """
 
     def __init__(
@@ -90,12 +87,14 @@ class Router:
         *,
         mesh_identity: Identity | None,
         relays: Callable[[str], Sequence[Member]],
+        members: Callable[[str], Iterable[Member]],
     ) -> None:
         self._mesh = mesh
         self._identity = identity
         self._connections = connections
         self._mesh_identity = mesh_identity
         self._relays = relays
+        self._members = members
         self.direct_links = OpenLinks()
         """Links to nodes of other meshes. Links to this node's own mesh are in the ConnectionPool."""
         self.relayed_links = OpenLinks()
@@ -326,6 +325,8 @@ class Router:
         tried: list[str] = []
         errors: list[QuarterdeckError] = []
         direct_first = self._direct_allowed(target)
+        # A node that has answered directly is more likely slow than out of reach: other hosts are only asked in the end.
+        any_relay = not direct_first or target.addr is None or is_behind_nat(target)
 
         async def direct() -> tuple[Link, Via]:
             try:
@@ -338,50 +339,70 @@ class Router:
                 raise
 
         async def relayed() -> tuple[Link, Via]:
-            return await self._dial_by_relays(target, tried), "relay"
+            relays = self._gateways(target) + (self._further_relays(target) if any_relay else [])
+            return await self._dial_by_relays(relays, target, tried), "relay"
 
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                link, via = await first_success(
+        async def by_any_route() -> tuple[Link, Via]:
+            try:
+                return await first_success(
                     [direct, relayed] if direct_first else [relayed, direct],
-                    head_start_s=ROUTE_HEAD_START_S,
+                    head_start_s=NAT_HEAD_START_S
+                    if direct_first and is_behind_nat(target)
+                    else ROUTE_HEAD_START_S,
                     dispose=lambda made: None,  # the link stays open until it is idle
                     final=lambda why: isinstance(why, _TargetRefused),
                 )
+            except AllFailed as none:
+                errors.extend(none.errors)
+                if any_relay or target.suspect_since is not None:
+                    raise describe_failure(errors) from none
+            return await self._dial_by_relays(self._further_relays(target), target, tried), "relay"
+
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                link, via = await by_any_route()
                 if via == "relay" and direct_first:
                     self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
                 return link, via
         except _TargetRefused as no:
             raise no.why from no
-        except AllFailed as none:
-            errors = none.errors
+        except QuarterdeckError as why:
+            errors.append(why)
         except TimeoutError:
             tried.append(f"given up after {CONNECT_TIMEOUT_S:g} s")
         refusal = describe_failure(errors) if errors else None
         if isinstance(refusal, Refused):
             raise refusal
+        nat = "is behind NAT, and " * is_behind_nat(target)
         raise Unreachable(
-            f"{name}: can't be reached from here ({', '.join(tried)}); `qd nodes` shows its state"
+            f"{name}: {nat}can't be reached from here ({', '.join(tried)}); `qd nodes` shows its state"
         )
 
-    async def _dial_by_relays(self, target: Member, tried: list[str]) -> Link:
-        """Returns a link through the first relay that reaches the target. Adds the reason of each failed relay to
-        `tried`."""
-        meshes = list(dict.fromkeys((target.record.mesh, self._mesh)))
-        relays = [
+    def _gateways(self, target: Member) -> list[Member]:
+        """Returns some gateways and consoles of the target's mesh, and of this node's."""
+        return [
             relay
-            for mesh in meshes
+            for mesh in dict.fromkeys((target.record.mesh, self._mesh))
             for relay in [r for r in self._relays(mesh) if r.id not in (self._identity.id, target.id)][
                 :MAX_RELAYS
             ]
         ]
+
+    def _further_relays(self, target: Member) -> list[Member]:
+        """Returns some other nodes of the target's mesh."""
+        links = self._connections.links if target.record.mesh == self._mesh else self.direct_links
+        return further_relays(self._members(target.record.mesh), target, links.has_link)
+
+    async def _dial_by_relays(self, relays: list[Member], target: Member, tried: list[str]) -> Link:
+        """Returns a link through the first relay that reaches the target. Adds the reason of each failed relay to
+        `tried`."""
+        relays = list({relay.id: relay for relay in relays}.values())
         relays.sort(key=lambda r: not self._direct_allowed(r) and self._open_direct_link(r) is None)
         attempts: list[Callable[[], Coroutine[Any, Any, Link]]] = [
             lambda relay=relay: self._dial_through(relay, target, tried)  # type: ignore[misc]
             for relay in relays
         ]
         if not attempts:
-            tried.append("no other gateway to go through")
             raise Unreachable("no relay")
         await self._wait_relay_slot()
         self._relay_dials += 1
@@ -468,7 +489,7 @@ class Router:
             elif time.monotonic() < deadline:
                 await asyncio.sleep(SLOT_POLL_S)
             else:
-                many = f"{MAX_RELAYED_LINKS} connections through gateways are in use"
+                many = f"{MAX_RELAYED_LINKS} connections through other nodes are in use"
                 raise Refused("busy", f"{many}; try again when one has ended")
 
     async def _send_keepalive(self, link: Link) -> None:

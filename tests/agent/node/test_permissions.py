@@ -105,6 +105,7 @@ METHODS: dict[str, set[str]] = {
         ),
         MEMBER | MESHES,
     ),
+    "echo": MEMBER,
     **dict.fromkeys(("push_pull", "gossip", "by_relay", "keyring", "own_refusals", "own_chains"), MEMBER),
     **dict.fromkeys(("chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"), MEMBER),
     **dict.fromkeys(("holdings", "holdings_changed", "place", "evict", "confirm", "migrate"), MEMBER),

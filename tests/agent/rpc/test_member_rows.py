@@ -114,6 +114,13 @@ def test_every_field_of_a_record_is_in_the_row_or_only_for_nodes() -> None:
     assert set(Record.__struct_fields__) - noted.read - only_for_nodes == set(), "add it to MemberRows.row"
 
 
+def test_row_of_member_behind_nat_says_so_and_names_no_problem() -> None:
+    seen = view()
+    seen.lost, seen.is_across_nat = {KEY.id: 90.0}, lambda member: True
+    row = seen.row(member(outside=bytes([192, 0, 2, 2])), 100.0, others=1)
+    assert (row["behind_nat"], row["reason"]) == (True, None)
+
+
 def test_row_of_member_without_udp_names_the_problem() -> None:
     seen = view()
     assert seen.row(member(reason="cordoned"), 100.0, others=1)["udp"] is True

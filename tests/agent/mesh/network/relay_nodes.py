@@ -14,9 +14,11 @@ from typing import Any, cast
 
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.relay import Relay, RelayLimits
-from agent.mesh.network.router import Router, relays_among
+from agent.mesh.network.relay_choice import relays_among
+from agent.mesh.network.router import Router
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity, node_id, raw_ed25519
+from discovery.levels import LEVEL
 from discovery.lifecycle import State
 from discovery.links import Link, Listener, Login
 from discovery.links.limits import LoginKind
@@ -73,13 +75,12 @@ class NetworkNode:
         self.gossip = Gossip()
         self.listed = {"alpha", "beta", "gamma"}
         self.strangers: set[str] = set()
-        self.state = State.ALIVE
+        self.state, self.level, self.outside = State.ALIVE, LEVEL, b""
         self.relay = Relay(
             name=name,
             mesh=mesh,
             find=self.find,
             usable_addrs=self.usable_addrs,
-            may_relay=lambda: kind in ("gateway", "console"),
             open_link=lambda node: self.contacts.open_link(node),
             accept_socket=lambda sock, addr: self.listener.accept_socket(sock, addr),
             limits=limits,
@@ -94,10 +95,12 @@ class NetworkNode:
             self.identity,
             self.contacts,
             mesh_identity=self.mesh_identity,
-            relays=lambda mesh: relays_among(
-                s.member for s in network.stations.values() if s.mesh == mesh and s is not self
-            ),
+            relays=lambda mesh: relays_among(self.members(mesh)),
+            members=self.members,
         )
+
+    def members(self, mesh: str) -> list[Member]:
+        return [s.member for s in self.network.stations.values() if s.mesh == mesh and s is not self]
 
     async def start(self) -> None:
         sock = bound()
@@ -130,6 +133,8 @@ class NetworkNode:
             version=1,
             state=State.ALIVE,
             addrs=[self.addr],
+            level=self.level,
+            outside=self.outside,
         )
         now = time.monotonic()
         return Member(

@@ -45,16 +45,6 @@ def test_relay_with_bad_target_refuses(username: str, params: Any, code: str) ->
     asyncio.run(run())
 
 
-def test_relay_on_plain_node_refuses() -> None:
-    async def run() -> None:
-        async with network("alpha-node", "alpha-far") as (_, node, target):
-            with pytest.raises(Refused) as why:
-                await ask(node, Identity.from_seed(b"p" * 32), "home", {"target": id_text(target.member.id)})
-            assert why.value.code == "not_a_gateway"
-
-    asyncio.run(run())
-
-
 def test_relay_to_dead_or_departed_member_refuses() -> None:
     async def run() -> None:
         async with network("alpha-gateway", "alpha-far") as (_, gateway, target):

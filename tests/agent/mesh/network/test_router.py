@@ -10,7 +10,7 @@ import pytest
 from agent.mesh.network import open_links as openlinks
 from agent.mesh.network import router as reach
 from agent.mesh.network.open_links import OpenLinks
-from agent.mesh.network.router import relays_among
+from agent.mesh.network.relay_choice import relays_among
 from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State
 from tests.agent.mesh.network.relay_nodes import answer_of, network
@@ -77,6 +77,38 @@ def test_member_that_only_dials_out_is_called_over_its_gateway_link() -> None:
             assert len(target.relay.tunnels) == 1
             (accepted,) = [x for x in target.listener.links if x.login.kind == "member"]
             assert accepted.addr == gateway.addr
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("caller_name", ["alpha-console", "beta-node"])
+def test_member_behind_nat_is_called_through_any_node_that_has_a_link(caller_name: str) -> None:
+    async def run() -> None:
+        names = (caller_name, "alpha-rented-1", "alpha-rented-2", "alpha-nat")
+        async with network(*names) as (w, caller, _, rented, target):
+            w.apart |= {(name, "alpha-nat") for name in names}
+            target.outside = bytes([192, 0, 2, 2])
+            with pytest.raises(Unreachable, match="is behind NAT, and can't be reached"):
+                await answer_of(caller, target)
+            target.contacts.keep_outside_links((rented.member.id,))
+            await until(lambda: rented.contacts.open_link(target.member.id) is not None)
+            (who, *_), route = await answer_of(caller, target)
+            assert (who, route, len(rented.relay.tunnels)) == ("alpha-nat", "relay", 1)
+
+    asyncio.run(run())
+
+
+def test_member_that_once_answered_directly_is_called_through_another_host_in_the_end() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, between, target):
+            w.wrong["alpha-node", "alpha-far"] = []
+            known = target.member
+            known.addr = target.addr
+            between.level = 3
+            with pytest.raises(Unreachable):
+                await caller.reach.call(known, "who", {}, 60.0)
+            between.level = 4
+            assert (await caller.reach.call(known, "who", {}, 60.0))[1] == "relay"
 
     asyncio.run(run())
 
