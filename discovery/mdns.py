@@ -70,6 +70,8 @@ class Mdns:
             library = await loop.run_in_executor(None, importlib.import_module, "zeroconf.asyncio")
             _silence()
             advertised, interfaces = await loop.run_in_executor(None, plan_advertising, self._addrs)
+            if self._interface is not None:  # no other one, even if these addresses have just gone
+                interfaces = [host for host, _ in self._addrs]
             self._zeroconf = library.AsyncZeroconf(interfaces=interfaces)
             if self._interface is not None:
                 await self._keep_on(self._interface)

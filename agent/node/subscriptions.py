@@ -61,6 +61,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
         topic.subscribe(*map(parts.base.tasks.of(part).retrying, subscribers))
 
     once("members", topics.gossip_effect, member_events.take)
+    once("links", topics.gossip_effect, network.nat.take)
     once("members", topics.incompatible_peer, member_events.incompatible)
     latest("federation", topics.members_changed, federation.members_changed)
     latest("placement", topics.members_changed, assignments.members_changed)
@@ -70,7 +71,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("chains", topics.members_changed, parts.workload.chains.replicas.members_changed)
     latest("federation", topics.own_record_changed, federation.members_changed)
     latest("federation", topics.addrs_changed, federation.backbone.update_addrs)
-    latest("links", topics.addrs_changed, parts.network.nat.moved)
+    latest("links", topics.addrs_changed, network.nat.moved)
     latest("seeds", topics.addrs_changed, greet_from_new_addrs)
     once("federation", topics.lan_addrs_found, federation.backbone.greet)
     latest("members", topics.synced, end_joining)

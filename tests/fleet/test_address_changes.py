@@ -107,7 +107,7 @@ def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(t
         )
         return {line.split()[4] for line in listed.stdout.splitlines()}
 
-    need("ss", "nft")
+    need("nft")
     with lan(tmp_path) as net:
         vpn = net.segment()
         one, two = net.host(), net.host(net.segments[0], vpn)
@@ -116,6 +116,7 @@ def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(t
         b = two.agent("b").start()
         a = one.agent("a", "--join", two.seed, "--join", two.seed_on(vpn))
         a.argv[a.argv.index("--bind") + 1] = "vpn0"
+        a.argv.remove("--no-mdns")
         assert "vpn0" in a.start().wait("address.awaited")["reason"]
         assert sockets("-tul") == {"127.0.0.1:7420"}
 

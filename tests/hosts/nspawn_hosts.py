@@ -127,6 +127,13 @@ class NspawnHost:
     def off(self) -> bool:
         return self._keeper is None
 
+    @property
+    def init_pid(self) -> int:
+        """Returns the id that the host's process 1 has on this machine."""
+        assert self._keeper is not None
+        below = psutil.Process(self._keeper.pid).children(recursive=True)
+        return next(process.pid for process in below if process.name() == "systemd")
+
     def unplug(self) -> None:
         """Ends all its processes at once, like a power failure."""
         self._log_out()

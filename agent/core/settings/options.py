@@ -61,7 +61,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "kind",
         lambda v: check_kind(parse.text(v)),
-        "What the node is for: gateway (also connects you to hosts behind NAT), broker, compute, registry, or a word "
+        "What the node is for: gateway (is asked first to relay connections), broker, compute, registry, or a word "
         "of your own.",
         "compute",
         metavar="KIND",

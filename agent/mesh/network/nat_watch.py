@@ -13,6 +13,7 @@ from agent.process.system.addresses import is_missing
 from discovery.gossip_pool import GossipPool
 from discovery.member import Addr
 from discovery.nat import has_only_private_ipv4, public_hosts
+from discovery.swim.effects import Effect, Joined
 
 OUTSIDE_LINKS = 2
 """Number of public hosts to which a link is kept, so that one of them may fail."""
@@ -32,11 +33,17 @@ class NatWatch:
     def keep_links(self) -> None:
         """Chooses the public hosts to which links are kept. Call it every few seconds."""
         swim = self._pool.swim
-        hosts = public_hosts(swim.present.values()) if has_only_private_ipv4(swim.local.record) else []
+        is_inside = has_only_private_ipv4(swim.local.record)
+        hosts = public_hosts(swim.present.values()) if is_inside else []
         before, self._kept = self._kept, tuple(host.id for host in hosts[:OUTSIDE_LINKS])
         self._connections.keep_outside_links(self._kept)
         for node in set(self._kept) - set(before):
             self._connections.push_pull(node)  # its answer says where it sees this node
+
+    def take(self, effect: Effect) -> None:
+        """Chooses again at once when a public host has joined."""
+        if isinstance(effect, Joined) and public_hosts([effect.member]):
+            self.keep_links()
 
     def moved(self, addrs: list[Addr]) -> None:
         """Forgets the router, because this node has other addresses now."""

@@ -57,7 +57,7 @@ class PeerCache:
 
     def further_addrs(self) -> list[Addr]:
         """Returns the other addresses that those members had."""
-        return self._journal.get(f"{self._key}_further", [], list[Addr])
+        return list(self._journal.get(f"{self._key}_further", [], list[Addr]))
 
     def schedule_write(self, swim: Swim) -> None:
         """Saves the members soon, after one has joined."""

@@ -33,7 +33,8 @@ CONNECT_TIMEOUT_S = 1.5
 LARGE_BYTES = 20_000
 """Fills more than one packet, also where the MTU is 9000."""
 ECHO_TIMEOUT_S = 2.0
-CHECK_TIMEOUT_S = 10.0
+CHECK_TIMEOUT_S = 7.0
+"""A client waits 10 s for all checks."""
 NAMES_SHOWN = 8
 
 
@@ -113,9 +114,11 @@ class PathChecks:
         path.drops_large = False
         answer = await self._echo(link, {"dial_back": True}, CONNECT_TIMEOUT_S)
         path.tcp, path.tcp_back = True, answer.get("connects") is not False
-        path.drops_large = True  # until the answer is there
-        await self._echo(link, {"large": bytes(LARGE_BYTES)})
-        path.drops_large = False
+        try:
+            await self._echo(link, {"large": bytes(LARGE_BYTES)})
+        except Unreachable:
+            path.drops_large = not link.closed
+            raise
 
     async def _echo(self, link: Link, params: dict[str, object], more_s: float = 0.0) -> dict[str, Any]:
         """Returns a member's answer; an empty one if its version doesn't know the method. It got the request then."""

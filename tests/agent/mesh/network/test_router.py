@@ -152,6 +152,7 @@ def test_gateway_connecting_to_wrong_node_is_refused_by_key() -> None:
         async with network(*names) as (w, caller, _, target, liar):
             w.part(("alpha-node", "alpha-far"))
             w.wrong["alpha-gateway", "alpha-far"] = [liar.addr]
+            w.part(("alpha-liar", "alpha-far"))
             with pytest.raises(Refused, match="alpha-gateway connected this node to a wrong host") as why:
                 await answer_of(caller, target)
             assert why.value.code == "host_key"
