@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError
+from discovery.wording import some_names
 from tui.cli.common import Scope, must_confirm, run, say, scoped
 from tui.cli.deploy_settings import KIND, choose_settings, forget_former, obstacle
 from tui.cli.host_tasks import (
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 @click.option(
     "--kind",
     metavar="KIND",
-    help=f"What the new nodes are for: {KIND}, gateway (also connects you to hosts behind NAT), or a word of your own. "
+    help=f"What the new nodes are for: {KIND}, gateway (is asked first to relay connections), or a word of your own. "
     f"Default: {KIND}.",
 )
 @click.option("--name", metavar="NAME", help="Name of the node, for one HOST. Default: its hostname.")
@@ -54,6 +55,12 @@ if TYPE_CHECKING:
     metavar="ROLE",
     help="The most that anybody may do to these hosts through the mesh: observe, operate or admin. Default: what a host "
     "has; admin for a new one.",
+)
+@click.option(
+    "--bind",
+    metavar="INTERFACE|NETWORK",
+    help="Keep the agents on this interface or network, such as tailscale0 or 100.64.0.0/10: they listen and talk to other "
+    "nodes only there. `::` undoes that. Default: what a host has; all addresses for a new one.",
 )
 @click.option(
     "--python",
@@ -76,6 +83,7 @@ def deploy(
     tags: tuple[str, ...],
     untag: tuple[str, ...],
     max_role: str | None,
+    bind: str | None,
     python: str | None,
 ) -> int:
     """Add HOSTs to a mesh over your own ssh, or upgrade them to the version that is installed here.
@@ -93,7 +101,7 @@ def deploy(
       qd deploy root@web-1 root@db-1 --mesh lab
     """
     given = {
-        **_typed_options(kind=kind, name=name, max_role=max_role),
+        **_typed_options(kind=kind, name=name, max_role=max_role, bind=bind),
         "tag": typed_tags(tags, untag),
         "untag": untag,
     }
@@ -187,6 +195,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             if work.row["result"] in ("done", "unchanged") and work.host is not None:
                 for note in work.host.notes():
                     work.tell(note)
+        if behind := await membership.behind_nat():
+            say(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
         status = print_results(scope, works)
         if up := [work for work in there if not work.status]:
             place = f"-p {up[0].port} operator@{up[0].row['host']}"
@@ -295,6 +305,8 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
         work.fail(why)
         return
     await host.put(new)
+    if work.settings.bind is not None:
+        await host.check_bind(new, work.settings.bind)
     if not _is_new(work):
         await _repair_keys(work, membership)
 

@@ -158,6 +158,14 @@ class MeshMembership:
             row["name"] == name for row in await self.rows()
         )
 
+    async def behind_nat(self) -> list[str]:
+        """Returns the names of the hosts behind NAT, if an agent has answered this command."""
+        rows = []
+        with contextlib.suppress(QuarterdeckError):
+            rows = [] if self._client is None else await self._client.nodes(self.mesh)
+        hosts = [row for row in rows if row["kind"] != "console" and not row.get("workstation")]
+        return sorted(str(row["name"]) for row in hosts if row.get("behind_nat"))
+
     async def operators(self) -> set[str]:
         """Returns the fingerprints of the mesh's operators, revoked ones included; none if no agent answers."""
         rows: Any = ()

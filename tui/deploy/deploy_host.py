@@ -44,6 +44,8 @@ class Settings:
     tags: Mapping[str, str] = field(default_factory=dict)
     max_role: str | None = None
     """None keeps what the host has. It goes into the host's config.toml, where the host's own admin would look for it."""
+    bind: str | None = None
+    """Like `max_role`."""
 
     def arguments(self) -> list[str]:
         tags = [word for key, value in self.tags.items() for word in ("--tag", f"{key}={value}")]
@@ -242,6 +244,7 @@ class DeployHost:
             and row["state"] in ("alive", "degraded", "draining")
             and self.stand["configured"]
             and settings.max_role in (None, row.get("max_role") or "admin")
+            and settings.bind in (None, self.stand["bind"] or "::")
             and (self.record or {}).get("unit") == self._unit(settings)
         )
 
@@ -274,6 +277,10 @@ class DeployHost:
         """Copies a version to the host, beside the running one."""
         await self._order("put", parcel.archive, version=parcel.version, programs=PROGRAMS)
 
+    async def check_bind(self, parcel: Bundle, bind: str) -> None:
+        """Raises HostError if the host has no address for this `bind`."""
+        await self._order("check_bind", version=parcel.version, bind=bind)
+
     async def damaged_keys(self, parcel: Bundle, mesh: str) -> list[str]:
         """Returns the paths of the mesh's keys that are missing or damaged there."""
         return list(await self._order("damaged_keys", version=parcel.version, mesh=mesh))
@@ -294,6 +301,7 @@ class DeployHost:
             kind=settings.kind,
             tags=dict(settings.tags),
             max_role=settings.max_role,
+            bind=settings.bind,
         )
         return row
 
@@ -325,6 +333,7 @@ class DeployHost:
             "meshes": [record["mesh"]] if record else [],
             "blank": record is None,
             "foreign": False,
+            "bind": None,
             "configured": False,
             "damaged": "",
             "others": [],

@@ -15,7 +15,6 @@ from tui.deploy.host_order import Order, Trouble
 SSH_PORT = 22
 OWN_PORT_LINE = re.compile(r"^ssh_port = (\d+)  # from qd deploy\n", re.MULTILINE)
 PORT_SET = re.compile(r"^\s*[\"']?ssh_port\b", re.MULTILINE)
-MAX_ROLE_LINE = re.compile(r"^[ \t]*[\"']?max_role[\"']?[ \t]*=.*\n?", re.MULTILINE)
 
 
 class ConfigFile:
@@ -36,8 +35,9 @@ class ConfigFile:
 
     def wanted(self) -> str:
         """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is
-        open: sshd may have several. It also has the ordered `max_role`."""
-        config = with_max_role(self.read(), self.order.get("max_role"))
+        open: sshd may have several. It also has the ordered `max_role` and `bind`."""
+        config = with_setting(self.read(), "max_role", self.order.get("max_role"))
+        config = with_setting(config, "bind", self.order.get("bind"))
         before = OWN_PORT_LINE.search(config)
         if before and is_open(int(before[1])):
             return config
@@ -60,9 +60,20 @@ def with_ssh_port(config: str, port: int | None) -> str:
     return rest if port == SSH_PORT else f"ssh_port = {port}  # from qd deploy\n{rest}"
 
 
-def with_max_role(config: str, max_role: str | None) -> str:
-    """Returns the text of a config.toml with this `max_role`. None changes nothing."""
-    if max_role is None:
+def with_setting(config: str, key: str, value: str | None) -> str:
+    """Returns the text of a config.toml with this value for a setting. None changes nothing."""
+    if value is None:
         return config
-    line = f'max_role = "{max_role}"\n'
-    return MAX_ROLE_LINE.sub(line, config) if MAX_ROLE_LINE.search(config) else line + config
+    line = f'{key} = "{value}"\n'
+    return _line_of(key).sub(line, config) if _line_of(key).search(config) else line + config
+
+
+def setting(config: str, key: str) -> str | None:
+    """Returns the text that a config.toml has for a setting."""
+    line = _line_of(key).search(config)
+    value = line and re.search(r"=\s*[\"'](.*?)[\"']", line[0])
+    return value[1] if value else None
+
+
+def _line_of(key: str) -> re.Pattern[str]:
+    return re.compile(rf"^[ \t]*[\"']?{key}[\"']?[ \t]*=.*\n?", re.MULTILINE)

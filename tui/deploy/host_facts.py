@@ -96,6 +96,7 @@ class Installed(TypedDict):
     meshes: list[str]
     blank: bool
     foreign: bool
+    bind: str | None
     configured: bool
     damaged: str
     others: list[OtherAgent]

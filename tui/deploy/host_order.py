@@ -28,6 +28,7 @@ class Order(Record, total=False):
     programs: dict[str, str]
     leaves: bool
     max_role: str | None
+    bind: str | None
     damaged: list[str]
 
 

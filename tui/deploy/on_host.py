@@ -21,6 +21,7 @@ from typing import IO, Any
 
 from tui.deploy.agent_service import put
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
+from tui.deploy.host_config import setting
 from tui.deploy.host_facts import Installed, NodeRow, others
 from tui.deploy.host_order import NOEXEC, Order, Trouble, last, say
 from tui.deploy.installation import Installation
@@ -77,6 +78,7 @@ class Orders:
                 "meshes": here.meshes(),
                 "blank": here.is_blank(),
                 "foreign": here.foreign(),
+                "bind": setting(here.config.read(), "bind"),
                 "configured": here.config.read() == here.config.wanted(),
                 "damaged": here.damaged(),
                 "others": others(here.code),
@@ -95,6 +97,12 @@ class Orders:
         with Alone(here, mend=True):
             here.claim()
             add_version(here, payload)
+
+    def check_bind(self, _: Any) -> None:
+        """Raises Trouble if this host has no address for the ordered `bind`."""
+        asked = self.here.python(self.order["version"], "tui.deploy.bind_check", str(self.order["bind"]))
+        if asked.stdout:
+            raise Trouble(asked.stdout)
 
     def damaged_keys(self, _: Any) -> list[str]:
         """Returns the key files that another `join` would repair; none if the version can't tell."""

@@ -35,7 +35,7 @@ from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, ran
 from tui.deploy.deploy_host import DeployHost, Settings
-from tui.deploy.host_config import with_ssh_port
+from tui.deploy.host_config import setting, with_setting, with_ssh_port
 from tui.deploy.host_scripts import ssh_port
 from tui.deploy.installation import this_host
 from tui.deploy.node_names import node_name
@@ -452,6 +452,13 @@ def test_home_with_the_agent_of_another_host_is_left_alone(tmp_path: Path) -> No
 
 def test_output_of_a_program_on_the_host_shows_its_odd_bytes() -> None:
     assert ran(["printf", "caf\\351"]).stdout == "caf\\xe9"
+
+
+@pytest.mark.parametrize("before", ["", "bind = '::'  # mine\n", '# bind = "eth0"\n[[command]]\n'])
+def test_setting_of_a_deploy_is_written_once_and_read_back(before: str) -> None:
+    assert with_setting(before, "bind", None) == before
+    config = with_setting(before, "bind", "100.64.0.0/10")
+    assert tomllib.loads(config)["bind"] == setting(config, "bind") == "100.64.0.0/10"
 
 
 def test_port_of_an_earlier_login_stays_while_it_is_open(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 from agent.core.settings import option_parsers as parse
 from agent.process.system import addresses
 from agent.process.system.bind_scope import BindScope, own_addrs
+from tui.deploy.bind_check import bind_problem
 
 HOST = [
     ("lo", "127.0.0.1"),
@@ -44,6 +45,11 @@ def test_scope_has_no_source_for_a_host_outside(name: str) -> None:
 @pytest.mark.parametrize("bind", ["::", "", "127.0.0.1", "fd00::1", "localhost"])
 def test_address_or_host_name_is_no_scope(bind: str) -> None:
     assert BindScope.of(bind) is None
+
+
+def test_deploy_takes_only_a_bind_that_the_host_has() -> None:
+    assert [bind_problem(bind) for bind in ("lo", "127.0.0.0/8", "::", "127.0.0.1")] == [""] * 4
+    assert bind_problem("233.252.0.0/24").startswith("--bind 233.252.0.0/24: the host has no address there")
 
 
 def test_network_is_parsed_as_people_copy_it() -> None:
