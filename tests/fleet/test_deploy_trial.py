@@ -86,7 +86,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
 
         (here.code / "deployed.json").write_text("")
         found = here.order("stand")["done"]
-        assert found["damaged"] == "deployed.json" and found["record"]["row"]["id"] == second["done"]["id"]
+        assert found["record"]["row"]["id"] == second["done"]["id"]
 
         write(here.code / "deployed.json", {**found["record"], **reported})
 

@@ -86,8 +86,9 @@ class DeployHost:
         """Finds the place of the host's agent. HostError if no agent can run there, or none can be changed."""
         facts = read_facts(await ssh.script(LOOK))
         ssh.sudo.needs_terminal = facts["sudo_needs_tty"]
-        if facts["sudo_asks"] and not facts["admin"] and means_system(facts, request):
-            facts["sudo_asks"] = (await ssh.script(MAY_SUDO))["done"] == "yes"
+        in_doubt = facts["sudo_asks"] and not facts["admin"] and means_system(facts, request)
+        if in_doubt and (await ssh.script(MAY_SUDO))["done"] == "no":
+            facts["sudo_asks"] = facts["sudo_needs_tty"] = False
         host = cls(name, ssh, facts, request)
         if not host.place.user and not facts["systemd"]:
             raise HostError(

@@ -116,8 +116,8 @@ def whole_record(found: object) -> Record | None:
 
 
 def other_owner(found: object, host: Owner) -> str:
-    """Returns the hostname in the content of OWNER if that is surely another host. A host that was renamed keeps its machine
-    id, and one that was reinstalled its name."""
+    """Returns the hostname in the content of OWNER if both it and the machine id differ from this host's. A host that was
+    renamed keeps its machine id, and one that was reinstalled its name."""
     if not isinstance(found, dict) or (host["machine_id"] and found.get("machine_id") == host["machine_id"]):
         return ""
     return "" if found.get("hostname") == host["hostname"] else str(found.get("hostname") or "")
@@ -126,8 +126,8 @@ def other_owner(found: object, host: Owner) -> str:
 def home_of_other(owner: str, code: object) -> str:
     """Returns the error for a home folder that has the agent of another host."""
     return (
-        f"this home belongs to {owner}, whose agent is in {code}; log in as root or with sudo for a system service. "
-        f"If that host is gone for good, delete {OWNER} in that folder"
+        f"this home belongs to {owner}, whose agent is in {code}; log in as root for a system service. "
+        f"If that is this host's former name, or a host that is gone for good, delete {OWNER} in that folder"
     )
 
 

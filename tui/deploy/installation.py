@@ -137,12 +137,13 @@ class Installation:
                 put(self.code / OWNER, json.dumps(host) + "\n")
 
     def refuse_home_of_other(self) -> None:
-        """Raises Trouble if this is the agent of another host that shares the user's home. Where OWNER leaves a doubt, or an
-        earlier version wrote none, it is another host's if it runs, but not here."""
+        """Raises Trouble if this may be the agent of another host that shares the user's home. An equal machine id proves
+        nothing, as clones of one image often have it. Where OWNER has this host's name, or an earlier version wrote
+        none, the agent is another host's if it runs, but not here."""
         owner, host = read(self.code / OWNER, Owner), this_host()
         if not self.order["user"] or owner == host:
             return
-        if name := other_owner(owner, host):
+        if name := other_owner(owner, {**host, "machine_id": ""}):
             raise Trouble(home_of_other(name, self.code))
         for lock in self.home.glob("state/*/*/lock"):
             if not _is_open_here(lock) and _is_locked(lock) and not _is_open_here(lock):

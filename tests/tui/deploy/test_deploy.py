@@ -433,7 +433,7 @@ def test_home_with_the_agent_of_another_host_is_left_alone(tmp_path: Path) -> No
     here, own = LocalHost(tmp_path), this_host()
     lock = here.code / "home/state/lab/first/lock"
     lock.parent.mkdir(parents=True)
-    (here.code / host_facts.OWNER).write_text('{"machine_id": "2", "hostname": "another"}')
+    (here.code / host_facts.OWNER).write_text(json.dumps({**own, "hostname": "another"}))
     for order in ("stand", "put", "remove"):
         assert here.order(order)["failed"].startswith("this home belongs to another, whose agent")
     for same in ({**own, "machine_id": "reinstalled"}, own):

@@ -293,6 +293,7 @@ def test_host_with_programs_of_32_bits_gets_none_of_64() -> None:
     texts = dict.fromkeys(
         ("id", "hostname", "os", "user", "folder", "libc", "ssh", "gzip", "groups", "system"), ""
     )
+    texts |= {"owner": "", "machine_id": ""}
     texts |= {"uid": "0", "machine": "aarch64", "bits": "32", "has_system": "3.13.1-0a", "has_user": ""}
     facts = read_facts({**texts, "python": "3 11 2 /usr/my programs/python3"})
     assert facts["machine"] == "armv7l" and facts["python"]["path"] == "/usr/my programs/python3"
