@@ -6,6 +6,7 @@ All tests share one fleet: `a` and `b` of mesh alpha, and `s` of mesh beta, whic
 from __future__ import annotations
 
 import asyncio
+import base64
 import getpass
 import json
 import shutil
@@ -18,6 +19,7 @@ from typing import Any
 
 import psutil
 import pytest
+from msgspec.structs import replace
 
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home, make_identity
@@ -28,6 +30,7 @@ from tui.cli.common import Scope
 from tui.cli.deploy_mesh import MeshMembership
 from tui.client.all_nodes import watch
 from tui.client.attach import attach
+from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
 
 pytestmark = pytest.mark.fleet
@@ -99,6 +102,18 @@ def test_hosts_that_are_all_off_are_named(site: Site, laptop: Fleet) -> None:
     assert done.returncode == 3 and "none of a, b answers" in done.stderr and "qd agent" not in done.stderr
 
 
+def test_meshes_that_an_earlier_version_deployed_are_found_by_their_pinned_keys(
+    site: Site, laptop: Fleet
+) -> None:
+    home = Home.open(laptop.home)
+    for agent in (site.agents["a"], site.agents["s"]):
+        entry = agent.fleet.entry(agent)
+        KnownAgents(home).pin(entry.host_port, base64.b64decode(entry.pub))
+        home.mesh_seeds_file(agent.mesh).write_text(f"{entry.addr}\n")
+    assert {row["name"] for row in laptop.qd_json("nodes")} == {"a", "b", "s"}
+    assert [host.name for host in KnownHosts(home).all()] == ["a", "b", "s"]
+
+
 def test_other_node_at_the_address_of_a_host_is_not_used(site: Site, laptop: Fleet) -> None:
     remember(laptop, site.host("a", addr=site.host("b").addr))
     done = laptop.qd("nodes")
@@ -132,6 +147,10 @@ def test_ssh_login_carries_the_connection_and_gives_no_role(
         (tmp_path / "blob").write_bytes(bytes(range(256)) * 4096)
         assert laptop.qd_json("put", str(tmp_path / "blob"), "--replicas", "0")["node"] == "a"
         assert KnownHosts(Home.open(laptop.home)).of("alpha")[0].through_ssh
+
+        remember(laptop, replace(closed, login=replace(login, agent=None)))
+        KnownHosts(Home.open(laptop.home)).drop(site.host("b").id)
+        assert laptop.qd("ssh", "a", "echo", "in").stdout == "in\n", "also while no agent answers"
 
         def left_over() -> list[psutil.Process]:
             return [p for p in psutil.process_iter(["cmdline"]) if options[1] in (p.info["cmdline"] or ())]

@@ -287,9 +287,12 @@ def failed(text: str, status: int = FAILED) -> Fail:
 
 
 def node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    """Completes a NODE with the names and meshes of this home's running nodes, without a network request."""
+    """Completes a NODE with the names of this home's running nodes and known hosts, without a network request."""
+    from tui.keys.known_hosts import KnownHosts
+
     try:
         home = Home.open(ctx.params.get("home"))
-        return sorted({e.name for e in home.running() if e.name.startswith(incomplete)})
+        names = {*(e.name for e in home.running()), *(h.name for h in KnownHosts(home).all() if h.listed)}
+        return sorted(name for name in names if name.startswith(incomplete))
     except Exception:
         return []

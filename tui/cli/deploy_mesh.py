@@ -26,7 +26,7 @@ from tui.client.any_host import NoHostAnswers, attach_any
 from tui.client.attach import sees_a_host
 from tui.client.client import Client
 from tui.client.connect import attach_entry
-from tui.client.nearby_agents import attach_nearby, forget_host
+from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
 from tui.client.openssh import with_absolute_path
 from tui.deploy.deploy_host import DeployHost
 from tui.deploy.host_facts import NodeRow
@@ -97,8 +97,10 @@ class MeshMembership:
         return host or own
 
     def _hosts(self) -> list[KnownHost]:
-        known = {host.name: host for host in KnownHosts(self._scope.home).of(self.mesh)}
-        return list((known | self._running).values())
+        """Returns the stored hosts and those of this command, which replace stored ones with their id or name."""
+        hosts = [*hosts_of(self._scope.home, self.mesh), *self._running.values()]
+        by_id = {host.id: host for host in hosts}
+        return list({host.name: host for host in by_id.values()}.values())
 
     async def client(self) -> Client:
         """Returns a client of an agent of the mesh. Raises if none answers."""
@@ -225,19 +227,19 @@ class MeshMembership:
 
     async def introduce_meshes(self) -> None:
         """Tells this mesh and the other meshes of this machine where the hosts of each other are."""
-        home, known = self._scope.home, KnownHosts(self._scope.home)
-        meshes = [mesh for mesh in known.meshes() if mesh in home.meshes()]
-        if self.mesh not in meshes or len(meshes) < 2:
+        home = self._scope.home
+        known = {mesh: hosts for mesh in home.meshes() if (hosts := hosts_of(home, mesh))}
+        if self.mesh not in known or len(known) < 2:
             return
 
         async def tell(mesh: str) -> None:
-            others = [known.of(other) for other in meshes if other != mesh]
+            others = [hosts for other, hosts in known.items() if other != mesh]
             in_turns = [host for at in range(SEEDS_MAX) for hosts in others for host in hosts[at : at + 1]]
             with contextlib.suppress(QuarterdeckError):  # either mesh can call the other one
-                async with await self._attach(known.of(mesh)) as client:
+                async with await self._attach(known[mesh]) as client:
                     await _greet(client, "backbone", in_turns)
 
-        await asyncio.gather(*map(tell, meshes))
+        await asyncio.gather(*map(tell, known))
 
     async def row(self, node: str) -> Mapping[str, Any] | None:
         client = await self.find()

@@ -24,7 +24,6 @@ from discovery.member import addr_text
 from discovery.wording import counted
 from tui.cli.common import Scope, colours, document, out, run, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
-from tui.keys.known_hosts import KnownHosts
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
@@ -127,17 +126,17 @@ async def _run_self_test(client: Client) -> Check:
 async def _of_home(scope: Scope) -> list[Check]:
     """Returns the checks of this home, of its running nodes, and of a host of each mesh that has none here."""
     from tui.cli.workstation_offer import needless_nodes
+    from tui.client.attach import meshes_with_hosts
 
     home = scope.home
-    known = [mesh for mesh in KnownHosts(home).meshes() if scope.mesh in (None, mesh)]
+    known = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
     if scope.mesh is not None and scope.mesh not in (*home.meshes(), *known):
         has = ", ".join(home.meshes()) or "none"
         raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; it has {has}")
     entries = [e for e in home.running() if scope.mesh in (None, e.mesh)]
-    meshes: list[str | None] = [*known] if known or entries else [scope.mesh]
     asked = await asyncio.gather(
         *(_ask(home, entry) for entry in entries),
-        *(_ask_a_host(scope, mesh) for mesh in meshes),
+        *(_ask_a_host(scope, mesh) for mesh in known),
     )
     of_nodes = [check for found in asked for check in found]
     offers = [
@@ -147,14 +146,10 @@ async def _of_home(scope: Scope) -> list[Check]:
     return [check for at, check in enumerate(checks) if check not in checks[:at]]
 
 
-async def _ask_a_host(scope: Scope, mesh: str | None) -> list[Check]:
-    """Returns the checks of the host that answers the commands for a mesh; none if a node of this home does, or if no host
-    is known."""
+async def _ask_a_host(scope: Scope, mesh: str) -> list[Check]:
+    """Returns the checks of the host that answers the commands for a mesh; none if a node of this home does."""
     from tui.client.attach import attach
-    from tui.client.nearby_agents import pinned_hosts
 
-    if not (mesh and KnownHosts(scope.home).of(mesh)) and not pinned_hosts(scope.home):
-        return []
     try:
         async with await attach(scope.home, None, mesh, scope.operator_key) as client:
             if client.entry is not None:

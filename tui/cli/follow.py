@@ -57,7 +57,7 @@ async def watch_nodes(scope: Scope) -> None:
         with_away = scope.more["all"] or not scope.json
         stream = watch(client, scope.mesh, 0) if with_away else client.watch(scope.mesh, events=0)
         async for frame in stream:
-            yield {**frame, "of": client.id}
+            yield {**frame, "of": client.own_id or ""}
 
     async for frame in reconnecting(lambda: attached(scope), frames):
         me = str(frame["of"])

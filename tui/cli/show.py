@@ -71,7 +71,7 @@ async def _nodes(scope: Scope) -> None:
         if scope.json:
             document(rows)
         else:
-            out(nodes_table(rows, client.id))
+            out(nodes_table(rows, client.own_id))
     if not scope.more["all"]:
         tell_away(away)
 

@@ -74,12 +74,20 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
 
 
 async def _way(scope: Scope, text: str) -> SshRoute:
-    from tui.client.host_shell import find_route
+    from tui.client.any_host import NoHostAnswers
+    from tui.client.host_shell import find_route, route_of_deploy
+    from tui.keys.known_hosts import KnownHosts
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        client, row = await _row(resolver, text)
-        return await find_route(client, row, scope.home, scope.operator_key)
+    try:
+        async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+            client, row = await _row(resolver, text)
+            return await find_route(client, row, scope.home, scope.operator_key)
+    except NoHostAnswers:
+        named = [h for h in KnownHosts(scope.home).all() if h.name == text and scope.mesh in (None, h.mesh)]
+        if len(named) != 1 or named[0].login is None:
+            raise
+        return route_of_deploy(text, named[0].login)
 
 
 async def _row(resolver: Any, text: str) -> tuple[Client, dict[str, Any]]:

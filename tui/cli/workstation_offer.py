@@ -16,9 +16,8 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
 from tui.cli.common import Scope, say
 from tui.client.connect import attach_entry
-from tui.client.nearby_agents import pinned_hosts
+from tui.client.nearby_agents import hosts_of
 from tui.client.workstations import Workstations
-from tui.keys.known_hosts import KnownHosts
 
 ENDS_WITHIN_S = 60.0
 """Time for an agent to end, with the programs that it runs."""
@@ -45,7 +44,7 @@ async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
     for entry in home.running():
         if mesh not in (None, entry.mesh) or entry.kind == "console":
             continue
-        if not KnownHosts(home).of(entry.mesh) and not pinned_hosts(home):
+        if not hosts_of(home, entry.mesh):
             continue
         with contextlib.suppress(QuarterdeckError):
             async with await attach_entry(home, entry) as client:

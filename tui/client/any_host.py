@@ -112,6 +112,7 @@ class HostClient(Client):
     def __init__(self, link: Link, hello: dict[str, Any], route: Route) -> None:
         super().__init__(link, hello)
         self.route = route
+        self.own_id = None
         self.through = route.text if route.addr is None else ""
 
     async def log_in_again(self, keys: Identity, username: str) -> Link:

@@ -68,7 +68,9 @@ async def _attach(
         meshes = [mesh] if mesh is not None else separate_meshes(home)
         if len(meshes) < 2:
             return await _attach_for(home, next(iter(meshes), None), operator_key, tell)
-        return await attach_to_meshes(home, meshes, operator_key, tell)
+        from tui.client.home_meshes import attach_meshes
+
+        return await attach_meshes(meshes, lambda each: _attach_for(home, each, operator_key, tell), tell)
     entries = home.running()
     chosen = select_agents(entries, via)
     if chosen is not None:
@@ -92,23 +94,27 @@ def separate_meshes(home: Home) -> list[str]:
     """Returns the meshes that each need a connection of their own, the default one first. Meshes that run in one home see
     each other, so the first of them stands for all. Empty if no hosts of any further mesh are known."""
     running = [entry.mesh for entry in home.running()]
-    elsewhere = [mesh for mesh in KnownHosts(home).meshes() if mesh not in running]
+    elsewhere = [mesh for mesh in meshes_with_hosts(home) if mesh not in running]
     return [*running[:1], *elsewhere] if elsewhere else []
 
 
-async def attach_to_meshes(
-    home: Home, meshes: Sequence[str], operator_key: Path | None, tell: Tell
-) -> Client:
-    """Returns one client for all these meshes."""
-    from tui.client.home_meshes import attach_meshes
+def meshes_with_hosts(home: Home) -> list[str]:
+    """Returns the meshes of which this machine knows a host, by name."""
+    known = KnownHosts(home).meshes()
+    if (
+        not (others := [mesh for mesh in home.meshes() if mesh not in known])
+        or not KnownAgents(home).addresses()
+    ):
+        return known
+    from tui.client.nearby_agents import hosts_of
 
-    return await attach_meshes(meshes, lambda mesh: _attach_for(home, mesh, operator_key, tell), tell)
+    return sorted([*known, *(mesh for mesh in others if hosts_of(home, mesh))])
 
 
 async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, tell: Tell) -> Client:
     """Returns a client of a node of `mesh`: of this home, else a host. Failing that, any node will do: it may see the
     mesh."""
-    entries, known = home.running(), KnownHosts(home).meshes()
+    entries, known = home.running(), meshes_with_hosts(home)
     if not entries or (mesh in known and all(entry.mesh != mesh for entry in entries)):
         from tui.client.host_agent import attach_to_host
         from tui.client.nearby_agents import attach_nearby
@@ -128,21 +134,18 @@ async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, t
     client = await _first(
         home, _preferred(entries, mesh), operator_key, tell, lambda: _nobody(home, entries, mesh)
     )
-    if client.mesh in known or KnownAgents(home).addresses():
-        return await _or_host(home, client, operator_key)
-    return client
+    return await _or_host(home, client, operator_key) if client.mesh in known else client
 
 
 async def _or_host(home: Home, client: Client, operator_key: Path | None) -> Client:
     """Returns a client of a host in the place of a workstation or console that sees no host, as in another network."""
     from tui.client.any_host import attach_any
-    from tui.client.nearby_agents import pinned_hosts
+    from tui.client.nearby_agents import hosts_of
 
-    hosts = KnownHosts(home).of(client.mesh) or pinned_hosts(home)
     try:
-        if not hosts or await sees_a_host(client):
+        if await sees_a_host(client):
             return client
-        host = await attach_any(home, hosts, operator_key, {client.mesh})
+        host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as why:
         client.no_changes = str(why)
         return client
@@ -160,10 +163,9 @@ async def _via_known(home: Home, via: str, operator_key: Path | None, tell: Tell
     host, or if it is silent and a node of this home may know its address."""
     from tui.client.any_host import NoHostAnswers, attach_any
 
-    known = KnownHosts(home)
-    named = [host for host in known.all() if host.listed and via in (host.name, host.id)]
+    named = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
     if len(named) != 1:
-        return await _attach_for(home, via, operator_key, tell) if via in known.meshes() else None
+        return await _attach_for(home, via, operator_key, tell) if via in meshes_with_hosts(home) else None
     try:
         return await attach_any(home, named, operator_key)
     except NoHostAnswers:

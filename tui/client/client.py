@@ -43,6 +43,8 @@ class Client:
         """The run entry of an agent of this home; None for an agent elsewhere."""
         self.through = ""
         """`ssh DESTINATION` if an ssh login carries the connection."""
+        self.own_id: str | None = self.id
+        """The node that tables mark as `you`; None for a host that only happened to answer first."""
         self.no_changes = ""
         """The reason why no op for the whole mesh may be sent through this client, if there is one."""
 

@@ -54,18 +54,16 @@ class ConsoleSource:
             self._watching.cancel()
         try:
             hosts = await self._attach_hosts()
-        except Refused:  # a node needs only the key of the mesh
-            if not self._may_join:
-                raise
-            return await self._own_node()
-        except QuarterdeckError:
+        except QuarterdeckError as why:
+            # A node needs no operator key, and shows more than nothing if another node runs here.
+            if self._may_join and (isinstance(why, Refused) or self._local_meshes()):
+                return self._watched(await self._own_node())
             await self._stop_nodes()
             raise
         async with contextlib.AsyncExitStack() as unless_returned:
             unless_returned.push_async_callback(hosts.close)
             if (own := await self._joined(hosts)) is not None:
-                self._watching = asyncio.create_task(self._close_when_cut_off(own))
-                return own
+                return self._watched(own)
             await self._stop_nodes()
             unless_returned.pop_all()
             return hosts
@@ -75,20 +73,32 @@ class ConsoleSource:
             self._watching.cancel()
         await self._stop_nodes()
 
+    def _watched(self, own: Client) -> Client:
+        self._watching = asyncio.create_task(self._close_when_cut_off(own))
+        return own
+
+    def _local_meshes(self) -> list[str]:
+        """Returns the meshes of the nodes that run in this home, other than consoles."""
+        return [entry.mesh for entry in self._home.running() if entry.kind != "console"]
+
     async def _stop_nodes(self) -> None:
         await stop_console_nodes(self._nodes)
         self._nodes = []
 
     async def _attach_hosts(self) -> Client:
         from tui.client.any_host import attach_any
+        from tui.client.attach import attach
         from tui.client.home_meshes import attach_meshes
 
         async def one(mesh: str) -> Client:
-            return await attach_any(self._home, KnownHosts(self._home).of(mesh), self._operator_key, {mesh})
+            if hosts := KnownHosts(self._home).of(mesh):
+                return await attach_any(self._home, hosts, self._operator_key, {mesh})
+            return await attach(self._home, None, mesh, self._operator_key)
 
-        if len(self._known) == 1:
-            return await one(self._known[0])
-        client = await attach_meshes(self._known, one, lambda line: None)
+        meshes = list(dict.fromkeys([*self._known, *self._local_meshes()]))
+        if len(meshes) == 1:
+            return await one(meshes[0])
+        client = await attach_meshes(meshes, one, lambda line: None)
         client.no_changes = ""  # the console names the mesh of each op
         return client
 

@@ -28,6 +28,8 @@ SILENT_S = 10.0
 """An agent sends a frame every second; one that is silent for this long is given up."""
 NODE_KEYS = ("target", "node", "id")
 """Parameters that name a node by its id."""
+IN_TURNS = ("events", "search", "past")
+"""Methods whose answers from all meshes are simply put one behind the other."""
 
 Connect = Callable[[str], Awaitable[Client]]
 
@@ -79,7 +81,7 @@ class HomeMeshes(Client):
     def __init__(self, clients: Sequence[Client], meshes: Sequence[str], connect: Connect) -> None:
         first = self._first = clients[0]
         super().__init__(first.link, first.hello, first.entry)
-        self.through, self.no_changes = first.through, first.no_changes
+        self.through, self.no_changes, self.own_id = first.through, first.no_changes, first.own_id
         self._others = {client.mesh: client for client in clients[1:]}
         self._meshes = [mesh for mesh in meshes if mesh != first.mesh]
         self._connect = connect
@@ -156,11 +158,16 @@ class HomeMeshes(Client):
         return [{**first[-1], **joined}]
 
     async def stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
-        of_all = method == "watch" and params.get("mesh") is None
-        items: Any = self._watch(params) if of_all else self._for_params(params).stream(method, params)
-        async with contextlib.aclosing(items):
-            async for item in items:
-                yield item
+        streams: list[Any] = [self._for_params(params).stream(method, params)]
+        if not any(params.get(key) for key in ("mesh", *NODE_KEYS)):
+            if method == "watch":
+                streams = [self._watch(params)]
+            elif method in IN_TURNS:
+                streams += [c.stream(method, {**params, "mesh": c.mesh}) for c in self._others.values()]
+        for items in streams:
+            async with contextlib.aclosing(items):
+                async for item in items:
+                    yield item
 
     async def _watch(self, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Yields the frames of the first mesh, each with the changes that the other meshes have sent since the last."""

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 NO_SSHD = "no_sshd"
 """The refusal of an agent that finds no sshd on 127.0.0.1. It may still listen on the host's other addresses."""
+NO_ROUTE = ("old_build", "in_update", "gone", NO_SSHD)
+"""Refusals that leave a direct connection to the host's sshd possible."""
 CONNECT_S = 20.0
 DIRECT_S = 1.0
 """A host that takes longer to show its key is reached through the mesh."""
@@ -142,7 +144,18 @@ async def find_route(
     if attach.given_client is not None:
         raise Refused("visitor", "not available over ssh; connect to that host with your own ssh")
     known = KnownHosts(home).with_id(str(row["id"]))
-    return replace(await _route(client, row, home, operator_key), login=known.login if known else None)
+    login = known.login if known else None
+    try:
+        return replace(await _route(client, row, home, operator_key), login=login)
+    except (Unreachable, Refused) as why:
+        if login is None or (isinstance(why, Refused) and why.code not in NO_ROUTE):
+            raise
+        return route_of_deploy(str(row["name"]), login)
+
+
+def route_of_deploy(name: str, login: SshLogin) -> SshRoute:
+    """Returns the route that `qd deploy` took, for a host whose agent doesn't answer. ssh checks its key as always."""
+    return SshRoute(name, "direct", login.options, login=login)
 
 
 async def _route(client: Client, row: Mapping[str, Any], home: Home, operator_key: Path | None) -> SshRoute:
@@ -154,7 +167,7 @@ async def _route(client: Client, row: Mapping[str, Any], home: Home, operator_ke
     except Unreachable as silent:
         why = silent
     except Refused as refused:
-        if refused.code not in ("old_build", "in_update", "gone", NO_SSHD):
+        if refused.code not in NO_ROUTE:
             raise
         why = refused
     if (found := await _direct(row, pin)) is not None:

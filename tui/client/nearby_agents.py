@@ -34,7 +34,7 @@ async def attach_nearby(home: Home, mesh: str | None, operator_key: Path | None,
     """Returns a client of the first agent of `mesh` that accepts the operator. Without `mesh`, any mesh of this home will
     do. If there is none, raises as `attach_any` does where hosts of the mesh are known, else returns None."""
     failure: QuarterdeckError | None = None
-    if mesh is not None and (hosts := KnownHosts(home).of(mesh)):
+    if mesh is not None and (hosts := hosts_of(home, mesh)):
         try:
             return await attach_any(home, hosts, operator_key, {mesh})
         except NoHostAnswers as why:
@@ -43,6 +43,16 @@ async def attach_nearby(home: Home, mesh: str | None, operator_key: Path | None,
     if client is None and failure is not None:
         raise failure
     return client
+
+
+def hosts_of(home: Home, mesh: str) -> list[KnownHost]:
+    """Returns the known hosts of a mesh. `qd deploy` of 0.3.0 stored only a pinned key and a seed for each."""
+    if (known := KnownHosts(home).of(mesh)) or not (pinned := pinned_hosts(home)):
+        return known
+    from agent.mesh.admission.bootstrap import read_seeds
+
+    seeds = read_seeds(home, mesh)
+    return [host for host in pinned if host.addr in seeds]
 
 
 def pinned_hosts(home: Home) -> list[KnownHost]:
