@@ -15,6 +15,7 @@ from pathlib import Path, PurePath
 from shutil import which
 
 from discovery.errors import LocalError
+from tui.client.ssh_failure import never_changed_key
 
 UNSHARED = ("ControlMaster=no", "ControlPath=none")
 """Options for a connection of its own. ssh checks no host key when it uses a shared one."""
@@ -70,10 +71,17 @@ def with_absolute_path(option: str) -> str:
 
 def jump_options(hosts: str, more: Sequence[str] = ()) -> tuple[str, ...]:
     """Returns options that reach a host through others as ProxyJump does, but without a shared connection, which could lead
-    through another host, and without settings that could block it. `more` are options for the last jump host."""
+    through another host, and without settings that could block it. `more` are options for the last jump host, where
+    ssh also stops at a changed key. Blocks."""
     before, _, last = hosts.rpartition(",")
-    words = ["ssh", *option_words((*UNSHARED, *FOREGROUND, *more)), *(["-J", before] if before else [])]
-    words += ["-W", "[%h]:%p", "--", last if last.startswith("ssh://") else f"ssh://{last}"]
+    last = last if last.startswith("ssh://") else f"ssh://{last}"
+    strict = never_changed_key(ssh_settings(last).get("stricthostkeychecking", ""))
+    words = [
+        "ssh",
+        *option_words((*UNSHARED, *FOREGROUND, *strict, *more)),
+        *(["-J", before] if before else []),
+    ]
+    words += ["-W", "[%h]:%p", "--", last]
     return f"ProxyCommand={shlex.join(words)}", "ProxyUseFdpass=no"
 
 

@@ -74,7 +74,8 @@ class SshCarrier:
         try:
             with tempfile.TemporaryFile() as errors, self._far_end:
                 settings = await asyncio.to_thread(ssh_settings, self._login.to, self._login.options)
-                self._jump, command = settings.get("proxyjump", ""), _command(self._login, settings, addrs)
+                self._jump = settings.get("proxyjump", "")
+                command = await asyncio.to_thread(_command, self._login, settings, addrs)
                 far_end = self._far_end.fileno()
                 self._process = subprocess.Popen(  # noqa: ASYNC220 (`close` has to end it without a wait)
                     command, stdin=far_end, stdout=far_end, stderr=errors, start_new_session=True

@@ -23,7 +23,14 @@ from typing import Any
 from agent.process.event_log import plain
 from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
-from tui.client.openssh import FOREGROUND, UNATTENDED, escape_percent, jump_options, option_words
+from tui.client.openssh import (
+    FOREGROUND,
+    UNATTENDED,
+    escape_percent,
+    jump_options,
+    option_words,
+    ssh_settings,
+)
 from tui.client.ssh_failure import (
     ERROR_TEXT_MAX,
     LOST,
@@ -125,7 +132,7 @@ class Ssh:
         self._to = to
         self._socket = folder / "s"
         self._log = folder / "log"
-        self._settings = option_words((*options, *UNATTENDED))
+        self._options = (*options, *UNATTENDED)
         self._shared = [
             "ssh",
             "-F",
@@ -167,12 +174,12 @@ class Ssh:
             "-o",
             "ControlPersist=no",
         ]
-        settings = await self._settings_of(self._to, self._settings)
+        settings = await asyncio.to_thread(ssh_settings, self._to, self._options)
         jump = settings.get("proxyjump", "")
         strict = never_changed_key(settings.get("stricthostkeychecking", ""))
-        through = jump_options(jump, await self._options_of_jump(jump)) if jump else ()
+        through = await asyncio.to_thread(jump_options, jump, ["LogLevel=VERBOSE"]) if jump else ()
         ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *strict, *through))
-        ssh = ["ssh", *logged, *shared, *ours, *self._settings, "-N", "--", self._to]
+        ssh = ["ssh", *logged, *shared, *ours, *option_words(self._options), "-N", "--", self._to]
         keeper = [sys.executable, "-P", "-m", "tui.deploy.ssh_process", str(self._log.parent)]
         stderr_file = self._log.with_name("said")
         with stderr_file.open("wb") as file:
@@ -197,12 +204,6 @@ class Ssh:
         # an ssh that our options don't reach, such as that of a ProxyCommand, may have gone on
         changed = changed_host_key(_text(stderr_file))
         return SshFailure("host_key", changed) if changed else None
-
-    async def _options_of_jump(self, hosts: str) -> tuple[str, ...]:
-        """Returns the options with which the ssh to the last jump host stops at a changed key, and says why it failed."""
-        last = hosts.rpartition(",")[2]
-        settings = await self._settings_of(last if last.startswith("ssh://") else f"ssh://{last}")
-        return "LogLevel=VERBOSE", *never_changed_key(settings.get("stricthostkeychecking", ""))
 
     async def login_key(self) -> LoginKey | None:
         """Returns the public key that the login used; None if that can't be known."""
@@ -306,14 +307,7 @@ class Ssh:
 
     async def _setting(self, name: str) -> str:
         """Returns a setting of ssh for this host; empty if it isn't set."""
-        return (await self._settings_of(self._to, self._settings)).get(name, "")
-
-    @staticmethod
-    async def _settings_of(to: str, words: Sequence[str] = ()) -> dict[str, str]:
-        process = await _begin(["ssh", *words, "-G", "--", to])
-        out, _ = await process.communicate()
-        lines = (line.split(" ", 1) for line in host_text(out).splitlines() if " " in line)
-        return {name: value.strip() for name, value in lines}
+        return (await asyncio.to_thread(ssh_settings, self._to, self._options)).get(name, "").strip()
 
     async def close(self) -> None:
         if self._master is not None and self._master.returncode is None:

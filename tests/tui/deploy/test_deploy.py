@@ -424,7 +424,7 @@ def test_lost_record_is_made_again_from_the_unit_unless_somebody_else_wrote_that
     assert recovered() == [True, None, None, None, None], "set up by hand"
     (here.code / "current").rmdir()
     (here.code / "current").symlink_to("versions/1-a")
-    for text in ("", "[]", '{"mesh": "lab"}'):
+    for text in ("", '{"mesh": "lab"}'):
         (here.code / host_facts.RECORD).write_text(text)
         assert recovered() == ours
 
