@@ -9,7 +9,7 @@ from agent.alerts.alert_record import KnownAlerts, new_alert_id
 from agent.alerts.evaluation import Evaluation, Now, Rule
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows
-from agent.core.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import AlertRule
 from agent.core.views.fleet import NodeRow
 from bench.figures import Figure
 from bench.fleet import Hangar
@@ -42,7 +42,7 @@ class Play:
 
     def __init__(self) -> None:
         alerts = [
-            AlertSpec(name=f"alert {n}", when=WHENS[n % len(WHENS)].format(n=99.9)) for n in range(ALERTS)
+            AlertRule(name=f"alert {n}", when=WHENS[n % len(WHENS)].format(n=99.9)) for n in range(ALERTS)
         ]
         self.known_alerts = KnownAlerts()
         self.due = Evaluation(

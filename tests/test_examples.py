@@ -16,7 +16,7 @@ from textwrap import dedent
 import pytest
 
 from agent.alerts.alert_record import Alert
-from agent.alerts.dispatch import make_notification
+from agent.alerts.messages import make_notification
 from agent.alerts.notifiers import notify
 from agent.alerts.receivers import Receiver
 from agent.core.ops.operators_file import parse_operators
@@ -86,7 +86,7 @@ def test_mail_recipe_gives_sendmail_a_message_with_headers_for_one_recipient(tmp
     [recipe] = [text for text in re.split(r"\n\n", page("alerts.md")) if "/usr/sbin/sendmail" in text]
     [alert] = read_spec(dedent(recipe).replace("/usr/sbin/sendmail", str(sendmail))).alert
     down = Alert(id="k3", name="host down", row="n1", subject="web-1", node="web-1", text="dead", began_ms=1)
-    notification = make_notification(down, "firing", "lab")
+    notification = make_notification(down, "firing", "lab", 0)
     asyncio.run(notify(Receiver("mail", program=tuple(alert.run)), notification))
 
     assert (tmp_path / "to").read_text().split() == ["ops@example.com"]

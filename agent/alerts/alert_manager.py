@@ -26,8 +26,9 @@ from agent.core.chain.replication.feed_server import ALERTS, Peer
 from agent.core.node_context import NodeContext
 from agent.core.reconciler.inputs import LocalFailure
 from agent.core.rights import ADMIN
-from agent.core.spec.alert_rules import with_job_alert
-from agent.core.spec.spec_file import AlertSpec, FleetSpec
+from agent.core.spec.alert_rules import AlertRule
+from agent.core.spec.builtin_alerts import rules_in_force
+from agent.core.spec.spec_file import FleetSpec
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.process.event_log import wall_ms
@@ -88,7 +89,7 @@ class AlertManager:
         self.contacts = Receivers(
             context.home.config, ban, context.place.secrets, ContactResults(context.journal)
         )
-        self.spec: dict[str, AlertSpec] = {}
+        self.spec: dict[str, AlertRule] = {}
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
         self.capabilities = Capabilities(())
@@ -118,7 +119,7 @@ class AlertManager:
         """Takes the alerts of the spec that is now in force."""
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
-        alerts = with_job_alert(spec.alert)
+        alerts = rules_in_force(spec.alert)
         before, self.spec = self.spec, {alert.name: alert for alert in alerts}
         if self.spec == before:
             return
@@ -459,7 +460,8 @@ class AlertManager:
 
     async def send_test(self, name: str) -> dict[str, str]:
         """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""
-        from agent.alerts.dispatch import dispatch, make_test_notification
+        from agent.alerts.dispatch import dispatch
+        from agent.alerts.messages import make_test_notification
 
         _, failed = await dispatch(
             self.contacts,

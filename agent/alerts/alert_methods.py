@@ -21,9 +21,10 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER
-from agent.core.spec.alert_rules import needs_of
+from agent.core.spec.alert_rules import AlertRule, needs_of
+from agent.core.spec.builtin_alerts import left_out, rules_in_force
 from agent.core.spec.parser import read_spec
-from agent.core.spec.spec_file import AlertSpec, FleetSpec
+from agent.core.spec.spec_file import FleetSpec
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Answers, Fanout
 from agent.mesh.network.call_params import mapping, octets, text_of
@@ -91,6 +92,12 @@ def with_operator(row: Row, state: AdminState, silences: Mapping[str, Silence], 
     }
 
 
+def _named_rules(spec: FleetSpec) -> list[AlertRule]:
+    """Returns the rules that a spec names, with the receivers that it gives them."""
+    named = {alert.name for alert in spec.alert}
+    return [rule for rule in rules_in_force(spec.alert) if rule.name in named]
+
+
 def _valid(answers: Answers) -> list[tuple[Member, Row]]:
     return [(member, row) for member, row in answers.rows() if ALERTS.parse_one(row) is not None]
 
@@ -137,7 +144,18 @@ class AlertMethods:
         state, now_ms = self._alerts.admin_state, wall_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
         complete = [with_operator(row, state, silences, now_ms) for row in found.values()]
-        return [{**row, "quotes": self._quotes(row)} for row in complete], answers.missing
+        return [{**row, **self._about_rule(row)} for row in complete], answers.missing
+
+    def _about_rule(self, row: Row) -> Row:
+        from agent.alerts.messages import alert_title, title_of  # late: loads the views
+
+        rule, alert = self._alerts.spec.get(row["name"]), self._alerts.known_alerts.alerts.get(row["id"])
+        quotes = self._quotes(row)
+        if alert is not None and (alert.title or not quotes):
+            title = alert_title(alert)
+        else:  # it is pending, or 0.3.0 wrote it: the subject may be a command line
+            title = title_of(row["name"], (row["node"] if quotes else row["subject"]) or self._context.mesh)
+        return {"quotes": quotes, "builtin": rule is not None and rule.builtin, "title": title}
 
     def _quotes(self, row: Row) -> bool:
         """Returns True for an alert about a job or a failure, unless it only tells the state of a service."""
@@ -210,24 +228,29 @@ class AlertMethods:
 
     async def unsendable(self, link: Link, params: Any) -> Any:
         """Returns `{"alerts": {name: why}}`: the alerts of the spec in `content` whose receivers no live node of this mesh
-        can notify. An alert is left out if any node gives no answer."""
+        can notify; none if any node gives no answer. `left_out` has a sentence for each built-in alert that a contact would
+        not get."""
         try:
             spec = read_spec(octets(params, "content").decode("utf-8", "replace"), in_force=True)
         except LocalError as why:
             raise Refused("bad_spec", str(why)) from why
-        found = await self._lacking(spec.alert)
+        rules = _named_rules(spec)
+        found = await self._lacking(rules)
         if found:
-            asked = {"content": msgspec.json.encode({"alert": [a for a in spec.alert if a.name in found]})}
+            unsent = [
+                {"name": r.name, "when": r.when, "to": r.to, "run": r.run} for r in rules if r.name in found
+            ]
+            asked = {"content": msgspec.json.encode({"alert": unsent})}
             members = self._fanout.live_members()
             answers = await self._fanout.ask(members, "own_unsendable", asked, UNSENDABLE_S, needs=None)
-            if answers.missing.names:
-                return {"alerts": {}}
+            found = {} if answers.missing.names else found
             for _, answer in answers.given:
                 theirs = answer.get("alerts")
                 found = {
                     name: why for name, why in found.items() if isinstance(theirs, dict) and name in theirs
                 }
-        return {"alerts": found}
+        contacts = [name for name, contact in self._alerts.admin_state.contacts.items() if contact.builtin]
+        return {"alerts": found, "left_out": left_out(rules, contacts)}
 
     async def own_unsendable(self, link: Link, params: Any) -> Any:
         """Returns the same as `unsendable` for this node alone, for the alerts in `content` as JSON."""
@@ -235,16 +258,21 @@ class AlertMethods:
             spec = msgspec.json.decode(octets(params, "content"), type=FleetSpec)
         except msgspec.MsgspecError as why:
             raise Refused("bad_spec", str(why)) from why
-        return {"alerts": await self._lacking(spec.alert)}
+        return {"alerts": await self._lacking(_named_rules(spec))}
 
-    async def _lacking(self, alerts: Iterable[AlertSpec]) -> dict[str, str]:
+    async def _lacking(self, alerts: Iterable[AlertRule]) -> dict[str, str]:
         contacts = self._alerts.contacts
         return {alert.name: why for alert in alerts if (why := await contacts.missing_now(needs_of(alert)))}
+
+    async def rules(self, link: Link, params: Any) -> Any:
+        """Returns `{"rules"}`: the alerts in force."""
+        return {"rules": msgspec.to_builtins(list(self._alerts.spec.values()))}
 
     def methods(self) -> dict[str, Handler]:
         return {
             "unsendable": self.unsendable,
             "own_unsendable": self.own_unsendable,
+            "alert_rules": self.rules,
             "watch": self.watch,
             "own_alerts": self.own_alerts,
             "test_alert": self.test,

@@ -20,6 +20,8 @@ RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""
 DEAD, CUT_OFF, DAEMON = "dead", "cut off", "daemon"
 """Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, or daemons fail."""
+PAUSED = "paused"
+"""Cause of a job that waits for a majority of the nodes."""
 DAEMONS_MAX = 256
 """Number of daemons that an alert names."""
 CLOSED_KEPT_MS = 24 * 3600 * 1000
@@ -29,6 +31,7 @@ POSITIONS_KEPT_MS = 8 * 24 * 3600 * 1000
 for a shorter time."""
 CLOSED_MAX = 1_000
 """Number of closed alerts that are kept."""
+DETAILS_MAX = 8
 ID_CHARS = 8
 STATE_CHARS = 32
 
@@ -82,6 +85,16 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     doubtful: bool = False
     """True if the notifier saw no other node, so the trouble may have been its own network. If the alert is over before
     anybody was notified, nobody is."""
+    title: ShortText = ""
+    """Where the trouble is, as `nginx on web-1`. Everybody may read it. Empty up to 0.3.0."""
+    details: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=DETAILS_MAX)] = []
+    """Further lines of its message. They may quote logs and name processes."""
+    more: ShortText = ""
+    """The command that shows more."""
+    causes: Annotated[list[ShortText], Meta(max_length=DAEMONS_MAX)] = []
+    """Causes that `cause` doesn't say. Read them with `causes_of`."""
+    is_event: bool = False
+    """True if it happened once and doesn't last: one message, and none for an end."""
 
     @property
     def key(self) -> AlertKey:
@@ -118,6 +131,12 @@ class Match(NamedTuple):
     daemons: tuple[str, ...] = ()
     """Names of the daemons that fail, as in `Alert.daemons`."""
     state: str = ""
+    title: str = ""
+    """This and the following fields are as in `Alert`."""
+    details: tuple[str, ...] = ()
+    more: str = ""
+    causes: tuple[str, ...] = ()
+    is_event: bool = False
 
 
 def with_news(alert: Alert, known: Alert) -> Alert:

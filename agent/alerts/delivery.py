@@ -10,8 +10,9 @@ import msgspec
 
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import DAEMON, DEAD, Alert
-from agent.alerts.dispatch import dispatch, make_notification
+from agent.alerts.dispatch import dispatch
 from agent.alerts.evaluation import FIRING, NEVER, OVER, mark_notified
+from agent.alerts.messages import make_notification
 from agent.alerts.partition import MeshSight
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -144,7 +145,7 @@ class Delivery:
                 return  # this node had lost its network; the next evaluation knows more
             only = alert.left if alert.word == word else ()
             left, failed = await dispatch(
-                self._alerts.contacts, spec, make_notification(alert, word, self._mesh), only, skip
+                self._alerts.contacts, spec, make_notification(alert, word, self._mesh, wall_ms()), only, skip
             )
             known = self._alerts.known_alerts.alerts.get(alert.id, alert)
             alert = msgspec.structs.replace(known, covered=alert.covered)

@@ -178,6 +178,11 @@ class Evaluation:
             cause=match.cause,
             state=match.state[:STATE_CHARS],
             daemons=list(match.daemons),
+            title=match.title,
+            details=list(match.details),
+            more=match.more,
+            causes=list(match.causes),
+            is_event=match.is_event,
         )
 
     # --- notifications

@@ -26,12 +26,12 @@ from agent.alerts.matchers import (
     active_silences,
     has_current_state,
     is_passing,
-    make_match,
     with_daemons,
 )
 from agent.alerts.partition import MeshSight
 from agent.alerts.recent_starts import RecentStarts
 from agent.alerts.remote_rows import POLL_EVERY_S, RemoteRows
+from agent.alerts.row_matches import make_match
 from agent.core.chain.admin.admin_state import AdminState
 from agent.core.spec.alert_rules import for_ms, reminder_ms
 from agent.core.views.fleet import NodeRow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from agent.core.planned_work import is_planned
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
 from agent.process.event_log import wall_ms
@@ -13,22 +14,6 @@ from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.member import Record
 from discovery.swim import Swim
-
-PLANNED_STAGES = frozenset({"entering_maintenance", "maintenance", "exiting_maintenance"})
-"""Maintenance stages in which any trouble of the node is expected."""
-
-
-def is_planned(record: Record, state: State, *, overdue: bool = False) -> bool:
-    """Returns True if an operator is draining, maintaining or updating this node.
-
-    Returns False for a failed drain, an update from which the node doesn't return, or work that is `overdue`: these need
-    attention.
-    """
-    if record.maintenance == "drain_failed" or overdue:
-        return False
-    if record.state is State.UPDATING:
-        return state is not State.DEAD
-    return record.maintenance in PLANNED_STAGES or record.state is State.DRAINING
 
 
 class LocalRows:

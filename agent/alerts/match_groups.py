@@ -31,6 +31,10 @@ class MatchGroups:
         """Returns True if a row matches, or an alert about it fires."""
         return key in self.rows or bool(self._evaluation.known_alerts.firing_for(key))
 
+    def is_firing(self, key: AlertKey) -> bool:
+        """Returns True if an alert about this row fires."""
+        return bool(self._evaluation.known_alerts.firing_for(key))
+
     def add_match(self, key: AlertKey, match: Match, now: Now) -> None:
         """Notes that a row matches an alert's condition."""
         self.rows[key] = match

@@ -7,29 +7,29 @@ A row is evaluated when it changes. Only conditions on figures and ages are eval
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, Match
+from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, AlertKey, Match
 from agent.alerts.alert_silence import silenced_alert
+from agent.alerts.causes import same_row
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
+from agent.alerts.row_matches import end_text, lasted_text, make_match
 from agent.core.chain.admin.admin_state import Silence
-from agent.core.spec.alert_rules import with_view
-from agent.core.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import AlertRule, with_view
 from agent.core.views import formatting
 from agent.core.views.alerts import AlertRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
-from agent.core.views.locator import Field, Locator, Predicate, Term, compile_filter, parse
-from agent.core.views.meshes import MeshRow
-from agent.core.views.node_causes import DAEMON_CODES, ailments
+from agent.core.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, parse
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
-from discovery.wording import some_names, span_text
+from discovery.wording import some_names
 
 STATE_COLUMNS = frozenset(
     {
@@ -55,12 +55,19 @@ TEXT_CHARS_MAX = 980
 """Length of an alert's text with the names of daemons, which leaves room for their number."""
 LOAD_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "errors"})
 """Columns of which an alert about a failed daemon says nothing."""
+SHARE_MARGIN, LOAD_MARGIN = 5.0, 0.1
+"""Distance from its threshold at which a figure ends an alert at once: percentage points for shares, and for other loads a
+part of the threshold."""
+NEAR_THRESHOLD_S = 24 * 3600.0
+"""Time after which an alert also ends if its figure has stayed just short of the threshold."""
+EVENT_NEWS_MS = 12 * 3_600_000
+"""Age up to which an event causes an alert. Alerts are remembered for longer, so that none is sent twice."""
 FLEET_VIEWS = frozenset({"fleet", "map"})
 ALERT_SOURCE = "alert"
 """Source of failures about notifications that could not be sent."""
 
 
-def can_never_fire(alert: AlertSpec) -> str:
+def can_never_fire(alert: AlertRule) -> str:
     """Returns why this alert's condition can never match. Empty if it may match, or if this build can't parse it."""
     try:
         locator = parse_locator(with_view(alert.when))
@@ -74,16 +81,39 @@ def can_never_fire(alert: AlertSpec) -> str:
     return ""
 
 
+def _with_margin(term: Term, schema: Schema) -> Term:
+    """Returns a comparison that also holds for figures near its threshold. Counts and ages have no margin."""
+    if term.kind != "compare" or term.op == "=":
+        return term
+    is_share = schema[term.column].kind == "share"
+    if not is_share and term.column not in LOAD_COLUMNS:
+        return term
+    threshold = float(term.value.rstrip("%"))
+    is_upper = term.op.startswith(">") != term.negated
+    room = threshold if is_upper else 100 - threshold
+    margin = min(SHARE_MARGIN, room / 2) if is_share else abs(threshold) * LOAD_MARGIN
+    return dataclasses.replace(term, value=str(threshold - margin if is_upper else threshold + margin))
+
+
 class RuleMatcher:
     """Matches rows against the condition of one `[[alert]]`."""
 
-    def __init__(self, alert: AlertSpec, mesh: str) -> None:
+    def __init__(self, alert: AlertRule, mesh: str) -> None:
         """Raises LocatorError if this build can't parse the condition."""
         locator = parse_locator(with_view(alert.when))
         self.name = alert.name
         self.view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[self.view].new_table()
         self._test: Predicate[Any] | None = compile_filter(locator, table.schema, table.search, table.tags)
+        wider = dataclasses.replace(
+            locator, terms=tuple(_with_margin(t, table.schema) for t in locator.terms)
+        )
+        self._near = (
+            None if wider == locator else compile_filter(wider, table.schema, table.search, table.tags)
+        )
+        self._since_ms = alert.since_ms
+        self.rank = {"fleet": 0, "failures": 2}.get(self.view, 1)
+        """Place among the rules with one cause. Those on failures come last, because they don't end when all is well."""
         self._mesh = mesh if self.view != "meshes" else None
         asked = [term.value for term in locator.terms if term.column == "state" and not term.negated]
         self._states = tuple(word.strip() for value in asked for word in value.split(",") if word.strip())
@@ -93,6 +123,14 @@ class RuleMatcher:
         self._figures = {c: table.schema[c] for c in sorted(columns & FIGURE_COLUMNS)}
         """Figures in the condition, to be shown in the alert's text."""
         self._has_state_age = columns <= STATE_COLUMNS and bool(columns & {"state", "expired"})
+        self._asks_failing = columns - STATE_COLUMNS == {"failing"}
+        about = [
+            term
+            for term in locator.terms
+            if term.column and term.kind != "tag" and term.column not in STATE_COLUMNS
+        ]
+        self._about = Locator(None, tuple(about)).filter_text()
+        """The part of the condition that says what is wrong, and not where."""
         self._asks_load = bool(columns & LOAD_COLUMNS)
         self.needs_recheck = any(c in FIGURE_COLUMNS or table.schema[c].kind == "duration" for c in columns)
         """True if the result may change while the row doesn't."""
@@ -103,7 +141,16 @@ class RuleMatcher:
             return False
         if self._failures and row.source == ALERT_SOURCE:
             return False  # no alert about failed notifications: it could never end
+        if self._failures and row.is_event and not self._is_news(row, now):
+            return False
         return self._test is None or self._test(row, now)
+
+    def _is_news(self, event: FailureRow, now: float) -> bool:
+        return (event.age_ms(now) or 0.0) <= EVENT_NEWS_MS and (event.at_ms or 0.0) >= self._since_ms
+
+    def is_near(self, row: Any, now: float) -> bool:
+        """Returns True if the condition would match with a margin around its thresholds."""
+        return self._near is not None and self._near(row, now)
 
     def names_state(self, row: Any) -> bool:
         """Returns True if the condition names this node's state, so that the state alone is reason enough."""
@@ -116,19 +163,22 @@ class RuleMatcher:
             if isinstance(row, NodeRow):
                 found = found._replace(cause="", daemons=())
             else:  # only an alert with the same condition reports the same
-                found = found._replace(daemons=(f"{found.subject} {self._condition}"[:256],))
+                found = found._replace(daemons=(f"{found.subject} {self._about or self._condition}"[:256],))
+        if not found.cause and not found.causes:
+            found = found._replace(causes=(same_row(self.view, row.id, self._about or found.state),))
         if figures := self._figures_text(row, now):
             found = found._replace(
                 text=f"{found.subject}: {figures}" if is_well else f"{found.text}, {figures}"
             )
         elif is_well and self._condition:
             found = found._replace(text=f"{found.text}, but {self._condition}")
-        return found if self._has_state_age else found._replace(since_s=0.0)
+        has_failed = self._asks_failing and isinstance(row, DaemonRow) and row.state == "failed"
+        return found if self._has_state_age or has_failed or found.is_event else found._replace(since_s=0.0)
 
     def _is_about_failure(self, row: object, now: float) -> bool:
         """Returns False if the condition asks for something else than the failure of a daemon that the row shows."""
         if self._asks_load or (
-            isinstance(row, DaemonRow) and row.state == "running" and not row.is_unhealthy
+            isinstance(row, DaemonRow) and row.state == "running" and not (row.is_unhealthy or row.is_failing)
         ):
             return False
         if not isinstance(row, NodeRow):
@@ -141,26 +191,13 @@ class RuleMatcher:
     def end_text(self, alert: Alert, row: Any, now: float) -> str:
         """Returns the sentence about the end of an alert. `row` is its row now, or that of its node; None if it has
         gone."""
-        after = span_text((alert.over_ms or alert.began_ms) - alert.began_ms)
-        if alert.cause == CUT_OFF:
-            return f"{alert.subject} sees its mesh again after {after}"
-        if alert.cause == DEAD:
-            here = isinstance(row, NodeRow) and row.present
-            return (
-                f"{alert.subject} is back after {after}" if here else f"{alert.subject} is no longer missed"
-            )
-        if isinstance(row, MeshRow) and not row.expired:
-            return f"mesh {row.name} is back after {after}"
-        if self._failures and alert.state == "failed":
-            return f"{alert.subject} on {alert.node} is well again after {after}"
-        if isinstance(row, NodeRow):
-            if figures := self._figures_text(row, now):
-                return f"{row.name}: {figures} after {after}"
-            if alert.state not in ("", row.word):
-                return f"{row.name} is {row.word} again after {after}"
-        if isinstance(row, DaemonRow) and row.state == "running" and not row.is_unhealthy:
-            return f"{row.name} on {row.node} runs again after {after}"
-        return f"{alert.text}: over after {after}"
+        if (
+            alert.cause not in (DEAD, CUT_OFF)
+            and row is not None
+            and (figures := self._figures_text(row, now))
+        ):
+            return f"{alert.title or alert.subject}: {figures} after {lasted_text(alert)}"
+        return end_text(alert, row)
 
 
 def figure_text(column: Field, row: Any, now: float) -> str:
@@ -169,45 +206,6 @@ def figure_text(column: Field, row: Any, now: float) -> str:
     if value is None or isinstance(value, str):
         return value or formatting.UNKNOWN
     return formatting.share(value) if column.kind == "share" else f"{value:g}"
-
-
-def make_match(row: Any, now: float) -> Match:
-    """Returns the match of a row, described in words."""
-    if isinstance(row, NodeRow):
-        figures = f"{row.name} is {row.word}"
-        match = _match(row.name, row.name, row.id, figures, row.reason, row.since_ms(now))
-        match = match._replace(state=row.word)
-        if row.state == "dead":
-            return match._replace(missing=(row.id,))
-        causes = ailments(row.causes) if row.state == "degraded" else []
-        if causes and all(cause.code in DAEMON_CODES for cause in causes):
-            failing = (_failing(name, code == CauseCode.DAEMON_UNHEALTHY) for code, name in causes)
-            return match._replace(cause=DAEMON, daemons=tuple(failing))
-        return match
-    node, node_id = getattr(row, "node", "") or None, getattr(row, "node_id", "") or None
-    if isinstance(row, DaemonRow):
-        where = f" on {row.node}" if row.node else ""
-        match = _match(row.name, node, node_id, f"{row.name}{where}: {row.word}", row.reason, row.age_ms(now))
-        if row.missing_nodes or not row.node_id:
-            return match._replace(missing=row.missing_nodes)
-        return match._replace(cause=DAEMON, daemons=(_failing(row.name, row.is_unhealthy),))
-    if isinstance(row, FailureRow) and row.source in ("unit", "container"):
-        figures = f"{row.target} on {row.node} failed"
-        return _match(row.target, node, node_id, figures, row.reason, row.age_ms(now))._replace(
-            state="failed"
-        )
-    paragraph = getattr(row, "paragraph", None)
-    if paragraph is not None:
-        subject = getattr(row, "name", "") or getattr(row, "target", "") or row.id
-        since_ms = row.age_ms(now) if hasattr(row, "age_ms") else None
-        match = _match(subject, node, node_id, paragraph(now), "", since_ms)
-        if isinstance(row, FailureRow) and row.source == "daemon":
-            return match._replace(cause=DAEMON, daemons=(_failing(row.target),))
-        return match
-    expired_ms = row.expired_ms(now)
-    return _match(
-        row.name, None, None, f"mesh {row.name}: {row.lease_text(now)}", row.detail(now), expired_ms
-    )
 
 
 def with_daemons(alert: Alert, names: list[str]) -> Alert:
@@ -221,21 +219,9 @@ def with_daemons(alert: Alert, names: list[str]) -> Alert:
     return msgspec.structs.replace(alert, daemons=names[:DAEMONS_MAX], text=text[:1024])
 
 
-def _failing(name: str, is_unhealthy: bool = False) -> str:
-    """Returns what fails, so that alerts from different views agree: `api down` or `api unhealthy`."""
-    return f"{name} {'unhealthy' if is_unhealthy else 'down'}"
-
-
 def is_passing(row: NodeRow) -> bool:
     """Returns True for a node that is coming or going: it will soon be alive, or dead if it is missed."""
     return row.state in ("joining", "leaving") or row.has_cause(CauseCode.STOPPING)
-
-
-def _match(
-    subject: str, node: str | None, node_id: str | None, trouble: str, why: str, since_ms: float | None
-) -> Match:
-    text = f"{trouble}: {why}" if why and why not in trouble else trouble
-    return Match(subject[:256], node, node_id, text[:900], max(0.0, (since_ms or 0.0) / 1000))
 
 
 class ViewRows:
@@ -246,6 +232,16 @@ class ViewRows:
         self.alerts = [alert for alert in alerts if alert.view == view]
         self.rechecked = [alert for alert in self.alerts if alert.needs_recheck]
         self.rows: dict[str, Any] = {}
+        self._near_since_s: dict[AlertKey, float] = {}
+        """Since when the figure of a firing alert has been just short of its threshold."""
+
+    def _matches(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
+        """Returns True if a row matches, or if its alert fires and its figure has not yet got clear of the threshold."""
+        key, matches = (alert.name, row.id), alert.matches(row, now.s)
+        if not matches and alert.is_near(row, now.s) and due.is_firing(key):
+            return now.s - self._near_since_s.setdefault(key, now.s) < NEAR_THRESHOLD_S
+        self._near_since_s.pop(key, None)
+        return matches
 
     def put(self, row: Any, due: MatchGroups, now: Now, *, starting: bool = False) -> None:
         """Evaluates a new or changed row. `starting` adds no alert, because the row shows a start that may well
@@ -253,7 +249,7 @@ class ViewRows:
         self.rows[row.id] = row
         for alert in self.alerts:
             key = alert.name, row.id
-            if not alert.matches(row, now.s):
+            if not self._matches(alert, row, due, now):
                 if has_current_state(row):
                     due.clear(key, now)
             elif not starting or alert.names_state(row):
@@ -264,7 +260,7 @@ class ViewRows:
         for row in filter(has_current_state, self.rows.values()):
             for alert in self.rechecked:
                 key = alert.name, row.id
-                if not alert.matches(row, now.s):
+                if not self._matches(alert, row, due, now):
                     if due.knows(key):
                         due.clear(key, now)
                 elif key not in due.rows:
@@ -275,6 +271,8 @@ def has_current_state(row: Any) -> bool:
     """Returns False for a node that is gone, and for a daemon on such a node: they may be down or well, nobody knows."""
     if isinstance(row, NodeRow):
         return row.present
+    if isinstance(row, FailureRow):
+        return not row.is_event  # the hosts of an outage share an id, and an event has no end
     return not (isinstance(row, DaemonRow) and row.is_lost)
 
 

@@ -13,9 +13,8 @@ from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import NamedTuple
 
-from agent.core.spec.alert_rules import ReceiverNeeds, needs_of
+from agent.core.spec.alert_rules import AlertRule, ReceiverNeeds, needs_of
 from agent.core.spec.assignment_bits import AssignmentBits
-from agent.core.spec.spec_file import AlertSpec
 
 START_BYTES = 6
 CAPABILITIES_MAX = 256
@@ -37,7 +36,7 @@ class Candidate(NamedTuple):
 class Capabilities:
     """Packs the capabilities for one spec into member records, and parses them."""
 
-    def __init__(self, alerts: Iterable[AlertSpec]) -> None:
+    def __init__(self, alerts: Iterable[AlertRule]) -> None:
         self.default = ""
         """Capability of every node that reads alerts, for alerts without receivers."""
         self.needs: dict[str, ReceiverNeeds] = {self.default: ReceiverNeeds()}

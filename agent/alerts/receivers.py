@@ -17,7 +17,7 @@ from agent.core.chain.admin.secrets import Contact
 from agent.core.secrets.contact_url import url_problem
 from agent.core.secrets.secret_store import SecretStore
 from agent.core.spec.alert_rules import ReceiverNeeds, is_url
-from agent.core.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import AlertRule
 from agent.process.system.path_calls import find_program
 from agent.process.system.textfiles import decode_text
 
@@ -146,12 +146,12 @@ class Receivers:
             return str(why)
         return program_problem
 
-    def receivers_for(self, alert: AlertSpec) -> Iterator[Receiver]:
+    def receivers_for(self, alert: AlertRule) -> Iterator[Receiver]:
         """Yields each receiver of an alert."""
         for receiver in self._listed(alert):
             yield Receiver(receiver.name, problem=self._ban) if self._ban else receiver
 
-    def _listed(self, alert: AlertSpec) -> Iterator[Receiver]:
+    def _listed(self, alert: AlertRule) -> Iterator[Receiver]:
         for to in alert.to:
             if is_url(to):
                 yield Receiver(to, to)

@@ -79,7 +79,7 @@ RIGHTS: dict[str, Right] = {
     "holders": Right(READERS, None),
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _of_list(spec).items()},
-    **_each(Right(READERS), "past", "history", "search", "unsendable"),
+    **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
     **_each(Right(CARRIERS), "dead_failures", "own_past", "own_history", "own_search"),
     "own_alerts": Right(CARRIERS, OPERATE),
     **_each(Right(MEMBERS), "own_chains", "own_refusals", "own_unsendable"),

@@ -44,6 +44,10 @@ class AdoptedUnit(Protocol):
         """True if some health check of it has a result."""
 
     @property
+    def timer_trouble(self) -> str:
+        """Says that the timer which has to start the unit is stopped; empty if it isn't."""
+
+    @property
     def status(self) -> str:
         """Says in a few words what the unit is, and what it does now."""
 

@@ -498,6 +498,8 @@ class Supervisor:
 
 def _unit_facts(name: str, unit: AdoptedUnit) -> DaemonFacts:
     health, reason = unit.condition
+    if unit.timer_trouble and not unit.up:
+        return DaemonFacts(name=name, adopted=True, status=unit.status, health=DaemonHealth.UNHEALTHY)
     return DaemonFacts(
         name=name,
         pid=unit.pid if unit.up else None,

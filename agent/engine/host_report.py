@@ -87,6 +87,7 @@ class HostReporter:
     def __init__(
         self,
         host_services: HostServices,
+        kernel: KernelLog,
         put: Callable[[str, bytes], Awaitable[None]],
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
@@ -98,7 +99,7 @@ class HostReporter:
         self._has_neighbours = has_neighbours
         self._on_kernel_error = on_kernel_error
         self._began_ms = wall_ms()
-        self._kernel = KernelLog()
+        self._kernel = kernel
         self._processes = LargestProcesses()
         self._process_rows: list[dict[str, Any]] = []
         self._processes_at, self._processes_load = float("-inf"), Vitals()

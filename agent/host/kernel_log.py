@@ -12,6 +12,7 @@ from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.host.memory_kills import KillLines, MemoryKill
 from agent.process.event_log import plain
 from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
@@ -44,6 +45,18 @@ class KernelLog:
         """Newest errors, oldest first."""
         self.count = 0
         """Number of errors that were read."""
+        self._kill_lines = KillLines()
+        self._kills: deque[MemoryKill] = deque(maxlen=LINES_KEPT)
+
+    @property
+    def is_readable(self) -> bool:
+        return self._fd is not None
+
+    def take_kills(self) -> list[MemoryKill]:
+        """Returns the kills for want of memory that `read` has found since the last call."""
+        kills = list(self._kills)
+        self._kills.clear()
+        return kills
 
     def read(self) -> list[KernelLine]:
         """Returns the new errors, from at most RECORDS_A_CALL records."""
@@ -70,6 +83,10 @@ class KernelLog:
             if (line := parse_record(record, boot_ms)) is not None:
                 self.errors.append(line)
                 self.count += 1
+            if b"oom-kill:" in record or b"Killed process" in record:
+                whole = _whole_line(record, boot_ms)
+                if whole is not None and (kill := self._kill_lines.take(*whole[1])):
+                    self._kills.append(kill)
 
     def close(self) -> None:
         if self._fd is not None:
@@ -79,9 +96,17 @@ class KernelLog:
 
 def parse_record(record: bytes, boot_ms: int) -> KernelLine | None:
     """Returns the line in a record `PRIORITY,NUMBER,MICROSECONDS,…;TEXT`, or None if it is no error of the kernel."""
+    whole = _whole_line(record, boot_ms)
+    if whole is None or whole[0] > ERROR:
+        return None
+    return whole[1]._replace(text=whole[1].text[:LINE_MAX_CHARS])
+
+
+def _whole_line(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
+    """Returns the priority and the line of a record."""
     head, _, rest = record.partition(b";")
     fields = head.split(b",")
-    if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]) or int(fields[0]) > ERROR:
+    if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
     text = plain(host_text(rest.partition(b"\n")[0]))
-    return KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text[:LINE_MAX_CHARS])
+    return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

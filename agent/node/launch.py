@@ -44,6 +44,10 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         handlers=workload.ops.applier,
     )
     subscribe(parts, member_events, orders)
+    stack.add(workload.host_failures)
+    base.tasks.of("reports").guard(workload.host_failures.begin)(
+        base.life, network.federation.inventory.uptimes_ms
+    )
     _listen(parts, stack)
     base.times.end_step("listener")
     base.run_files.write(context)

@@ -122,7 +122,7 @@ class NodeMethods:
         """Makes the methods that read nodes, their pages, logs, events and chains."""
         context, swim, workload = self._context, self._gossip.swim, self._workload
         federation, chains = self._network.federation, workload.chains
-        pages = NodePages(
+        self._pages = pages = NodePages(
             context,
             swim,
             resolver=self._resolver,
@@ -207,7 +207,7 @@ class NodeMethods:
             missing_daemons=self._missing_daemons,
             past_loads=PastLoads(context, swim, chains, name_of),
             chains=chains,
-            failed_services=workload.failed_services,
+            host_failures=workload.host_failures,
             changes=self._trouble_changes.own_soon,
         )
         self._spec_methods = SpecMethods(context, chains)
@@ -235,7 +235,12 @@ class NodeMethods:
         async def unconfirmed(query: Query) -> Report[Row]:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
 
-        serve(SERVICES, lambda query: workload.host_services.services(query.all), fleet.services)
+        async def services(query: Query) -> Report[Row]:
+            if query.brief:
+                return workload.host_services.brief(await workload.failed_services.services())
+            return await workload.host_services.services(query.all)
+
+        serve(SERVICES, services, fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)
         serve(DAEMONS, fleet.own_daemons, fleet.daemons)
@@ -303,11 +308,15 @@ class NodeMethods:
 
     def _remote_rows(self) -> RemoteRows:
         """Returns rows of other nodes for alerts, other than those of the nodes themselves."""
-        from agent.alerts.remote_rows import (
-            RemoteRows,  # late: loads agent.core.views, which only notifiers need
+        from agent.alerts.alert_details import (
+            DetailSources,  # late: loads the views, which only notifiers need
         )
+        from agent.alerts.remote_rows import RemoteRows
 
-        return RemoteRows(self._context.mesh, self._network.federation, self._lists.gather)
+        sources = DetailSources(self._lists.gather, self._pages.last_seen)
+        return RemoteRows(
+            self._context.mesh, self._network.federation, sources, lambda: self.alerts.spec.values()
+        )
 
     def exporter(self) -> Exporter:
         """Returns the metrics of this node, for Prometheus."""

@@ -25,12 +25,14 @@ from agent.engine.handlers.node_handlers import NodeHandlers
 from agent.engine.handlers.op_handlers import OpHandlers
 from agent.engine.handlers.secret_handlers import SecretHandlers
 from agent.engine.handlers.service_handlers import ServiceHandlers
+from agent.engine.host_failures import HostFailures
 from agent.engine.host_report import HostReporter
 from agent.engine.node_chains import NodeChains
 from agent.engine.node_tags import NodeTags
 from agent.engine.secret_sync import SecretSync
 from agent.exec.jobs.job_handlers import JobHandlers
 from agent.exec.jobs.job_manager import JobManager
+from agent.host.kernel_log import KernelLog
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.vitals import VitalsSampler, permille
@@ -55,6 +57,7 @@ class Workload(msgspec.Struct, frozen=True):
     assignments: Assignments
     host_services: HostServices
     failed_services: FailedServices
+    host_failures: HostFailures
     ops: OpProcessor
     data: DataService
     last_copies: LastCopies
@@ -91,8 +94,10 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         if _reports_host(swim, context.settings.kind):
             context.events.emit("host.problem", source="kernel", reason=text if gives_logs else None)
 
+    kernel = KernelLog()
     host_reporter = HostReporter(
         host_services,
+        kernel,
         last_copies.put,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
@@ -148,6 +153,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         assignments,
         host_services,
         failed_services,
+        HostFailures(context, engine, host_services, failed_services, kernel),
         ops,
         data,
         last_copies,

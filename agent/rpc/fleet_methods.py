@@ -13,9 +13,9 @@ from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Listing, Note, Query, 
 from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
+from agent.engine.host_failures import HostFailures
 from agent.engine.node_chains import NodeChains
 from agent.host.changes.hint import nearest
-from agent.host.services.failed_services import FailedServices
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import chunked, mapping
 from agent.rpc.lists import Lists
@@ -44,7 +44,7 @@ class FleetMethods:
         missing_daemons: MissingDaemons,
         past_loads: PastLoads,
         chains: NodeChains,
-        failed_services: FailedServices,
+        host_failures: HostFailures,
         changes: Callable[[], Awaitable[list[Row]]],
     ) -> None:
         self._context = context
@@ -54,7 +54,7 @@ class FleetMethods:
         self._missing_daemons = missing_daemons
         self._past_loads = past_loads
         self._chains = chains
-        self._failed_services = failed_services
+        self._host_failures = host_failures
         self._changes = changes
 
     async def own_daemons(self, query: Query) -> Report[Row]:
@@ -64,13 +64,14 @@ class FleetMethods:
 
     async def own_failures(self, query: Query) -> Report[Row]:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
-        return Report(await self._failures(), more={"dead": self._dead_failures()} if query.all else {})
+        return Report(await self._failures(query), more={"dead": self._dead_failures()} if query.all else {})
 
-    async def _failures(self) -> list[Row]:
-        """Returns the recent failures of this node, and the services of its host that are failed now."""
+    async def _failures(self, query: Query) -> list[Row]:
+        """Returns the recent failures of this node and of its host."""
         who = {"node": self._context.name, "node_id": id_text(self._context.id), "mesh": self._context.mesh}
-        rows = [*self._local_node.failures(), *({**row, **who} for row in await self._failed_services.rows())]
-        changes = await self._changes() if rows else []
+        of_host = await self._host_failures.rows(brief=query.brief)
+        rows = [*self._local_node.failures(), *({**row, **who} for row in of_host)]
+        changes = await self._changes() if rows and not query.brief else []
         return [{**row, "changed": nearest(changes, row["at_ms"], CHANGED_BEFORE_MS)} for row in rows]
 
     async def failed_services(self) -> list[Row]:
@@ -99,6 +100,7 @@ class FleetMethods:
         found.notes = [
             note for note in found.notes if not query.all or note.code != AWAY
         ]  # the rows say that
+        found.rows = self._missing_daemons.with_real_counts(found.rows)
         if query.all and is_whole:
             found.rows += Listing.of(self._missing_daemons.unmet(running)).rows
         return found
@@ -119,7 +121,7 @@ class FleetMethods:
     async def failures(self, query: Query) -> Listing:
         """Returns every live node's last failures, and then those of dead nodes. Any node may hold these, so all are
         asked."""
-        found = await self._lists.ask(FAILURES, Query(mesh=query.mesh, all=True))
+        found = await self._lists.ask(FAILURES, Query(mesh=query.mesh, all=True, brief=query.brief))
         older = {node["node_id"] for node, answer in found.answers if "dead" not in answer}
         members = (
             [m for m in await self._fanout.live_nodes(query.mesh) if id_text(m.id) in older] if older else []

@@ -79,6 +79,7 @@ class LocalNode:
                     **self._node_fields,
                     "intent": daemon["intent"],
                     "held_back": daemon["held_back"],
+                    "held_for": self._held_for(name) if daemon["held_back"] else None,
                     "status": facts.status or None,
                     "resources": (needs := specs.get(name) or self._assignments.required_resources(name))
                     and msgspec.to_builtins(needs),
@@ -89,6 +90,16 @@ class LocalNode:
                 }
             )
         return rows
+
+    def _held_for(self, name: str) -> str | None:
+        """Returns a word for the reason why a daemon is held back, if that is no failure of its own."""
+        loop, adopted = self._engine.loop, self._engine.adopting.of(name)
+        if loop.state.draining:
+            return "drain"
+        if adopted is not None and adopted.is_done:
+            return "done"
+        view = loop.snapshot.daemons.get(name)
+        return "daemon" if view is not None and view.waits_for is not None and not view.held else None
 
     def _count_errors(self, name: str, pid: int, age_ms: int | None) -> ErrorRate | None:
         """Returns the errors of a daemon's present run. `age_ms`: the time since it began, if that is known."""

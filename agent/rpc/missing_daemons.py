@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 
 from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
+from agent.core.planned_work import is_planned
 from agent.core.spec.placement import may_run
 from agent.core.spec.spec_file import DaemonSpec
 from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
@@ -53,9 +55,23 @@ class MissingDaemons:
                 obstacle=missing.obstacle,
                 absent_nodes=[id_text(node) for node in missing.absent],
                 barred_nodes=[id_text(node) for node in missing.barred],
+                held_for="drain" if missing.planned else None,
             )
             for missing in unschedulable(self._assignments.spec, plan, self._placement_candidates())
         ]
+
+    def with_real_counts(self, rows: list[Row]) -> list[Row]:
+        """Returns the rows of all nodes. Of a unit or container that is adopted wherever it exists, only the hosts that
+        have it count as placed: the plan has all that match."""
+        spec = self._assignments.spec
+        everywhere = {daemon.name for daemon in spec.daemon if daemon.adopts and daemon.count is None}
+        ours = [row for row in rows if row["mesh"] == self._mesh and row["name"] in everywhere]
+        having = Counter(row["name"] for row in ours if row.get("state"))
+        for row in ours:
+            if row.get("wanted") is not None and row.get("placed"):
+                count = min(having[row["name"]], row["placed"])
+                row.update(wanted=row["wanted"] - row["placed"] + count, placed=count)
+        return rows
 
     def unmet(self, running: Container[object]) -> list[ListedDaemon]:
         """Returns rows for daemons that adopt a unit or container which no node has. `running` has the names of all
@@ -93,12 +109,29 @@ class MissingDaemons:
             if record.takes_no_work and not obstacle:
                 obstacle = "is cordoned"
             left = state is State.LEAVING
-            yield _known_node(record, obstacle, gone=left, absent=left or state is State.DEAD)
+            yield self._known_node(record, obstacle, gone=left, absent=left or state is State.DEAD)
         for node, tombstone in swim.tombstones.items():
             if node not in swim.members and node != swim.local.id and not self._forgotten(tombstone.record):
                 left = tombstone.evidence is Evidence.LEFT
                 obstacle = "has left" if left else "is dead"
-                yield _known_node(tombstone.record, obstacle, gone=left, absent=True)
+                yield self._known_node(tombstone.record, obstacle, gone=left, absent=True)
+
+    def _known_node(self, record: Record, obstacle: str, *, gone: bool, absent: bool) -> KnownNode:
+        adopts = absent and any(daemon.adopts for daemon in self._assignments.spec.daemon)
+        last = self._chains.replicas.local_postmortem(record.id) if adopts else None
+        return KnownNode(
+            record.id,
+            record.name,
+            record.kind,
+            dict(record.tags),
+            f'has max_role = "{record.max_role}"' if record.limit else obstacle,
+            workstation=record.workstation,
+            limited=record.limit > 0,
+            gone=gone,
+            absent=absent,
+            planned=not absent and is_planned(record, record.state),
+            had=None if last is None else frozenset(daemon["name"] for daemon in last.daemons),
+        )
 
     def _daemons_of_dead(self) -> Iterator[ListedDaemon]:
         """Yields the daemons that dead nodes last reported, as far as their chains are held here."""
@@ -132,17 +165,3 @@ def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object
     """Returns the daemons that adopt a unit or container which no node has. One host may lack it; if all do, its name is
     wrong."""
     return [daemon for daemon in daemons if daemon.adopts and daemon.name not in running]
-
-
-def _known_node(record: Record, obstacle: str, *, gone: bool, absent: bool) -> KnownNode:
-    return KnownNode(
-        record.id,
-        record.name,
-        record.kind,
-        dict(record.tags),
-        f'has max_role = "{record.max_role}"' if record.limit else obstacle,
-        workstation=record.workstation,
-        limited=record.limit > 0,
-        gone=gone,
-        absent=absent,
-    )

@@ -131,6 +131,11 @@ class NodePages:
             raise why
         return page
 
+    async def last_seen(self, node: int) -> dict[str, Any]:
+        """Returns `last_seen` of a dead node's page; empty if nothing is known of the node."""
+        member = self._swim.members.get(node)
+        return {} if member is None else (await self.page_of_dead(member)).get("last_seen") or {}
+
     async def page_of_dead(self, member: Member) -> dict[str, Any]:
         """Returns the page of a dead node from a replica of its chain and from its last report. The two travel apart, so
         either may be missing."""

@@ -115,4 +115,5 @@ def make_host_services(
         daemons=LocalNode(me, engine, wanted, name_of).daemons,
         adopted=lambda: engine.adopting.daemon_names(),
         stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
+        ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
     )

@@ -28,14 +28,19 @@ TEST_S = 80.0
 
 @click.command()
 @click.option("--test", "name", metavar="NAME", help="Send a test of alert NAME to all its contacts.")
+@click.option("--rules", is_flag=True, help="Print the rules in force as TOML, also the built-in ones.")
 @scoped()
-def alerts(scope: Scope, name: str | None) -> int:
+def alerts(scope: Scope, name: str | None, rules: bool) -> int:
     """List alerts: firing, acknowledged, silenced and over, with their age and who was notified.
 
     \b
     Example:
       qd alerts
     """
+    if rules and name is not None:
+        raise Fail(USAGE, "alerts: --rules and --test do different things; give one of them")
+    if rules:
+        return run(_rules(scope))
     return run(_alerts(scope) if name is None else _test(scope, name))
 
 
@@ -71,13 +76,32 @@ async def _of_home(scope: Scope, known: set[str]) -> list[Client]:
     return list(found.values())
 
 
+def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
+    if scope.mesh not in (None, client.mesh):
+        raise Fail(
+            USAGE,
+            f"alerts {flag}: {client.name} is a node of mesh {client.mesh}; name a node of {scope.mesh} with --via",
+        )
+
+
+async def _rules(scope: Scope) -> int:
+    from tui.ops.alert_rules import fetch_rules, rules_toml
+
+    async with await scope.attach() as client:
+        _require_own_mesh(scope, client, "--rules")
+        rules = await fetch_rules(client)
+    if scope.json:
+        document([rule.spec_keys() | {"builtin": rule.builtin} for rule in rules])
+    elif rules:
+        out(rules_toml(rules))
+    else:
+        say(f"mesh {client.mesh} has no alert; `qd contacts add NAME URL` turns the built-in ones on")
+    return OK
+
+
 async def _test(scope: Scope, name: str) -> int:
     async with await scope.attach() as client:
-        if scope.mesh not in (None, client.mesh):
-            raise Fail(
-                USAGE,
-                f"alerts --test: {client.name} is a node of mesh {client.mesh}; name a node of {scope.mesh} with --via",
-            )
+        _require_own_mesh(scope, client, "--test")
         answer = await client.call("test_alert", {"name": name}, TEST_S)
     failed = answer.get("failed") if isinstance(answer, dict) else None
     errors = dict(failed) if isinstance(failed, dict) else {}

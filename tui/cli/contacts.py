@@ -120,6 +120,7 @@ def _service_of(url: str) -> str:
 
 
 async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
+    from tui.ops.alert_rules import missed_alerts
     from tui.ops.store_value import store_value
 
     name = str(fields["name"])
@@ -127,7 +128,10 @@ async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
         result = await store_value(client, await scope.signer(), "add_contact", fields, url.encode(), TEST_S)
         tested = f"{result['target']} sent a test; " if fields["test"] else ""
         done = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {does}"
-        return print_outcome(scope, "contacts add", name, result, done)
+        code = print_outcome(scope, "contacts add", name, result, done)
+        for line in await missed_alerts(client, name) if code == OK and fields["builtin"] else ():
+            say(line)
+        return code
 
 
 @contacts.command("test")

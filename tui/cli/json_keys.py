@@ -140,7 +140,8 @@ ANSWERS: dict[str, Answer] = {
             "did": "its recent events, the same way",
             "last_seen": (
                 "of a dead node: its last report to its neighbours: `age_ms`, `mem`, `cpu`, `load`, `disk`, `disks`, "
-                "`processes` (as in `qd top`), `commands` (`at_ms`, `by`, `text`) and `lines` (`at_ms`, `source`, `text`); "
+                "`processes` (as in `qd top`), `commands` (`at_ms`, `by`, `text`, `undo_at_ms`) "
+                "and `lines` (`at_ms`, `source`, `text`); "
                 "the last three are null below the role `operate`"
             ),
             "daemons": "its daemons, as in `qd daemons`",

@@ -91,10 +91,13 @@ def dead_alerts(spec: FleetSpec, now: CurrentSpec) -> str:
     if not spec.alert or now.spec is None:
         return ""
     from agent.alerts.matchers import can_never_fire
+    from agent.core.spec.builtin_alerts import rules_in_force
 
     known = {alert.when for alert in now.spec.alert}
     found = (
-        f"alert {a.name}: {why}" for a in spec.alert if a.when not in known and (why := can_never_fire(a))
+        f"alert {a.name}: {why}"
+        for a in rules_in_force(spec.alert)
+        if a.when not in known and (why := can_never_fire(a))
     )
     return next(found, "")
 
@@ -210,18 +213,19 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
 
 
 async def receiver_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
-    """Returns a line for each alert of a new spec that no node could send. None where the mesh can't say."""
+    """Returns a line for each alert of a new spec that no node could send, or that leaves out contacts. None where
+    the mesh can't say."""
     if not spec.alert or goal.client.mesh != goal.mesh:
         return []
     try:
         found = await goal.client.ask("unsendable", {"content": text.encode()})
     except QuarterdeckError:
         return []  # `qd doctor` names them later
-    alerts = found.get("alerts")
+    alerts, left_out = found.get("alerts"), found.get("left_out")
     return [
         f"! alert {name}: no node can send it: {why}"
         for name, why in (alerts.items() if isinstance(alerts, dict) else ())
-    ]
+    ] + [f"! {line}" for line in (left_out if isinstance(left_out, list) else ())]
 
 
 def preview_lines(

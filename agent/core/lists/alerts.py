@@ -36,6 +36,8 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     note: Annotated[str | None, Doc("why, in the operator's words")] = None
     silence: Annotated[str | None, Doc("the filter of the silence that mutes it; null: none")] = None
     until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
+    title: Annotated[str | None, Doc("the title of its message")] = None
+    builtin: Annotated[bool, Doc("true for a built-in alert, also one that the spec changes")] = False
     quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
 
 

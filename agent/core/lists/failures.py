@@ -8,8 +8,8 @@ from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 
 
 def _quotes(row: Row) -> bool:
-    """A change that could not be undone is named by its command line."""
-    return row.get("source") == "unconfirmed"
+    """A change that could not be undone is named by its command line, and a killed process by its name."""
+    return row.get("source") in ("unconfirmed", "oom")
 
 
 class ListedFailure(Listed, frozen=True, kw_only=True):
@@ -18,7 +18,8 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     node: Annotated[str | None, Doc("the node where it failed")] = None
     mesh: Mesh = None
     source: Annotated[
-        str | None, Doc("what failed: `action`, `daemon`, `probe`, `unit`, `container` …", kind="word")
+        str | None,
+        Doc("what failed: `action`, `daemon`, `probe`, `unit`, `container`, `boot`, `oom` …", kind="word"),
     ] = None
     action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
     target: Annotated[str | None, Doc("the service, file or node concerned", "operate", _quotes)] = None
@@ -30,8 +31,14 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     changed: Annotated[
         str | None, Doc("the nearest change of the host before it: perhaps the cause", "operate")
     ] = None
+    down_ms: Annotated[
+        int | None, Doc("of a `boot`: about how long the host was down, if its clock is right")
+    ] = None
+    first_up: Annotated[bool | None, Doc("of a `boot`: true if no other host had been up for longer")] = None
 
 
+EVENT_SOURCES = ("boot", "oom")
+"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory."""
 FAILURES = ListSpec(
     "failures",
     ListedFailure,

@@ -38,6 +38,9 @@ class ListedService(Listed, frozen=True, kw_only=True):
     root: Root = None
     health: Annotated[str | None, Doc("health of a daemon or container", words=HEALTHS)] = None
     wanted_as: Annotated[str | None, Doc("the daemon of the spec that adopts this unit or container")] = None
+    failing: Annotated[
+        bool | None, Doc("true if it has failed, is unhealthy or crashes again and again, and isn't ignored")
+    ] = None
     aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
 
 

@@ -57,6 +57,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Milliseconds; None for `never`."""
     workstation: bool = False
     max_role: str = "admin"
+    ignore_services: tuple[str, ...] = ()
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

@@ -223,6 +223,13 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="ROLE",
     ),
     Option(
+        "ignore_services",
+        parse.text,
+        "Unit or container of this host whose failure causes no alert `service failed`, such as openipmi or backup-*.",
+        many=True,
+        metavar="NAME",
+    ),
+    Option(
         "metrics",
         parse.listen_at,
         "Serve metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",

@@ -7,9 +7,10 @@ apart. Only URLs without a login are allowed in a spec.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
+
+import msgspec
 
 from agent.core.lists import LISTS
 from agent.core.ops.secret_args import NAME_PATTERN
@@ -40,24 +41,24 @@ class ReceiverNeeds(NamedTuple):
         return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
 
 
-JOB_ALERT = "job paused, too few nodes reachable"
-"""Name of the alert about a job that is paused because too few nodes can be reached. It needs no rule in the spec."""
-JOB_ALERT_FOR = "10s"
-"""Time that such a pause has to last: nodes that come back together are seen one after the other."""
+class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"}):
+    """Holds an alert as it is in force: the keys of an `[[alert]]` or of a built-in one, with their defaults."""
 
+    name: str
+    when: str
+    for_: str | int | float = 0
+    to: list[str] = []
+    run: list[str] = []
+    again: str | int | float | None = None
+    builtin: bool = False
+    """True for a built-in alert, also if the spec changes some of its keys."""
+    since_ms: int = 0
+    """Unix time before which events are no news, because nobody had asked to hear of them."""
 
-def with_job_alert(alerts: Iterable[AlertSpec]) -> list[AlertSpec]:
-    """Returns the alerts of a spec with the one about jobs, unless the spec has its own. It has the receivers of the first
-    alert about nodes, or else of the first one that has any."""
-    found = list(alerts)
-    sent = [alert for alert in found if alert.to or alert.run]
-    if not sent or any(alert.when.split()[:1] == ["jobs"] or alert.name == JOB_ALERT for alert in found):
-        return found
-    of = next((alert for alert in sent if alert.when.split()[:1] == ["fleet"]), sent[0])
-    return [
-        *found,
-        AlertSpec(name=JOB_ALERT, when="jobs no_majority:yes", for_=JOB_ALERT_FOR, to=of.to, run=of.run),
-    ]
+    def spec_keys(self) -> dict[str, object]:
+        """Returns the keys that an `[[alert]]` with the same meaning has."""
+        keys = {"name": self.name, "when": self.when, "for": self.for_}
+        return {**keys, "to": self.to, "run": self.run, "again": self.again}
 
 
 def is_url(to: str) -> bool:
@@ -65,7 +66,7 @@ def is_url(to: str) -> bool:
     return "://" in to
 
 
-def needs_of(alert: AlertSpec) -> ReceiverNeeds:
+def needs_of(alert: AlertRule) -> ReceiverNeeds:
     """Returns the capabilities that sending the alert takes."""
     urls = [to for to in alert.to if is_url(to)]
     contacts = sorted({to for to in alert.to if not is_url(to)})
@@ -76,12 +77,12 @@ def needs_of(alert: AlertSpec) -> ReceiverNeeds:
     )
 
 
-def for_ms(alert: AlertSpec) -> int:
+def for_ms(alert: AlertRule) -> int:
     """Returns how long a row must exist before the alert is sent."""
     return duration_ms(alert.for_)
 
 
-def reminder_ms(alert: AlertSpec) -> int | None:
+def reminder_ms(alert: AlertRule) -> int | None:
     """Returns the interval of reminders; None if the alert is sent once."""
     return None if alert.again is None else duration_ms(alert.again)
 
@@ -105,13 +106,13 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
             raise LocalError(f"{what}: `for`: longer than a week; give a shorter one")
         if key == "again" and ms < MIN_AGAIN_MS:
             raise LocalError(f"{what}: `again`: less than a second; give a longer one, or leave it out")
-    for to in alert.to:
+    for to in alert.to or ():
         _check_to(what, to)
     if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
         raise LocalError(
             f"{what}: `run`: {printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
         )
-    if when:
+    if when and alert.when is not None:
         _check_when(what, alert.when)
 
 
@@ -167,7 +168,7 @@ def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
     from agent.core.views.registry import parse_locator
 
     for alert in alerts:
-        locator = parse_locator(with_view(alert.when))
+        locator = parse_locator(with_view(alert.when or "fleet"))
         if locator.mesh not in (None, mesh) and locator.view != "meshes":
             raise LocalError(
                 f"alert {alert.name}: `when`: an alert sees only its own mesh; apply it to mesh "

@@ -18,6 +18,7 @@ import msgspec
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms, parse_size
 from agent.core.settings.option_parsers import host_port
 from agent.core.spec.alert_rules import check_alert, printable
+from agent.core.spec.builtin_alerts import check_complete
 from agent.core.spec.selector import read_selector
 from agent.core.spec.spec_file import (
     AlertSpec,
@@ -76,6 +77,7 @@ _SYNONYMS: Mapping[str, str] = {
     "signal": "stop_signal",
     "healthcheck": "health",
     "copies": "replicas",
+    **dict.fromkeys(("disabled", "disable", "active", "off"), "enabled"),
     **dict.fromkeys(("requests", "requirements"), "resources"),
     **dict.fromkeys(("cpus", "cores"), "cpu"),
     **dict.fromkeys(("mem", "ram"), "memory"),
@@ -107,6 +109,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
     alerts = _entries("alert", AlertSpec, tables)
     for alert in alerts:
         check_alert(alert, when=not in_force)
+        check_complete(alert)
     artifacts = _entries("artifact", ArtifactSpec, tables)
     spec = FleetSpec(daemon=daemons, chain=chains, artifact=artifacts, alert=alerts)
     if not in_force:

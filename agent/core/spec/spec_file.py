@@ -199,20 +199,25 @@ class AlertSpec(
     forbid_unknown_fields=True,
     rename={"for_": "for", "again": "again"},
 ):
-    """One `[[alert]]`: the rows that trigger it, and who is notified."""
+    """One `[[alert]]`: the rows that trigger it, and who is notified. With the name of a
+    [built-in alert](alerts.md#built-in-alerts) it changes that one."""
 
     name: Annotated[str, Meta(min_length=1, max_length=64)]
     """The name in notifications."""
-    when: Annotated[str, Meta(min_length=1, max_length=1024)]
-    """A view with a filter, as in the console. Each row that it shows is one alert."""
-    for_: str | int | float = 0
-    """Time that a row has to be there before anybody is notified: `"30s"`, or seconds; at most a week."""
-    to: Annotated[list[Annotated[str, Meta(min_length=1, max_length=2048)]], Meta(max_length=16)] = []
-    """Contacts to notify: names of contact files on the nodes that send, and URLs without a login."""
-    run: Annotated[list[Argument], Meta(max_length=64)] = []
-    """A program on those nodes, with its arguments. It reads the alert as one line of JSON."""
+    when: Annotated[str, Meta(min_length=1, max_length=1024)] | None = None
+    """A view with a filter, as in the console. Each row that it shows is one alert. Only a built-in alert needs none."""
+    for_: str | int | float | None = None
+    """Time that a row has to be there before anybody is notified: `"30s"`, or seconds; at most a week. Default: 0."""
+    to: Annotated[list[Annotated[str, Meta(min_length=1, max_length=2048)]], Meta(max_length=16)] | None = (
+        None
+    )
+    """Contacts to notify, by name, and URLs without a login. `[]` shows the alert and sends nothing."""
+    run: Annotated[list[Argument], Meta(max_length=64)] | None = None
+    """A program on the nodes that send, with its arguments. It reads the alert as one line of JSON."""
     again: str | int | float | None = None
     """Time after which a lasting alert is sent again: `"4h"`, or seconds. Default: never."""
+    enabled: bool = True
+    """`false` turns the alert off."""
 
 
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -32,6 +32,10 @@ class KnownNode(msgspec.Struct, frozen=True):
     workstation: bool = False
     limited: bool = False
     """True if its `max_role` lets nothing of the spec run there, so no daemon is missing because of it."""
+    planned: bool = False
+    """True while it is drained, in maintenance or being updated."""
+    had: frozenset[str] | None = None
+    """Daemons in the last report of an absent node; None if that isn't known here."""
 
 
 class Unschedulable(msgspec.Struct, frozen=True):
@@ -45,6 +49,8 @@ class Unschedulable(msgspec.Struct, frozen=True):
     """Ids of the matching nodes that are dead or have left."""
     barred: tuple[int, ...] = ()
     """Ids of the nodes that the reason names."""
+    planned: bool = False
+    """True if a node that could run it is in planned work."""
 
     @property
     def reason(self) -> str:
@@ -61,14 +67,25 @@ def unschedulable(spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> li
         matching = [node for node in view if selector.matches(node)]
         placed = len(plan.placed.get(daemon.name, ()))
         wanted = wanted_count(daemon)
+        if daemon.adopts and (concerned := [n for n in matching if _may_have(n, daemon, placed)]):
+            matching = concerned
         if wanted is None:
             wanted = max(1, sum(not node.gone and not node.limited for node in matching))
         if placed < wanted:
             why = room.get(daemon.name) or _reason(daemon, matching) + _left_out(selector, matching, view)
             absent = tuple(node.id for node in matching if node.absent and not node.limited)
             barred = tuple(node.id for node in _barred(matching))
-            found.append(Unschedulable(daemon.name, wanted, placed, why, absent, barred))
+            planned = any(node.planned for node in matching)
+            found.append(Unschedulable(daemon.name, wanted, placed, why, absent, barred, planned))
     return found
+
+
+def _may_have(node: KnownNode, daemon: DaemonSpec, placed: int) -> bool:
+    """Returns False for a node that isn't missed for an adopted unit or container, because it may never have had it. A
+    drained node that has it lists it itself."""
+    if node.had is not None:
+        return daemon.name in node.had
+    return not node.bar or not placed or wanted_count(daemon) is not None
 
 
 def belonging_to(node: int, spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> set[str]:

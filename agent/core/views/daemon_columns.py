@@ -114,6 +114,7 @@ VIEW = list_view(
         of_service.hidden("name", "daemon"),
         hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
         hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.rank <= 3),
+        hidden("failing", "flag", "whether the alert `service failed` is about it", lambda d, now: d.is_failing),
     ),
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
     model=Daemons,

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.core.quantities import cores_text, size_text
+from agent.core.spec.unit_names import NOISY_UNITS, matches_any
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number
@@ -121,6 +122,27 @@ class DaemonRow(ReportedRow):
     def is_unhealthy(self) -> bool:
         """True if it runs but reports that it is degraded or unhealthy."""
         return self.state == "running" and self.health in ("degraded", "unhealthy")
+
+    @property
+    def is_failing(self) -> bool:
+        """True if it has failed, is unhealthy, crashes again and again, or runs nowhere, and isn't ignored."""
+        judged = self.data.get("failing")
+        is_ill = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
+        if self.kind == "daemon":
+            return judged is True or is_ill or self.runs_nowhere
+        # up to 0.3.0 a host doesn't judge its services
+        return is_ill and not matches_any(self.name, NOISY_UNITS) if judged is None else judged is True
+
+    @property
+    def held_for(self) -> str:
+        """`drain`, `daemon` or `done` if it doesn't run for a reason that is no failure; else empty."""
+        return clean(self.data.get("held_for"))
+
+    @property
+    def runs_nowhere(self) -> bool:
+        """True if it should run and no node runs it, although that isn't planned."""
+        unplaced = self.wanted is not None and not self.figure("placed")
+        return (unplaced or (self.is_waiting and self.data.get("nowhere") is True)) and not self.held_for
 
     @property
     def last_error(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from agent.core.lists.failures import FAILURES
+from agent.core.lists.failures import EVENT_SOURCES, FAILURES
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number
@@ -33,6 +33,11 @@ class FailureRow(ReportedRow):
         self.key = (-(self.at_ms or 0.0), self.node, self.action, self.target)
         self.is_superseded = False
         """True if a newer failure of the same daemon sets the time of the next start."""
+
+    @property
+    def is_event(self) -> bool:
+        """True if it happened once, and has no end."""
+        return self.source in EVENT_SOURCES
 
     def left_ms(self, now: float) -> float | None:
         """Milliseconds until the next attempt; None if there is none, negative once it is past."""

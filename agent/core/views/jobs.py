@@ -13,7 +13,7 @@ from agent.core.views.list_view import Fields, States, list_view
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import clean, shorten, width
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, text_cell, text_column
+from agent.core.views.table import CellContext, hidden, text_cell, text_column
 
 Row = Mapping[str, Any]
 STATES = States(
@@ -64,6 +64,11 @@ class JobRow(ReportedRow):
     def name(self) -> str:
         """Returns what an alert about the job calls it."""
         return self.command
+
+    @property
+    def has_trouble(self) -> bool:
+        """True if it has failed, or waits because too few nodes can be reached."""
+        return self.state == "failed" or self.data.get("no_majority") is True
 
     @property
     def progress(self) -> str:
@@ -129,6 +134,9 @@ VIEW = list_view(
     text_column(
         "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
         cut=shorten, grows=(2,),
+    ),
+    hidden=(
+        hidden("trouble", "flag", "whether it has failed, or waits for a majority", lambda j, now: j.has_trouble),
     ),
     model=lambda: FleetAnswers(JobRow),
     order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),

@@ -34,7 +34,8 @@ def service_key(row: Row) -> tuple[int, int, str, str]:
 
 
 def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
-    """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host."""
+    """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host. `failing`
+    and `nowhere` are set on the daemons of which that is true."""
     distinct = once_per_host(services)
     usage: dict[tuple[Any, Any], Row] = {}
     for row in distinct:
@@ -42,10 +43,25 @@ def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
             usage.setdefault((clean(row.get("node_id")), clean(row.get("name"))), row)
         elif row.get("wanted_as"):
             usage[clean(row.get("node_id")), clean(row.get("wanted_as"))] = row
+    failing = {
+        (clean(row.get("node_id")), clean(row.get("wanted_as") or row.get("name")))
+        for row in distinct
+        if row.get("failing") and (row.get("kind") == "daemon" or row.get("wanted_as"))
+    }
+    up = {
+        (clean(row.get("mesh")), clean(row.get("name")))
+        for row in daemons.rows
+        if row.get("state") not in (None, "stopped")
+    }
     rows = []
     for row in daemons.rows:
-        found = usage.get((clean(row.get("node_id")), clean(row.get("name"))), {})
-        rows.append({**row, "cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")} if found else row)
+        key = clean(row.get("node_id")), clean(row.get("name"))
+        more: Row = {"failing": True} if key in failing else {}
+        if row.get("held_back") and (clean(row.get("mesh")), key[1]) not in up and not daemons.missing.names:
+            more["nowhere"] = True
+        if found := usage.get(key):
+            more |= {"cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")}
+        rows.append({**row, **more} if more else row)
     rows += [
         {**row, "age_ms": row.get("since_ms")}
         for row in distinct

@@ -20,13 +20,16 @@ from agent.daemons.launch import environment
 from agent.daemons.reported_health import HEALTHY_CONDITION, Condition, HealthState
 from agent.daemons.run_files import fingerprint_of
 from agent.host.services.adoption_rules import (
+    FINISHED,
     MASKED,
     STOPPED_ON_HOST,
+    TIMER_OFF,
     UP_STATES,
     AdoptionNote,
     ObservedState,
     as_job,
     is_stopped_for_good,
+    remembered_job,
     transition,
 )
 from agent.host.services.manager_watch import ServiceManager
@@ -137,6 +140,8 @@ class AdoptedService:
         """Reason why the service must not be started; empty if there is none."""
         if self.masked:
             return MASKED.format(self._name)
+        if self.timer_trouble:
+            return self.timer_trouble
         if self.stopped_on_host and (reason := self._idle_reason):
             return f"{reason}; `qd start` tries again"
         return STOPPED_ON_HOST if self.stopped_on_host else ""
@@ -145,6 +150,18 @@ class AdoptedService:
     def _idle_reason(self) -> str:
         noted = self._note.idle_reason if self._note is not None and self._note.was == "resting" else ""
         return (self.observed.idle_reason if self.observed is not None else "") or noted
+
+    @property
+    def is_done(self) -> bool:
+        """True if the service ended by itself, because its work is done."""
+        return self.stopped_on_host and self._idle_reason == FINISHED
+
+    @property
+    def timer_trouble(self) -> str:
+        """Says that the timer of a job was stopped or disabled on its host; empty if it wasn't."""
+        job = self.observed.job if self.observed is not None else None
+        is_off = job is not None and not job.is_scheduled and self.stopped_on_host and not self._triggers
+        return TIMER_OFF.format(job.timers[0]) if job is not None and is_off else ""
 
     @property
     def waits_for_timer(self) -> bool:
@@ -356,12 +373,16 @@ class AdoptedService:
             self._health.publish()
 
     def _apply_observation(self, observed: ObservedState) -> None:
-        observed = self._look_for_missed_run(observed)
+        job = remembered_job(observed, self._note if self._note and self._note.what == self._id else None)
+        is_disabled = job is not None and observed.job is None
+        observed = self._look_for_missed_run(observed if job is None else as_job(observed, job, wall_ms()))
         previous, previous_state = self.observed, (self.present, self.hold_reason)
         if self._unobserved:
             self._unobserved = False
-            self.stopped_on_host = bool(observed.idle_reason) or is_stopped_for_good(
-                self._note, self._id, boot_id(), observed
+            self.stopped_on_host = (
+                bool(observed.idle_reason)
+                or (is_disabled and not self._triggers)
+                or is_stopped_for_good(self._note, self._id, boot_id(), observed)
             )
         starting = observed.state == "starting" or (
             self._start_task is not None and observed.state not in UP_STATES
@@ -438,6 +459,11 @@ class AdoptedService:
         else:
             was = "resting" if self.stopped_on_host else "stopped"
         idle_reason = self._idle_reason if was == "resting" else ""
+        job, failure, failed_run_ms = self.observed.job, "", None
+        if job is not None and job.failure:
+            failure, failed_run_ms = job.failure, job.began_ms
+        elif self._note is not None and job is not None and job.earlier_failure:
+            failure, failed_run_ms = job.earlier_failure, self._note.failed_run_ms
         note = AdoptionNote(
             self._id,
             boot_id(),
@@ -446,6 +472,9 @@ class AdoptedService:
             idle_reason,
             self._due_ms,
             self._triggers,
+            job.timers if job is not None else (),
+            failure,
+            failed_run_ms,
         )
         if note == self._note:
             return

@@ -18,6 +18,7 @@ from agent.host.services.timer_jobs import TimerJob
 STOPPED_ON_HOST = "stopped on its host, not by Quarterdeck; `qd start` starts it"
 FINISHED = "finished its work and exited"
 UNMET = "{0} does not hold on this host"
+TIMER_OFF = "its timer is stopped, so it never runs; `systemctl enable --now {0}` on its host starts that"
 MASKED = "{0} is masked on its host; `systemctl unmask {0}` there lets it start"
 UP_STATES = frozenset({"running", "stopping"})
 Signal = Literal["starting", "started", "crashed", "exited_cleanly", "released"]
@@ -85,6 +86,24 @@ class AdoptionNote(msgspec.Struct, frozen=True):
     """When a job of a timer was due, in Unix milliseconds; 0 if it is due often, or no job."""
     triggers: tuple[str, ...] = ()
     """Sockets, timers and paths that this node stopped with the service. They start with it again."""
+    timers: tuple[str, ...] = ()
+    """Timers that start the service. After a boot systemd doesn't know those that are disabled."""
+    failure: str = ""
+    """Reason why a run of a job failed, until one succeeds."""
+    failed_run_ms: int | None = None
+    """Start of that run. `systemctl reset-failed` makes it look like a success."""
+
+
+def remembered_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJob | None:
+    """Returns the job of a service with what systemd has forgotten: a failed run, and timers that are disabled."""
+    job = observed.job
+    if note is None or not observed.exists:
+        return job
+    if job is None and note.timers and observed.state in ("stopped", "failed"):
+        job = TimerJob(note.timers, False, False, None, observed.reason, None)
+    if job is None or (job.has_succeeded and job.began_ms != note.failed_run_ms):
+        return job
+    return job._replace(earlier_failure=note.failure)
 
 
 class Transition(NamedTuple):

@@ -248,6 +248,7 @@ class Containers:
             health=None if health is None else health[0].value,
             wanted_as=self._wanted_as().get(container.name),
             bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
+            one_off=container.policy == "no",
         )
 
     async def find(self, name: str) -> Container | None:

@@ -53,6 +53,7 @@ class FailedServices:
         self._containers_changed_ns: int | None = -1
         self._containers_at = float("-inf")
         self._containers: list[Service] = []
+        self._services: Sequence[Service] = ()
         self._failed: dict[tuple[str, str], dict[str, Any]] = {}
 
     async def run(self) -> None:
@@ -61,11 +62,20 @@ class FailedServices:
             await self._check()
             await tick(CHECK_EVERY_S)
 
-    async def rows(self) -> list[dict[str, Any]]:
-        """Returns a row of `qd failures` for each failed service, the oldest first."""
+    async def services(self) -> list[Service]:
+        """Returns the failed services, as `rows` does with `brief`."""
+        await self._check_soon(brief=True)
+        return list(self._services)
+
+    async def _check_soon(self, *, brief: bool) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await self._check(asked=True)
+                await self._check(asked=not brief or any(not row.one_off for row in self._containers))
+
+    async def rows(self, *, brief: bool = False) -> list[dict[str, Any]]:
+        """Returns a row of `qd failures` for each failed service, the oldest first. `brief`: containers are not listed
+        for this call while all of them are well."""
+        await self._check_soon(brief=brief)
         now_ms = wall_ms()
         rows = [{**row, "age_ms": max(0, now_ms - row["at_ms"])} for row in self._failed.values()]
         return sorted(rows, key=lambda row: row["at_ms"])
@@ -94,7 +104,7 @@ class FailedServices:
 
     def _update(self, services: Sequence[Service]) -> None:
         before, now_ms = self._failed, wall_ms()
-        self._failed = {}
+        self._services, self._failed = services, {}
         for service in services:
             key = (service.kind, service.name)
             # In whole seconds, so that it is the same failure to alerts after the agent was started again.

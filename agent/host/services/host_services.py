@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from agent.core.spec.unit_names import possible_names
 from agent.daemons.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
+from agent.host.services.failing import FailingServices
 from agent.host.services.process_table import (
     Process,
     ProcessScan,
@@ -57,7 +59,8 @@ class HostServices:
     """Services and processes on the host of one node.
 
     `daemons()` returns the node's own daemons as in `qd daemons`. `adopted()` maps (kind, name) of each adopted service
-    to its daemon in the spec. `stopped_by(name)` returns who stopped a service, by the admin chain.
+    to its daemon in the spec. `stopped_by(name)` returns who stopped a service, by the admin chain. `ignored`:
+    patterns of the services that are never failing.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class HostServices:
         daemons: Callable[[], list[Row]],
         adopted: Callable[[], Mapping[tuple[str, str], str]],
         stopped_by: Callable[[str], str | None],
+        ignored: Iterable[str] = (),
     ) -> None:
         host = {"host": host_name(), "boot": boot_id()[:8], "root": os.geteuid() == 0}
         self._node_fields = {**who, **host}
@@ -79,6 +83,7 @@ class HostServices:
             lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}")
         )
         self._processes = ProcessTable()
+        self._failing = FailingServices(ignored)
 
     def _adopted_names(self, kind: str) -> dict[str, str]:
         return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
@@ -99,10 +104,20 @@ class HostServices:
         found = [*daemons, *adopted]
         shown = sort_services(found if every else short_list(found))
         owners = ProcessOwners(scan, ids, daemons)
-        rows = [{**self._node_fields, **msgspec.to_builtins(owners.with_usage(row))} for row in shown]
+        return Report(self._rows(map(owners.with_usage, shown)), unit_notes + more_notes)
+
+    def brief(self, failed: Iterable[Service]) -> Report[Row]:
+        """Lists the daemons and these units and containers, without their use of the host."""
+        return Report(
+            self._rows([*(_daemon_service(row, self._stopped_by) for row in self._daemons()), *failed])
+        )
+
+    def _rows(self, services: Iterable[Service]) -> list[Row]:
+        judged = self._failing.judged(services, time.monotonic())
+        rows = [{**self._node_fields, **msgspec.to_builtins(row)} for row in judged]
         for row in rows:
-            del row["bad"]  # the state already shows this
-        return Report(rows, unit_notes + more_notes)
+            del row["bad"], row["one_off"]  # the state and `failing` show these
+        return rows
 
     async def processes(self, query: Query) -> Report[ListedProcess]:
         """Lists the processes that use most CPU time or memory."""
@@ -139,6 +154,10 @@ class HostServices:
     async def failed_containers(self) -> list[Service]:
         """Returns the containers that ended badly."""
         return await self._containers.failed()
+
+    async def container_name(self, container_id: str) -> str | None:
+        """Returns the name of the container with this id; None if it has gone."""
+        return (await self._containers.rows()).names.get(container_id)
 
     @property
     def images(self) -> dict[str, str]:

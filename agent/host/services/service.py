@@ -56,6 +56,10 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Other names of a unit that are installed."""
     bad: bool = False
     """True if it ended badly and nobody had stopped it."""
+    one_off: bool = False
+    """True for a container without a restart policy."""
+    failing: bool = False
+    """Set by `FailingServices`."""
 
 
 def with_crash(row: Service, reason: str | None) -> Service:

@@ -30,6 +30,10 @@ class TimerJob(NamedTuple):
     """Random delay that its timers add. After a boot it is another one."""
     scheduled_ms: int | None = None
     """Time from which on a timer was active."""
+    has_succeeded: bool = False
+    """True if its last run was since the boot, and has ended well."""
+    earlier_failure: str = ""
+    """Reason why a run failed, if none has succeeded since. systemd forgets it at a boot, and when the next run begins."""
 
     def age_ms(self, now_ms: int) -> int | None:
         """Returns how long its timer has been active; without an active timer, how long it runs."""
@@ -46,8 +50,8 @@ class TimerJob(NamedTuple):
 
     def trouble(self, now_ms: int) -> str:
         """Returns why the job needs attention; empty if it doesn't."""
-        if self.failure and not self.is_running:
-            return f"its last run failed: {self.failure}"
+        if failure := ("" if self.is_running else self.failure) or self.earlier_failure:
+            return f"its last run failed: {failure}"
         return f"overdue: {self.status(now_ms)}" if self.is_overdue(now_ms) else ""
 
     def status(self, now_ms: int) -> str:

@@ -144,9 +144,15 @@ async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
                 due += _due_ms(at_us, after_us)
     if not timers:
         return None
-    pid, result, status, code, began_us = await manager.get_all(
+    active, pid, result, status, code, began_us = await manager.get_all(
         path,
-        *("Service.MainPID", "Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode"),
+        *(
+            "Unit.ActiveState",
+            "Service.MainPID",
+            "Service.Result",
+            "Service.ExecMainStatus",
+            "Service.ExecMainCode",
+        ),
         "Service.ExecMainStartTimestamp",
     )
     began = max(began_us, *triggered)
@@ -159,6 +165,7 @@ async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
         min(due, default=None),
         spread_us // 1000,
         min(active_us, default=0) // 1000 or None,
+        has_succeeded=bool(began_us) and not pid and result == "success" and active != "activating",
     )
 
 

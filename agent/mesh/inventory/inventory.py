@@ -312,6 +312,17 @@ class Inventory:
         ended = self._ended.get(record.id)
         return ended is not None and ended.incarnation is not None and record.incarnation <= ended.incarnation
 
+    def uptimes_ms(self) -> list[int]:
+        """Returns the uptime of each other host that is present."""
+        me = self._swim.local.record
+        records = (member.record for member in self._swim.members.values() if member.present)
+        hosts = (r for r in records if r.kind != UNTRACKED_KIND and not r.workstation and r.host != me.host)
+        return [facts.up_ms for r in hosts if (facts := self.machine(r.id)) and facts.up_ms is not None]
+
+    def is_everybody_here(self) -> bool:
+        """Returns True if no node is dead, and all are present that were so before this one started."""
+        return not any(entry.dead for entry in self.away()) and self._expected <= self._present_ids()
+
     def machine(self, node: int) -> HostFacts | None:
         """Returns the current facts about a node's host. For an absent node the uptime is left out."""
         reported = self._machines.get(node)

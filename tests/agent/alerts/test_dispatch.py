@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from agent.alerts.alert_record import Alert
-from agent.alerts.dispatch import dispatch, make_notification
+from agent.alerts.dispatch import dispatch
+from agent.alerts.messages import make_notification
 from agent.alerts.receivers import Receivers
-from agent.core.spec.spec_file import AlertSpec
+from agent.core.spec.alert_rules import AlertRule
 from tests.fleet.alert_receiver import AlertReceiver
 
 DOWN = Alert(
@@ -23,8 +24,8 @@ DOWN = Alert(
 
 def reported(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "firing") -> dict[str, str]:
     """Who was not told, and why."""
-    spec = AlertSpec(name="host down", when="fleet", to=list(to), run=list(run))
-    return asyncio.run(dispatch(Receivers(tmp_path), spec, make_notification(DOWN, word, "alpha")))[1]
+    spec = AlertRule(name="host down", when="fleet", to=list(to), run=list(run))
+    return asyncio.run(dispatch(Receivers(tmp_path), spec, make_notification(DOWN, word, "alpha", 5_000)))[1]
 
 
 def test_json_receiver_gets_the_same_request_as_from_apprise(tmp_path: Path) -> None:
@@ -85,6 +86,7 @@ def test_program_gets_the_alert_as_json_and_its_last_line_is_reported(tmp_path: 
         "mesh": "alpha",
         "node": "web-1",
         "subject": "web-1",
+        "title": "host down: web-1",
         "text": "web-1 is dead",
         "state": "firing",
         "daemons": None,

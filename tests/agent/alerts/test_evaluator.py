@@ -20,6 +20,7 @@ from agent.alerts.partition import MeshSight
 from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.core.spec.alert_rules import VIEWS
+from agent.core.spec.builtin_alerts import rules_in_force
 from agent.core.spec.parser import read_spec
 from agent.core.views.daemons import Daemons
 from agent.core.views.failures import Failures
@@ -58,7 +59,9 @@ class Mesh:
         self.swim.join = lambda addrs, now: None
         self.answers = True
         pool = SimpleNamespace(swim=self.swim, flush=lambda: None)
-        self.spec = {alert.name: alert for alert in read_spec(spec).alert}
+        self.spec = {
+            alert.name: alert for alert in rules_in_force(read_spec(spec).alert) if alert.name in spec
+        }
         self.known_alerts, self.contacts = KnownAlerts(), Receivers(tmp_path)
         self.is_settled, self.start_timeouts_s = True, dict[str, float]()
         monkeypatch.setattr(evaluator, "POLL_EVERY_S", dict.fromkeys(VIEWS, 0.01))
@@ -172,7 +175,7 @@ class Mesh:
         names = [r.name for r in contacts.receivers_for(alert) if r.name not in skip]
         if names and not self.receivers_work:
             return None, dict.fromkeys(names, "no route")
-        self.sent += [(name, word.fields["state"], word.fields["text"]) for name in names]
+        self.sent += [(name, word.fields["state"], word.fields["text"].partition("\n")[0]) for name in names]
         return [], {}
 
     def crash(self, node: int, name: str) -> None:
@@ -330,12 +333,12 @@ async def test_first_start_is_no_failure_until_it_fails_or_takes_too_long(
             mesh.run_daemons(2, *NAMES, state=state)
             assert await mesh.messages(0) == []
         mesh.run_daemons(2, "d00", state="backing_off")
-        assert [text for _, _, text in await mesh.messages(1)] == ["d00 on n2: backing off"]
+        assert [text for _, _, text in await mesh.messages(1)] == ["d00 on n2 has crashed"]
         mesh.run_daemons(2, "d00")
         ((_, state, text),) = await mesh.messages(1)
         assert (state, text[:20]) == ("over", "d00 on n2 runs again")
         mesh.run_daemons(3, "slow", state="starting")
-        assert [text for _, _, text in await mesh.messages(1)] == ["slow on n3: starting"]
+        assert [text for _, _, text in await mesh.messages(1)] == ["slow on n3 is starting"]
 
 
 @in_loop
@@ -477,7 +480,7 @@ async def test_muted_death_of_a_host_does_not_mute_the_crash_of_its_daemon(
         await asyncio.sleep(0.05)
         mesh.run_daemons(2, "api", state="crash_looping")
         assert [text for _, state, text in await mesh.messages(1) if state == "firing"] == [
-            "api on n2: crash looping"
+            "api on n2 is in a crash loop"
         ]
 
 

@@ -6,11 +6,12 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from agent.alerts.alert_details import DetailSources
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
 from agent.core.lists.listing import Listing, Query
-from agent.core.spec.parser import read_spec
+from agent.core.spec.alert_rules import AlertRule
 from discovery.identity import id_text
 
 GONE = 7
@@ -64,8 +65,8 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
     async def gather(spec: Any, query: Query) -> Listing:
         return Listing([] if spec.name == "daemons" else [ailing, well] if query.all else [ailing])
 
-    others = RemoteRows("alpha", None, gather)  # type: ignore[arg-type]
-    (spec,) = read_spec('[[alert]]\nname = "web"\nwhen = "daemons web !state:running"').alert
+    spec = AlertRule(name="web", when="daemons node:web !state:running")
+    others = RemoteRows("alpha", None, DetailSources(gather, None), lambda: [spec])  # type: ignore[arg-type]
     speaks = RuleMatcher(spec, "alpha")
     rows, _ = asyncio.run(others.rows("daemons"))
     assert [row.name for row in rows if speaks.matches(row, 0.0)] == ["backup.service"]

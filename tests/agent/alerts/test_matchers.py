@@ -16,9 +16,9 @@ from agent.alerts.notifier_election import Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Silence
 from agent.core.spec import compat
-from agent.core.spec.alert_rules import check_mesh, for_ms, needs_of, reminder_ms
+from agent.core.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
+from agent.core.spec.builtin_alerts import JOB_ALERT, rules_in_force
 from agent.core.spec.parser import read_spec
-from agent.core.spec.spec_file import AlertSpec
 from agent.core.views.alerts import AlertRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
@@ -43,8 +43,12 @@ def alert(**keys: str) -> str:
     return "[[alert]]\n" + "\n".join(f"{key} = {value}" for key, value in given.items())
 
 
+def rules(text: str) -> list[AlertRule]:
+    return [rule for rule in rules_in_force(read_spec(text).alert) if rule.name != JOB_ALERT.name]
+
+
 def test_alert_is_read_with_its_durations() -> None:
-    (found,) = read_spec(WHOLE).alert
+    (found,) = rules(WHOLE)
     assert (found.name, for_ms(found), reminder_ms(found)) == ("host down", 30_000, 4 * 3600 * 1000)
     assert needs_of(found).contacts == ("oncall",) and needs_of(found).program == "/usr/local/bin/page"
 
@@ -88,8 +92,7 @@ def test_released_build_without_alerts_is_recognised() -> None:
 
 
 def test_election_prefers_the_longest_running_able_node() -> None:
-    spec = read_spec(WHOLE + alert(name='"other"'))
-    ways = Capabilities(spec.alert)
+    ways = Capabilities(rules(WHOLE + alert(name='"other"')))
     able = list(ways.needs)
     records = {
         1: (2000, able, "compute"),
@@ -101,12 +104,12 @@ def test_election_prefers_the_longest_running_able_node() -> None:
     candidates = [each for each in found if each is not None]
     assert rank_notifiers(ways.by_alert["host down"], candidates) == [2, 1]
     assert rank_notifiers(ways.by_alert["other"], candidates) == [3, 2]
-    assert Capabilities(read_spec(alert(to='["x"]')).alert).parse(1, "compute", ways.pack(1, able)) is None
+    assert Capabilities(rules(alert(to='["x"]'))).parse(1, "compute", ways.pack(1, able)) is None
 
 
 def test_contact_file_has_one_url_a_line(tmp_path: Path) -> None:
     contacts = Receivers(tmp_path)
-    (spec,) = read_spec(alert(to='["oncall"]')).alert
+    (spec,) = rules(alert(to='["oncall"]'))
     assert "oncall" in contacts.missing(needs_of(spec))
     contacts.folder.mkdir()
     file = contacts.folder / "oncall"
@@ -121,14 +124,14 @@ def test_contact_file_has_one_url_a_line(tmp_path: Path) -> None:
 
 def test_program_without_a_path_is_found_like_that_of_a_daemon(tmp_path: Path) -> None:
     contacts = Receivers(tmp_path)
-    (spec,) = read_spec(alert(run='["sh", "-c", "true"]')).alert
+    (spec,) = rules(alert(run='["sh", "-c", "true"]'))
     assert asyncio.run(contacts.missing_now(needs_of(spec))) == ""
-    (spec,) = read_spec(alert(run='["no-such-program"]')).alert
+    (spec,) = rules(alert(run='["no-such-program"]'))
     assert "not an executable program" in asyncio.run(contacts.missing_now(needs_of(spec)))
 
 
 def test_missing_program_is_reported(tmp_path: Path) -> None:
-    (spec,) = read_spec(alert(run=f'["{tmp_path}/page"]')).alert
+    (spec,) = rules(alert(run=f'["{tmp_path}/page"]'))
     contacts = Receivers(tmp_path)
     assert "not an executable program" in asyncio.run(contacts.missing_now(needs_of(spec)))
     (tmp_path / "page").write_text("#!/bin/sh\n")
@@ -159,7 +162,7 @@ def test_silence_matches_the_rows_of_its_locator(locator: str, covers: bool) -> 
 
 
 def test_alert_on_a_figure_contains_the_figure() -> None:
-    speaks = RuleMatcher(read_spec(alert(when='"fleet disk>90"')).alert[0], "alpha")
+    speaks = RuleMatcher(rules(alert(when='"fleet disk>90"'))[0], "alpha")
     row = NodeRow({"id": "n1", "name": "web-1", "mesh": "alpha", "state": "alive", "disk": 0.937}, 0.0)
     assert speaks.needs_recheck and speaks.matches(row, 0.0)
     assert speaks.make_match(row, 0.0).text == "web-1: disk 94%"
@@ -190,8 +193,7 @@ def test_only_an_alert_with_the_same_cause_is_folded_into_that_of_a_daemon(
     daemon = DaemonRow({**api, "errors_per_min": 9}, 0.0)
     row = NodeRow(node | given, 0.0) if given else daemon
     first, second = (
-        RuleMatcher(read_spec(alert(when=f'"{text}"')).alert[0], "alpha")
-        for text in ("daemons health:unhealthy", when)
+        RuleMatcher(rules(alert(when=f'"{text}"'))[0], "alpha") for text in ("daemons health:unhealthy", when)
     )
     assert first.matches(daemon, 0.0) and second.matches(row, 0.0)
     one, other = first.make_match(daemon, 0.0), second.make_match(row, 0.0)
@@ -199,7 +201,7 @@ def test_only_an_alert_with_the_same_cause_is_folded_into_that_of_a_daemon(
 
 
 def test_failed_service_and_its_end_are_told_by_name() -> None:
-    speaks = RuleMatcher(read_spec(alert(when='"failures source:unit"')).alert[0], "alpha")
+    speaks = RuleMatcher(rules(alert(when='"failures source:unit"'))[0], "alpha")
     failure = {
         "node": "web-1",
         "source": "unit",
@@ -254,14 +256,14 @@ def test_silence_for_an_alert_named_like_a_filter_matches_it() -> None:
     ],
 )
 def test_alert_that_can_never_fire_is_reported_and_accepted(when: str, why: str) -> None:
-    (spec,) = read_spec(alert(when=f"'{when}'")).alert
+    (spec,) = rules(alert(when=f"'{when}'"))
     assert why in can_never_fire(spec) and bool(why) == bool(can_never_fire(spec))
     assert RuleMatcher(spec, "alpha").name == "host down"
 
 
 def test_doctor_reports_an_alert_that_can_never_fire(tmp_path: Path) -> None:
     def checked(when: str) -> tuple[bool | None, str]:
-        (spec,) = read_spec(alert(when=f"'{when}'", to='["json://127.0.0.1/x"]')).alert
+        (spec,) = rules(alert(when=f"'{when}'", to='["json://127.0.0.1/x"]'))
         node = SimpleNamespace(
             spec={spec.name: spec},
             capabilities=Capabilities([spec]),
@@ -295,7 +297,7 @@ def test_older_nodes_read_the_silence_of_one_alert_by_name_and_subject() -> None
 
 
 def test_alert_in_force_that_begins_with_the_name_of_a_later_view_still_finds_its_nodes() -> None:
-    matcher = RuleMatcher(AlertSpec(name="shop", when="orders state:dead"), "alpha")
+    matcher = RuleMatcher(AlertRule(name="shop", when="orders state:dead"), "alpha")
     rows = (NodeRow({"id": "1", "name": name, "state": "dead"}, 0.0) for name in ("orders-1", "web-1"))
     assert [matcher.matches(row, 0.0) for row in rows] == [True, False]
     assert SilenceMatcher(Silence("orders", 10, "ops1", 0)).matches("orders late", "web-1", {}, 0.0)

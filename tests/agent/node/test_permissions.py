@@ -78,7 +78,7 @@ METHODS: dict[str, set[str]] = {
     ),
     **dict.fromkeys(("own_services", "own_processes", "own_alerts"), NODES_THAT_OPERATE),
     **dict.fromkeys(("processes", "reach"), OPERATING),
-    **dict.fromkeys(("services", "alerts", "unsendable", "search"), PEOPLE),
+    **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),
     "own_unsendable": MEMBER,
     "own_search": MEMBER | MESHES,
     "test_alert": OPERATING | MEMBER,

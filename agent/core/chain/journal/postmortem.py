@@ -5,12 +5,13 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import TypedDict
 
 import msgspec
 
 from agent.core.chain.record import FAILURE_KIND_PREFIX, Failed, Gated, Record
+from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.message import decode_op
 from agent.core.reconciler.failure_record import FailureRecord
 from discovery.errors import Refused
@@ -66,7 +67,8 @@ class Postmortem(msgspec.Struct, kw_only=True):
     failures: list[LastFailure] = []
     """Last failures as `qd failures` shows them, oldest first."""
     commands: list[dict[str, Scalar]] = []
-    """Last signed commands that the node accepted, `{at_ms, by, text}`, oldest first. Versions up to 0.2.0 send none."""
+    """Last signed commands that the node accepted, `{at_ms, by, text, undo_at_ms}`, oldest first. Versions up to 0.2.0
+    send none."""
     last_at_ms: int | None = None
     """Time of the newest record."""
     records: int = 0
@@ -139,7 +141,9 @@ def fold_postmortem(records: Iterable[Record]) -> Postmortem:
                 )
     box.trail = list(trail)
     box.daemons = list(daemons.values())
-    box.commands = [_command(record) for record in commands]
+    args = [_args(record) for record in commands]
+    confirmed = {one for each in args if isinstance(each, ConfirmArgs) for one in each.ids}
+    box.commands = [_command(record, each, confirmed) for record, each in zip(commands, args, strict=True)]
     box.failures = [
         {
             "at_ms": failure.at_ms,
@@ -155,16 +159,29 @@ def fold_postmortem(records: Iterable[Record]) -> Postmortem:
     return box
 
 
-def _command(record: Record) -> dict[str, Scalar]:
-    """Returns a command in words: `run systemctl restart nginx`, `restart nginx.service`, `drain`."""
+def _args(record: Record) -> object:
+    """Returns the arguments of a signed command; None if it is of a newer version."""
+    if isinstance(message := (record.body or {}).get("message"), bytes):
+        with contextlib.suppress(Refused):
+            return decode_op(message).args
+    return None
+
+
+def _command(record: Record, args: object, confirmed: Container[str]) -> dict[str, Scalar]:
+    """Returns a command in words: `run systemctl restart nginx`, `restart nginx.service`, `drain`. `undo_at_ms` is the
+    time at which the host undoes it, if it waits for a confirmation."""
     body = record.body or {}
-    what = body.get("command")
-    if not isinstance(what, str) and isinstance(message := body.get("message"), bytes):
-        with contextlib.suppress(Refused):  # by a newer version
-            what = getattr(decode_op(message).args, "name", None)
+    what = body.get("command") if isinstance(body.get("command"), str) else getattr(args, "name", None)
     words = [str(body.get("op") or "").replace("_", " "), what if isinstance(what, str) else ""]
-    text = " ".join(filter(None, words))
-    return {"at_ms": record.emitted_at_ms, "by": _shorten(body.get("operator")), "text": text[:TEXT_MAX]}
+    confirm = args.confirm if isinstance(args, RunArgs | CopyArgs) else None
+    return {
+        "at_ms": record.emitted_at_ms,
+        "by": _shorten(body.get("operator")),
+        "text": " ".join(filter(None, words))[:TEXT_MAX],
+        "undo_at_ms": record.emitted_at_ms + confirm.within_ms
+        if confirm and confirm.id not in confirmed
+        else None,
+    }
 
 
 def _shorten(value: object) -> Scalar:

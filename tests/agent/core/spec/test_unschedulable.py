@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core.spec.placement import Candidate, plan
+from agent.core.spec.parser import read_spec
+from agent.core.spec.placement import Candidate, Plan, plan
 from agent.core.spec.spec_file import DaemonSpec, FleetSpec
 from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
 
@@ -87,3 +88,21 @@ def test_workstation_that_only_its_name_selects_is_named(on: str, hint: bool) ->
     [(_, _, reason)] = reported(DaemonSpec(name="redis", command=["redis"], on=on), mine)
     assert reason.startswith("no node can run it: none matches")
     assert reason.endswith("to use mine, write node=mine") is hint
+
+
+@pytest.mark.parametrize(
+    ("third", "missed"),
+    [
+        (KnownNode(3, "web3", "compute", bar="is dead", absent=True, had=frozenset({"db"})), True),
+        (KnownNode(3, "web3", "compute", bar="is dead", absent=True, had=frozenset()), False),
+        (KnownNode(3, "web3", "compute", bar="is dead", absent=True), False),
+        (KnownNode(3, "web3", "compute", bar="is draining", planned=True), False),
+    ],
+)
+def test_only_a_host_that_had_an_adopted_unit_is_missed(third: KnownNode, missed: bool) -> None:
+    spec = read_spec('[[daemon]]\nname = "db"\nunit = "db.service"')
+    placed = Plan({}, frozenset(), {"db": (1, 2)}, ())
+    found = unschedulable(
+        spec, placed, [KnownNode(1, "web1", "compute"), KnownNode(2, "web2", "compute"), third]
+    )
+    assert [each.absent for each in found] == [(3,)] * missed

@@ -448,7 +448,17 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
         await until(lambda: problems)
         assert problems == ["backup: its last run failed: exit status 3"] and adopted.up
         assert adopted.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
-        there.becomes("backup.service", "inactive", "dead", Result="success", ExecMainStatus=0)
+        there.becomes(
+            "backup.service",
+            "activating",
+            "start",
+            Result="success",
+            MainPID=9,
+            ExecMainStartTimestamp=due_us,
+        )
+        await until(lambda: "runs for" in adopted.status)
+        assert adopted.condition[0] is DaemonHealth.UNHEALTHY
+        there.becomes("backup.service", "inactive", "dead", MainPID=0, ExecMainStatus=0)
         await until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY)
         adopted.stop(float("inf"))
         await engine.hears("exited_cleanly")
@@ -459,6 +469,35 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
             ("stop", "backup.service"),
             ("start", "backup.timer"),
         ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_failed_run_and_disabled_timer_are_trouble_after_a_reboot(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        due_us = (wall_ms() + 7_250_000) * 1000
+        there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
+        there.add("prune.service", "inactive", Type="oneshot", MainPID=0)
+        there.add(
+            "backup.timer", TimersCalendar=[["OnCalendar", "daily", due_us]], TimersMonotonic=[],
+            NextElapseUSecRealtime=due_us, NextElapseUSecMonotonic=0, LastTriggerUSec=0,
+        )  # fmt: skip
+        specs = {}
+        for name, failure in (("backup", "exit status 3"), ("prune", "")):
+            unit, timers = f"{name}.service", (f"{name}.timer",)
+            note = AdoptionNote(f"unit:{unit}", "another boot", "running", timers=timers, failure=failure)
+            (tmp_path / name).mkdir()
+            (tmp_path / name / NOTE_FILE).write_bytes(msgspec.json.encode(note))
+            specs[name] = DaemonSpec(name=name, unit=unit, all=True)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs(specs)
+        await engine.hears("started")
+        backup, prune = engine.adopting.all()
+        assert backup.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
+        await until(lambda: prune.timer_trouble)
+        assert "`systemctl enable --now prune.timer`" in prune.hold_reason and not backup.timer_trouble
 
     run_scenario(socket_folder, monkeypatch, scenario)
 

@@ -133,7 +133,7 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
             missing_daemons=cast(Any, None),
             past_loads=cast(Any, None),
             chains=cast(Any, SimpleNamespace(failures_of_dead=list)),
-            failed_services=cast(Any, SimpleNamespace(rows=no_rows)),
+            host_failures=cast(Any, SimpleNamespace(rows=lambda brief: no_rows())),
             changes=no_rows,
         )
         lists.serve(FAILURES, everybody.own_failures, everybody.failures)

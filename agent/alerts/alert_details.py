@@ -1,0 +1,138 @@
+"""Adds to an alert what is known of its cause beyond its row: the last report of a dead host, the change just before, a
+kill for want of memory, a change that waits to be undone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agent.alerts.alert_record import CUT_OFF, DEAD, DETAILS_MAX, Alert
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.quantities import size_text
+from agent.core.views import formatting
+from agent.core.views.formatting import mappings, number
+from agent.core.views.safe_text import clean, shorten
+from agent.host.changes.hint import nearest
+from agent.process.event_log import wall_ms
+from discovery.errors import QuarterdeckError
+from discovery.wording import span_text
+
+WAIT_S = 1.0
+"""Time for the answers. The message goes without those that come later."""
+CHANGED_BEFORE_MS = 900_000
+KILLED_BEFORE_MS = 180_000
+LATE_MS = 5_000
+"""Time by which the beginning of an alert may seem earlier than the change that caused it."""
+MEMORY_TIGHT = 0.8
+LINE_CHARS = 240
+
+
+class DetailSources(NamedTuple):
+    """Asks other nodes. `last_seen(node)` returns that part of a dead node's page, without asking the node."""
+
+    gather: Callable[[ListSpec[Any], Query], Awaitable[Listing]]
+    last_seen: Callable[[int], Awaitable[Row]]
+
+
+async def with_details(alert: Alert, sources: DetailSources) -> Alert:
+    """Returns an alert that begins, with the further lines of its message."""
+    if alert.node_id is None or alert.cause == CUT_OFF:
+        return alert
+    node, now_ms = alert.node_id, wall_ms()
+
+    async def changed() -> list[str]:
+        query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - CHANGED_BEFORE_MS))
+        return change_lines((await sources.gather(CHANGES, query)).rows, alert)
+
+    async def waiting() -> list[str]:
+        return undo_lines((await sources.gather(UNCONFIRMED, Query())).rows, node)
+
+    async def killed() -> list[str]:
+        return kill_lines(
+            (await sources.gather(FAILURES, Query(nodes=(node,), brief=True))).rows, alert, now_ms
+        )
+
+    async def reported() -> list[str]:
+        return report_lines(await sources.last_seen(int(node, 16)), now_ms)
+
+    asking = [
+        asyncio.ensure_future(ask())
+        for ask in (reported if alert.cause == DEAD else killed, changed, waiting)
+    ]
+    try:
+        done, _ = await asyncio.wait(asking, timeout=WAIT_S)
+    finally:
+        for task in asking:
+            task.cancel()
+    lines: list[str] = []
+    for task in filter(done.__contains__, asking):
+        with contextlib.suppress(QuarterdeckError):
+            lines += [shorten(clean(line), LINE_CHARS) for line in task.result()]
+    return msgspec.structs.replace(alert, details=list(dict.fromkeys([*lines, *alert.details]))[:DETAILS_MAX])
+
+
+def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
+    """Returns the line about the last change of a host before an alert began. A boot says nothing of a cause."""
+    rows = [
+        {**row, "at_ms": min(row["at_ms"], alert.began_ms)}
+        for row in reversed(changes)
+        if row["text"] and row["kind"] != "boot" and row["at_ms"] <= alert.began_ms + LATE_MS
+    ]
+    hint = nearest(rows, alert.began_ms, CHANGED_BEFORE_MS)
+    return [f"Changed: {hint}"] if hint else []
+
+
+def undo_lines(unconfirmed: Sequence[Row], node_id: str) -> list[str]:
+    """Returns the line about a change of this node, or of the spec, that is undone unless somebody confirms it."""
+    rows = (row for row in unconfirmed if row["node_id"] == node_id or row["op"] == "apply")
+    return [_undo_line(row["op"], row["what"], row["by"], row["left_ms"] or 0) for row in rows][:1]
+
+
+def _undo_line(op: object, what: object, by: object, left_ms: float) -> str:
+    when = f"is undone in {span_text(left_ms)}" if left_ms > 0 else "should have been undone by now"
+    change = " ".join(filter(None, (clean(op), shorten(clean(what), 80))))
+    return f"Not confirmed: {change} by {by} {when}"
+
+
+def kill_lines(failures: Sequence[Row], alert: Alert, now_ms: int) -> list[str]:
+    """Returns the line about the last kill in the service of an alert."""
+    since_ms = now_ms - alert.began_ms + KILLED_BEFORE_MS
+    rows = [
+        row
+        for row in failures
+        if (row["source"], row["node_id"], row["target"]) == ("oom", alert.node_id, alert.subject)
+        and (row["age_ms"] or 0) <= since_ms
+    ]
+    return [f"Out of memory: {rows[-1]['reason']}"] if rows and not alert.is_event else []
+
+
+def report_lines(last_seen: Mapping[str, Any], now_ms: int) -> list[str]:
+    """Returns the lines about the last report of a dead host."""
+    shares = {"memory": "mem", "CPU": "cpu", "disk": "disk"}
+    known = {word: value for word, key in shares.items() if (value := number(last_seen.get(key))) is not None}
+    lines = []
+    if known:
+        figures = ", ".join(f"{word} {formatting.share(value)}" for word, value in known.items())
+        lines.append(f"Last report, {span_text(number(last_seen.get('age_ms')) or 0)} ago: {figures}")
+    processes = mappings(last_seen.get("processes"))
+    if processes and known.get("memory", 0.0) >= MEMORY_TIGHT:
+        largest = max(processes, key=lambda row: number(row.get("mem_bytes")) or 0)
+        name = largest.get("service") or clean(largest.get("command")).partition(" ")[0]
+        lines.append(f"Largest process: {name}, {size_text(int(number(largest.get('mem_bytes')) or 0))}")
+    for line in mappings(last_seen.get("lines"))[-1:]:
+        if now_ms - (number(line.get("at_ms")) or 0) <= CHANGED_BEFORE_MS:
+            lines.append(f"Last line of {line.get('source')}: {line.get('text')}")
+    waiting = [each for each in mappings(last_seen.get("commands")) if number(each.get("undo_at_ms"))]
+    return lines + [
+        _undo_line("", each.get("text"), each.get("by"), each["undo_at_ms"] - now_ms)
+        for each in waiting[-1:]
+        if now_ms - each["undo_at_ms"] <= KILLED_BEFORE_MS
+    ]

@@ -1,0 +1,118 @@
+"""Words the messages about alerts for the screen of a phone: what and where in the title, the cause in the text. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agent.alerts.alert_record import CUT_OFF, DEAD, Alert
+from agent.alerts.evaluation import FIRING, OVER
+from agent.alerts.notifiers import APPRISE_TYPES, Notification
+from agent.core.views.safe_text import clean, elide, shorten
+from discovery.wording import counted, span_text
+
+TITLE_CHARS = 80
+NAME_CHARS = 30
+"""Room in a title that the name of a rule keeps, however long the rest is."""
+TEXT_CHARS = 1_900
+"""Length of a text. Discord takes 2,000 characters, with the title."""
+TEXT_BYTES = 3_800
+"""Size of a text. ntfy makes an attachment of more than 4,096 bytes."""
+LINE_CHARS = 240
+"""Length of one alert's line in a message about several."""
+
+
+def title_of(name: str, place: str, prefix: str = "") -> str:
+    """Returns `service failed: nginx on web-1`. Long names lose their middle, so that the host stays."""
+    room = TITLE_CHARS - len(prefix) - 2
+    name = _fitted(clean(name), max(NAME_CHARS, room - len(place)))
+    return f"{prefix}{name}: {_fitted(clean(place), room - len(name))}"
+
+
+def _fitted(text: str, chars: int) -> str:
+    return elide(text, chars)[:chars]  # combining marks take no cell, but count as characters
+
+
+def alert_title(alert: Alert, word: str = FIRING) -> str:
+    """Returns the title of the message that an alert fires or is over."""
+    prefix = "over: " if word == OVER else ""
+    if alert.cause == CUT_OFF and alert.title:
+        return prefix + _fitted(clean(alert.title), TITLE_CHARS - len(prefix))
+    return title_of(alert.name, alert.title or alert.subject, prefix)
+
+
+def _sentence(alert: Alert, word: str) -> str:
+    """Returns the first line of a message."""
+    lasted = span_text((alert.over_ms or alert.began_ms) - alert.began_ms)
+    if word == OVER:
+        return alert.end or f"{alert.title or alert.subject}: over after {lasted}"
+    if alert.is_firing or alert.is_event:
+        return alert.text
+    return f"{alert.text}; this message comes late, and it is over by now"
+
+
+def _fits(text: str) -> bool:
+    return len(text) <= TEXT_CHARS and len(text.encode()) <= TEXT_BYTES
+
+
+def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notification:
+    """Returns the notification for an alert that fires or is over."""
+    over = word == OVER
+    lines = [_sentence(alert, word), *(() if over else alert.details)]
+    foot = [*([f"More: {alert.more}"] if alert.more and not over else []), f"(mesh {mesh}, alert {alert.id})"]
+    while not _fits("\n".join([*lines, *foot])):
+        lines = lines[:-1] or [shorten(lines[0][: len(lines[0]) * 3 // 4] + "…", len(lines[0]))]
+    title = alert_title(alert, word)
+    since_ms = alert.over_ms if over and alert.over_ms is not None else alert.began_ms
+    fields = {
+        "id": alert.id,
+        "name": alert.name,
+        "mesh": mesh,
+        "node": alert.node,
+        "subject": alert.subject,
+        "title": title,
+        "text": "\n".join([*lines, *foot[:-1]]),
+        "state": word,
+        "since_ms": max(0, now_ms - since_ms),
+        "daemons": alert.daemons if alert.cause == DEAD else None,
+    }
+    return Notification(title, "\n".join([*lines, *foot]), APPRISE_TYPES[word], fields)
+
+
+def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Notification:
+    """Returns one notification for several that waited for a receiver. Its keys for programs are those of the first that
+    fires, with the title and text of all."""
+    ordered = sorted(due, key=lambda each: (each[1] == OVER, not each[0].is_firing, each[0].began_ms))
+    first = make_notification(*ordered[0], mesh, now_ms)
+    if len(ordered) == 1:
+        return first
+    titles = [alert_title(alert, word) for alert, word in ordered]
+    full = [
+        f"{title}\n{shorten(_sentence(alert, word), LINE_CHARS)}\n"
+        for title, (alert, word) in zip(titles, ordered, strict=True)
+    ]
+    foot = f"More: qd alerts\n(mesh {mesh})"
+    text, shown = "\n".join([*full, foot]), len(titles)
+    while not _fits(text):  # every alert is named before any is explained
+        rest = [f"and {counted(len(titles) - shown, 'more alert')}"] if shown < len(titles) else []
+        text, shown = "\n".join([*titles[:shown], *rest, foot]), min(shown - 1, TEXT_CHARS // 8)
+    more = f", and {len(titles) - 1} more"
+    title = _fitted(titles[0], TITLE_CHARS - len(more)) + more
+    return Notification(title, text, first.type, {**first.fields, "title": title, "text": text})
+
+
+def make_test_notification(name: str, node: str, mesh: str) -> Notification:
+    """Returns the notification for a test."""
+    title, text = title_of("test", name), f"test of alert {name}, sent by {node}: nothing is wrong"
+    fields = {
+        "id": "test",
+        "name": name,
+        "mesh": mesh,
+        "node": None,
+        "subject": "test",
+        "title": title,
+        "text": text,
+        "state": FIRING,
+        "since_ms": 0,
+        "daemons": None,
+    }
+    return Notification(title, f"{text} (mesh {mesh})", APPRISE_TYPES["test"], fields)

@@ -1,0 +1,72 @@
+"""Decides which services of a host are failing: those that a person has to hear of. Pure.
+
+A single crash after which a service runs again is none. A service that crashes every few seconds is nearly always
+`running`, so its restarts are counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from agent.core.spec.unit_names import NOISY_UNITS, matches_any
+from agent.host.services.service import CRASH_SHOWN_MS, Service
+
+LOOP_CRASHES = 3
+"""Crashes in a row that are a crash loop. A run of CRASH_SHOWN_MS ends the row."""
+CALM_MS = 15_000
+"""Time that a service in a crash loop has to run, beyond twice its longest run in it, to be well again."""
+FORGET_AFTER_S = 120.0
+
+
+class _Crashes(msgspec.Struct):
+    """Crashes of one service in a row, as of the last look at it."""
+
+    restarts: int
+    count: int
+    seen_s: float = 0.0
+    run_ms: int = 0
+    """Age of its present run."""
+    longest_ms: int = 0
+
+
+class FailingServices:
+    """Judges the services of one host. `ignored`: patterns of names, from the host's settings."""
+
+    def __init__(self, ignored: Iterable[str] = ()) -> None:
+        self._ignored = tuple(ignored)
+        self._crashes: dict[tuple[str, str], _Crashes] = {}
+
+    def judged(self, services: Iterable[Service], now_s: float) -> list[Service]:
+        """Returns the services with `failing` set."""
+        self._crashes = {
+            key: known for key, known in self._crashes.items() if now_s - known.seen_s < FORGET_AFTER_S
+        }
+        return [msgspec.structs.replace(row, failing=self._is_failing(row, now_s)) for row in services]
+
+    def _is_failing(self, row: Service, now_s: float) -> bool:
+        is_down = row.state == "failed" or (row.state == "restarting" and (row.bad or row.kind == "daemon"))
+        has_trouble = self._is_looping(row, now_s) or is_down or row.health == "unhealthy"
+        return has_trouble and (
+            row.kind == "daemon" or row.wanted_as is not None or not self._is_ignored(row)
+        )
+
+    def _is_ignored(self, row: Service) -> bool:
+        noisy = NOISY_UNITS if row.kind == "unit" else ()
+        return (row.one_off and row.state == "failed") or matches_any(row.name, (*noisy, *self._ignored))
+
+    def _is_looping(self, row: Service, now_s: float) -> bool:
+        key, run_ms = (row.kind, row.name), (row.since_ms or 0) if row.state == "running" else 0
+        known = self._crashes.pop(key, None)
+        is_clean = row.kind != "daemon" and not row.bad and row.state != "starting"
+        if not row.restarts or run_ms >= CRASH_SHOWN_MS or row.state == "stopped" or is_clean:
+            return False
+        if known is None or row.restarts < known.restarts:  # an operator's start resets the number
+            known = _Crashes(row.restarts, 1)
+        elif row.restarts > known.restarts:
+            known.count += row.restarts - known.restarts
+            known.longest_ms = max(known.longest_ms, known.run_ms)
+        known.restarts, known.run_ms, known.seen_s = row.restarts, run_ms, now_s
+        self._crashes[key] = known
+        return known.count >= LOOP_CRASHES and run_ms < CALM_MS + 2 * known.longest_ms

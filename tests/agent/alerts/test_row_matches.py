@@ -1,0 +1,302 @@
+"""What the built-in alerts match, which causes they name, and how their messages read."""
+
+from __future__ import annotations
+
+import tomllib
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.alerts.alert_details import change_lines, kill_lines, report_lines
+from agent.alerts.alert_record import Alert, Match
+from agent.alerts.causes import causes_of, death
+from agent.alerts.evaluation import Now
+from agent.alerts.event_rows import failures_for_alerts
+from agent.alerts.matchers import RuleMatcher, ViewRows
+from agent.alerts.messages import make_digest, make_notification
+from agent.alerts.recent_starts import RecentStarts
+from agent.core.lists.listing import Listing
+from agent.core.spec.alert_rules import AlertRule
+from agent.core.spec.builtin_alerts import BUILTIN, rules_in_force
+from agent.core.spec.parser import read_spec
+from agent.core.views.daemons import DaemonRow
+from agent.core.views.failures import FailureRow
+from agent.core.views.fleet import NodeRow
+from agent.core.views.jobs import JobRow
+from agent.core.views.services import with_services
+from tui.ops.alert_rules import rules_toml
+
+WEB = {"node": "web-1", "node_id": "01", "mesh": "lab"}
+UNIT = {**WEB, "kind": "unit", "name": "shop.service", "state": "failed", "reason": "exit status 1: no disk"}
+
+
+def match_of(rule: str, row: Any) -> Match | None:
+    """Returns the match of a built-in alert, or of a condition."""
+    matcher = RuleMatcher(BUILTIN.get(rule) or AlertRule(name="own", when=rule), "lab")
+    return matcher.make_match(row, 0.0) if matcher.matches(row, 0.0) else None
+
+
+def alert_of(name: str, match: Match | None, **more: Any) -> Alert:
+    assert match is not None
+    keys = ("subject", "node", "node_id", "text", "title", "more", "cause", "state", "is_event")
+    fields = {key: getattr(match, key) for key in keys} | {
+        "details": list(match.details),
+        "began_ms": 1_000_000,
+    }
+    return Alert(id="k3", name=name, row="r", **fields | more)
+
+
+def failure(source: str, age_s: float, node: int = 1, **more: Any) -> FailureRow:
+    host = {"node": f"web-{node}", "node_id": f"0{node}", "mesh": "lab", "at_ms": 10**9 - age_s * 1000}
+    return FailureRow({**host, "source": source, "age_ms": age_s * 1000, "reason": "why", **more}, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"state": "running"}, None),
+        ({"state": "running", "health": "degraded"}, None),
+        ({"state": "running", "last_error": "E: x"}, None),
+        ({"state": "starting"}, None),
+        ({"state": "stopped", "intent": "stop"}, None),
+        (
+            {"state": "running", "health": "unhealthy", "reason": "refused"},
+            "api on web-1 is unhealthy: refused",
+        ),
+        (
+            {"state": "crash_looping", "reason": "exit status 3"},
+            "api on web-1 is in a crash loop: exit status 3",
+        ),
+        ({"state": "running", "failing": True}, "api on web-1 is in a crash loop"),
+        ({"last_state": "crash_looping"}, None),
+        (
+            {"node": None, "node_id": None, "wanted": 1, "placed": 0, "reason": "none fits"},
+            "api runs nowhere: none fits",
+        ),
+        ({"node": None, "node_id": None, "wanted": 3, "placed": 2}, None),
+        ({"node": None, "node_id": None, "wanted": 1, "placed": 0, "held_for": "drain"}, None),
+        ({"kind": "unit", "state": "failed", "failing": False}, None),
+        ({"kind": "unit", "state": "failed"}, "api on web-1 has failed"),  # a host of 0.3.0
+        ({"kind": "unit", "state": "failed", "name": "man-db.service"}, None),
+    ],
+)
+def test_service_failed_says_what_is_wrong(fields: dict[str, Any], text: str | None) -> None:
+    match = match_of("service failed", DaemonRow({**WEB, "name": "api", **fields}, 0.0))
+    assert (match and match.text) == text
+
+
+def test_daemon_that_is_held_back_on_all_hosts_is_one_cause() -> None:
+    held = {**WEB, "name": "api", "state": "stopped", "intent": "run", "held_back": "no secret db"}
+
+    def matches(*rows: dict[str, Any]) -> list[Match]:
+        found = (
+            match_of("service failed", DaemonRow(row, 0.0))
+            for row in with_services(Listing([*rows]), []).rows
+        )
+        return [match for match in found if match]
+
+    one, two = matches(held, {**held, "node": "web-2", "node_id": "02"})
+    assert one.text == "api on web-1 is stopped: no secret db" and causes_of(one) == causes_of(two)
+    assert matches(held, {**WEB, "node_id": "02", "name": "api", "state": "running"}) == []
+    assert matches({**held, "held_for": "daemon"}) == []
+
+
+def test_rules_on_different_views_name_the_same_cause() -> None:
+    same = [
+        match_of("service failed", DaemonRow(UNIT, 0.0)),
+        match_of("daemons trouble:yes", DaemonRow(UNIT, 0.0)),
+        match_of("failures source:unit", failure("unit", 9, target="shop.service")),
+        match_of("out of memory", failure("oom", 20, target="shop.service")),
+    ]
+    node = NodeRow(
+        {"id": "01", "name": "web-1", "mesh": "lab", "state": "alive", "disk": 0.95, "mem": 0.95}, 0.0
+    )
+    same_disk = [match_of("fleet disk>90", node), match_of("fleet name:web disk>90", node)]
+    others = [match_of("fleet mem>90", node), match_of("out of memory", failure("oom", 20, target="java"))]
+    groups = [{causes_of(match) for match in group if match} for group in (same, same_disk, others)]
+    assert all([*same, *same_disk, *others]) and [len(group) for group in groups] == [1, 1, 2]
+    assert len(set().union(*groups) - {frozenset()}) == 4
+
+
+def test_message_about_a_unit_has_place_cause_setting_and_command() -> None:
+    alert = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)), over_ms=None)
+    message = make_notification(alert, "firing", "lab", 0)
+    assert message.title == message.fields["title"] == "service failed: shop.service on web-1"
+    assert message.text.splitlines() == [
+        "shop.service on web-1 has failed: exit status 1: no disk",
+        'If it doesn\'t matter: ignore_services = ["shop"] in config.toml on web-1',
+        "More: qd logs web-1/shop.service",
+        "(mesh lab, alert k3)",
+    ]
+    over = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)), over_ms=1_180_000)
+    end = RuleMatcher(BUILTIN["service failed"], "lab").end_text(over, None, 0.0)
+    assert end == "shop.service on web-1 no longer fails, after 3 min"
+
+
+def test_title_about_a_job_names_the_host_and_no_command_line() -> None:
+    hosts = [{"node": "web-1", "stage": "done"}, {"node": "web-2", "stage": "failed"}]
+    job = {"id": "J1", "op": "run", "state": "failed", "command": "echo " + "secret " * 99, "hosts": hosts}
+    message = make_notification(
+        alert_of("job failed", match_of("job failed", JobRow(job, 0.0))), "firing", "lab", 0
+    )
+    assert message.title == "job failed: run on web-2" and "More: qd jobs show J1" in message.text
+    assert match_of("job failed", JobRow({**job, "state": "paused"}, 0.0)) is None
+    assert match_of("job failed", JobRow({**job, "state": "paused", "no_majority": True}, 0.0))
+
+
+@given(
+    st.text(min_size=1, max_size=64), st.text(max_size=200), st.characters(codec="utf-8"), st.integers(1, 300)
+)
+def test_message_fits_any_receiver_and_keeps_the_host(
+    name: str, service: str, letter: str, count: int
+) -> None:
+    fields: dict[str, Any] = {
+        "title": f"{service} on web-1",
+        "text": letter * 1024,
+        "details": [letter * 240] * 8,
+    }
+    alert = Alert(id="k3", name=name, row="r", subject="s", began_ms=0, more="qd node web-1", **fields)
+    one, several = (
+        make_notification(alert, "firing", "lab", 0),
+        make_digest([(alert, "over")] * count, "lab", 0),
+    )
+    assert one.title.endswith("web-1") and "qd node web-1" in one.text
+    for message in (one, several):
+        assert len(message.title) <= 80 and message.title.isprintable()
+        assert len(message.text) <= 1_900 and len(message.text.encode()) < 4_000
+
+
+def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:
+    rows = [failure("oom", age_s, target=name) for name, age_s in (("a", 900), ("a", 60), ("a", 3), ("b", 3))]
+    (row,) = failures_for_alerts(rows, 0.0, everybody_here=True)
+    match = match_of("out of memory", row)
+    assert match and (row.id, match.is_event, match.since_s) == ("01/oom/a", True, 60)
+
+
+def test_event_from_before_the_first_contact_or_from_yesterday_is_no_news() -> None:
+    (rule,) = (rule for rule in rules_in_force([], {"phone": 10**9 - 60_000}) if rule.name == "out of memory")
+    assert [RuleMatcher(rule, "lab").matches(failure("oom", age_s), 0.0) for age_s in (30, 90)] == [
+        True,
+        False,
+    ]
+    assert match_of("out of memory", failure("oom", 24 * 3600)) is None
+
+
+def reboots(rows: list[FailureRow], *, everybody_here: bool = True) -> dict[str, Match | None]:
+    found = failures_for_alerts(rows, 0.0, everybody_here=everybody_here)
+    return {row.id: match_of("unplanned reboot", row) for row in found}
+
+
+def test_outage_of_all_hosts_is_one_match_with_its_length() -> None:
+    rows = [failure("boot", 50, 1, first_up=True, down_ms=720_000), failure("boot", 20, 2, down_ms=750_000)]
+    assert reboots(rows, everybody_here=False) == {}
+    (match,) = reboots(rows).values()
+    assert match and match.text.startswith("All hosts were down for about 12 min. web-1, web-2 ")
+    assert causes_of(match) == {death("01"), death("02")}
+
+
+def test_outage_waits_two_minutes_for_a_clock_and_three_for_a_host() -> None:
+    def rows(age_s: int) -> list[FailureRow]:
+        return [failure("boot", age_s, 1, first_up=True), failure("boot", age_s - 5, 2)]
+
+    assert [len(reboots(rows(age_s))) for age_s in (110, 125)] == [0, 1]
+    assert [len(reboots(rows(age_s), everybody_here=False)) for age_s in (170, 185)] == [0, 1]
+
+
+def test_hosts_that_reboot_while_others_run_are_separate_matches() -> None:
+    assert len(reboots([failure("boot", 50, 1, first_up=False), failure("boot", 20, 2, first_up=False)])) == 2
+
+
+class OneAlert:
+    """Counts the beginnings and ends of an alert without `for`, in the place of `MatchGroups`."""
+
+    def __init__(self) -> None:
+        self.changes: list[str] = []
+
+    def is_firing(self, key: object) -> bool:
+        return self.changes[-1:] == ["firing"]
+
+    def add_match(self, key: object, match: Match, now: Now) -> None:
+        self.changes += ["firing"] * (not self.is_firing(key))
+
+    def clear(self, key: object, now: Now) -> None:
+        self.changes += ["over"] * self.is_firing(key)
+
+
+@pytest.mark.parametrize(
+    ("when", "hourly", "changes"),
+    [
+        ("disk>90", [92, 88] * 100, ["firing"]),
+        ("!disk<=90", [92, *[86] * 20] * 9, ["firing"]),
+        ("disk>90", [88, 89, 92, 88, 84, 88], ["firing", "over"]),
+        ("disk>90", [92, *[88] * 26], ["firing", "over"]),
+        ("disk<10", [8, 12, 8, 12, 16], ["firing", "over"]),
+        ("disk>2", [3, 0], ["firing", "over"]),
+        ("failures>0", [1, 0, 1], ["firing", "over", "firing"]),
+    ],
+)
+def test_figure_that_swings_around_its_threshold_is_one_alert(
+    when: str, hourly: list[int], changes: list[str]
+) -> None:
+    view, alert = (
+        ViewRows("fleet", [RuleMatcher(AlertRule(name="own", when=f"fleet {when}"), "lab")]),
+        OneAlert(),
+    )
+    for hour, value in enumerate(hourly):
+        row = NodeRow(
+            {"id": "01", "name": "web-1", "state": "alive", "disk": value / 100, "failures": value}, 0.0
+        )
+        view.put(row, alert, Now(hour * 3600.0, 0))  # type: ignore[arg-type]
+    assert alert.changes == changes
+
+
+@pytest.mark.parametrize(
+    ("fields", "waits"),
+    [
+        ({"wanted": 3, "placed": 2, "held_for": "drain"}, [True, True]),
+        (
+            {"state": "stopped", "intent": "run", "held_back": "waits for db", "held_for": "daemon"},
+            [True, False],
+        ),
+        ({"state": "running", "health": "degraded", "age_ms": 900}, [True, False]),
+        ({"state": "running", "health": "degraded", "age_ms": 900, "restarts": 2}, [False, False]),
+    ],
+)
+def test_planned_work_and_first_starts_are_no_trouble(fields: dict[str, Any], waits: list[bool]) -> None:
+    starts, row = RecentStarts({}), DaemonRow({**WEB, "name": "api", **fields}, 0.0)
+    assert [starts.may_be_well_soon(row, now_s) for now_s in (0.0, 100.0)] == waits
+
+
+def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:
+    alert = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)))
+    changes = [
+        {"at_ms": at_ms, "kind": kind, "text": kind}
+        for at_ms, kind in ((700_000, "file"), (760_000, "package"), (900_000, "boot"), (1_050_000, "unit"))
+    ]
+    assert change_lines(changes, alert) == ["Changed: package, 4 min before"]
+    assert kill_lines([dict(failure("oom", 70, target="shop.service").data)], alert, 1_060_000) == [
+        "Out of memory: why"
+    ]
+    last_seen = {
+        "age_ms": 40_000,
+        "mem": 0.97,
+        "processes": [{"command": "java -Dkey=1", "mem_bytes": 2**30}, {"service": "ssh", "mem_bytes": 5}],
+        "commands": [{"text": "run nft flush", "by": "ops", "undo_at_ms": 1_240_000}],
+    }
+    assert report_lines(last_seen, 1_000_000) == [
+        "Last report, 40 s ago: memory 97%",
+        "Largest process: java, 1.0G",
+        "Not confirmed: run nft flush by ops is undone in 4 min",
+    ]
+
+
+def test_printed_rules_are_a_spec_with_the_same_meaning() -> None:
+    own = AlertRule(
+        name='a "b" é', when="fleet disk>90", for_=1.5, run=["sh", "-c", "a\n\x7f\\😀"], again="4h"
+    )
+    rules = [own, *rules_in_force([], {"phone": 0})]
+    again = rules_in_force(read_spec(rules_toml(rules)).alert)
+    assert [rule.spec_keys() for rule in again] == [rule.spec_keys() for rule in rules]
+    assert tomllib.loads(rules_toml(rules))["alert"][1]["for"] == "30s"

@@ -1,0 +1,67 @@
+"""Which services of a host are failing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agent.host.services.failing import FailingServices
+from agent.host.services.service import Service
+
+
+def unit(name: str = "web.service", **fields: Any) -> Service:
+    return Service(**{"name": name, "kind": "unit", "state": "failed", "bad": True, **fields})
+
+
+@pytest.mark.parametrize(
+    ("service", "failing"),
+    [
+        (unit(), True),
+        (unit("data.mount"), True),
+        (unit(state="restarting"), True),
+        (unit(state="restarting", bad=False), False),  # it ended well, and waits for its next run
+        (unit("systemd-networkd-wait-online.service"), False),
+        (unit("systemd-networkd-wait-online@eth0.service"), False),
+        *(
+            (unit(f"{name}.service"), False)
+            for name in ("fwupd-refresh", "motd-news", "apt-daily-upgrade", "man-db")
+        ),
+        (unit("user@1000.service"), False),
+        (unit("run-r12ab.service"), False),
+        (unit("runner.service"), True),
+        (unit("man-db.service", wanted_as="man"), True),
+        (unit("openipmi.service"), False),
+        (unit("openipmi.service", wanted_as="ipmi"), True),
+        (unit("test-7", kind="container"), False),
+        (unit("run-db", kind="container"), True),
+        (unit("db", kind="container", one_off=True), False),
+        (unit("db", kind="container", one_off=True, wanted_as="db"), True),
+        (unit("db", kind="container", one_off=True, state="running", health="unhealthy"), True),
+        (unit("db", kind="container", state="running", health="degraded", bad=False), False),
+        (unit("openipmi", kind="daemon"), True),
+    ],
+)
+def test_failed_service_is_failing_unless_it_is_ignored(service: Service, failing: bool) -> None:
+    assert FailingServices(["openipmi", "test-*"]).judged([service], 0.0)[0].failing is failing
+
+
+def failing_at(crashes_s: list[int], until_s: int) -> list[int]:
+    """Returns the times at which a unit is failing that systemd restarts at once, if somebody looks every 5 s."""
+    judge, found = FailingServices(), []
+    for now_s in range(1, until_s, 5):
+        past = [at for at in crashes_s if at <= now_s]
+        row = unit(state="running", restarts=len(past), since_ms=1000 * (now_s - past[-1]))
+        found += [now_s] * judge.judged([row], now_s)[0].failing
+    return found
+
+
+def test_single_crashes_are_not_failing() -> None:
+    assert failing_at([0], 200) == failing_at([0, 2], 200) == failing_at([0, 100, 200, 300], 400) == []
+
+
+@pytest.mark.parametrize("every_s", [1, 4, 20, 50])
+def test_crash_loop_is_failing_without_a_break_and_ends_within_a_minute(every_s: int) -> None:
+    found = failing_at(list(range(0, 601, every_s)), 800)
+    assert found == list(range(found[0], found[-1] + 1, 5))
+    assert found[0] <= 2 * every_s + 6 and 600 < found[-1] <= 660
