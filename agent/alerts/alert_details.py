@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import CUT_OFF, DEAD, DETAILS_MAX, Alert
+from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
+from agent.alerts.row_matches import FAILED
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
@@ -25,8 +26,8 @@ from agent.process.event_log import wall_ms
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 
-WAIT_S = 1.0
-"""Time for the answers. The message goes without those that come later."""
+WAIT_S, DEAD_WAIT_S = 3.0, 1.0
+"""Time for the answers. The message goes without those that come later, and that about a dead host is urgent."""
 CHANGED_BEFORE_MS = 900_000
 KILLED_BEFORE_MS = 180_000
 LATE_MS = 5_000
@@ -36,10 +37,12 @@ LINE_CHARS = 240
 
 
 class DetailSources(NamedTuple):
-    """Asks other nodes. `last_seen(node)` returns that part of a dead node's page, without asking the node."""
+    """Asks other nodes. `last_seen(node)` returns that part of a dead node's page, without asking the node.
+    `last_line(node, service)` returns the last line of a log."""
 
     gather: Callable[[ListSpec[Any], Query], Awaitable[Listing]]
     last_seen: Callable[[int], Awaitable[Row]]
+    last_line: Callable[[int, str], Awaitable[str]]
 
 
 async def with_details(alert: Alert, sources: DetailSources) -> Alert:
@@ -63,12 +66,16 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     async def reported() -> list[str]:
         return report_lines(await sources.last_seen(int(node, 16)), now_ms)
 
-    asking = [
-        asyncio.ensure_future(ask())
-        for ask in (reported if alert.cause == DEAD else killed, changed, waiting)
-    ]
+    async def logged() -> list[str]:
+        """The reason of a unit or daemon has its last line already, but not that of a container."""
+        is_service = alert.subject != alert.node and (alert.cause == DAEMON or alert.state == FAILED)
+        line = await sources.last_line(int(node, 16), f"container:{alert.subject}") if is_service else ""
+        return [f"Last line: {line}"] if line.strip() and line not in alert.text else []
+
+    own = (reported,) if alert.cause == DEAD else (killed, logged)
+    asking = [asyncio.ensure_future(ask()) for ask in (*own, changed, waiting)]
     try:
-        done, _ = await asyncio.wait(asking, timeout=WAIT_S)
+        done, _ = await asyncio.wait(asking, timeout=DEAD_WAIT_S if alert.cause == DEAD else WAIT_S)
     finally:
         for task in asking:
             task.cancel()

@@ -16,8 +16,7 @@ from agent.alerts.send_attempt import SendFailure
 from agent.core.chain.admin.secrets import Contact
 from agent.core.secrets.contact_url import url_problem
 from agent.core.secrets.secret_store import SecretStore
-from agent.core.spec.alert_rules import ReceiverNeeds, is_url
-from agent.core.spec.alert_rules import AlertRule
+from agent.core.spec.alert_rules import AlertRule, ReceiverNeeds, is_url
 from agent.process.system.path_calls import find_program
 from agent.process.system.textfiles import decode_text
 

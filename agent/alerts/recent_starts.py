@@ -38,7 +38,7 @@ class RecentStarts:
             limit_s = PLACING_S
         elif _has_missed_first_check(row, now_s):
             return True
-        elif row.is_starting or row.held_for == "daemon":
+        elif row.is_starting or row.held_for in ("start", "daemon"):
             limit_s = self._timeouts_s.get(row.name, START_TIMEOUT_S)
         else:
             self._since.pop(row.id, None)

@@ -13,10 +13,11 @@ from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Query
+from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES
 from agent.core.spec.alert_rules import AlertRule
 from agent.core.spec.builtin_alerts import BUILTIN
+from agent.core.unanswered import Unanswered
 from agent.core.views.meshes import mesh_rows
 from agent.core.views.registry import VIEWS
 from agent.core.views.services import with_services
@@ -43,13 +44,27 @@ class RemoteRows:
         self._rules = rules
 
     async def with_details(self, alert: Alert) -> Alert:
-        """Returns an alert that begins, with what other nodes know of its cause. Takes a second at most."""
+        """Returns an alert that begins, with what other nodes know of its cause. Takes a few seconds at most."""
         return await with_details(alert, self._sources)
 
     def _is_brief(self, view: str) -> bool:
         """Returns True if only built-in conditions use a view. They are in force all day, and need no costly columns."""
         built_in = {rule.when for rule in BUILTIN.values()}
         return all(rule.when in built_in for rule in self._rules() if rule.when.split()[:1] == [view])
+
+    async def _services(self, brief: bool) -> Listing:
+        """Returns the services of all hosts. Only the brief list keeps the failed ones while systemd or a container engine
+        doesn't answer, so it fills the gaps of the other."""
+        found = await self._gather(SERVICES, Query(mesh=self._mesh, brief=brief))
+        gaps = {note.node for note in found.notes}
+        if gaps and not brief:
+            known = await self._gather(SERVICES, Query(mesh=self._mesh, brief=True))
+            listed = {(row["node"], row["kind"], row["name"]) for row in found.rows}
+            found.rows += [
+                r for r in known.rows if r["node"] in gaps and (r["node"], r["kind"], r["name"]) not in listed
+            ]
+            found.missing = Unanswered.read(found.missing.fields(), known.missing.fields())
+        return found
 
     async def rows(self, view: str) -> tuple[list[Any], set[str]]:
         """Returns the rows of a view, and the names of nodes that didn't answer.
@@ -66,9 +81,13 @@ class RemoteRows:
         found = await self._gather(spec, Query(mesh=self._mesh, all=spec is DAEMONS, brief=brief))
         silent = set(found.missing.names)
         if spec is DAEMONS:
-            services = await self._gather(SERVICES, Query(mesh=self._mesh, brief=brief))
+            services = await self._services(brief)
             found.rows = with_absent_nodes(with_services(found, services.rows).rows)
             silent.update(services.missing.names)
+            unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
+            found.rows = [
+                row for row in found.rows if row.get("node") not in unjudged or row["state"] != "running"
+            ]
         rows = VIEWS[view].items(found.rows, now)
         if spec is FAILURES:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()

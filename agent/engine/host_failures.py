@@ -74,12 +74,14 @@ class HostFailures:
             if kills := [kill for kill in kills if kill.at_ms >= self._kills_from_ms]:
                 await asyncio.sleep(SETTLE_S)
             for kill in kills:
-                service = await self._service_of(kill)
-                if service is not None or kill.is_own:
+                services = await self._services_of(kill)
+                for service in services:
                     self._events.add_kill(kill, service)
+                if not services and kill.is_own:
+                    self._events.add_kill(kill, None)
 
-    async def _service_of(self, kill: MemoryKill) -> str | None:
-        """Returns the service of a killed process, named as in `qd daemons`; None if it had none.
+    async def _services_of(self, kill: MemoryKill) -> list[str]:
+        """Returns the service of each killed process that had one, named as in `qd daemons`.
 
         Its control group tells, except for daemons, which share that of the agent. Else it is the service that failed at
         that moment.
@@ -92,20 +94,19 @@ class HostFailures:
         elif unit is not None and unit != own_unit() and not unit.startswith("user@"):
             found = FoundService("unit", unit)
         if found is not None:
-            return self._host_services.daemon_of(found) or found.name
+            return [self._host_services.daemon_of(found) or found.name]
         failed = list(self._crashes())
         if not kill.cgroup:
-            failed += [
-                (row["at_ms"], row["target"], row["reason"]) for row in await self._failed_services.rows()
-            ]
-        before_ms = NEAR_MS + (0 if kill.program else LOOK_EVERY_S * 1000)
+            await self._failed_services.check(asked=True)
+            rows = await self._failed_services.rows(brief=True)
+            failed += [(row["at_ms"], row["target"], row["reason"]) for row in rows]
         near = [
             (abs(at_ms - kill.at_ms), name)
             for at_ms, name, reason in failed
-            if -before_ms <= at_ms - kill.at_ms <= NEAR_MS
+            if -NEAR_MS - kill.within_ms <= at_ms - kill.at_ms <= NEAR_MS
             and (kill.is_own or any(sign in reason for sign in KILLED_UNWARNED))
         ]
-        return min(near)[1] if near else None
+        return [name for _, name in sorted(near)[: kill.times]]
 
     def _crashes(self) -> Iterator[tuple[int, str, str]]:
         """Yields the Unix time, the daemon and the reason of each recent crash."""

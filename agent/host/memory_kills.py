@@ -36,6 +36,10 @@ class MemoryKill(NamedTuple):
     """True if a limit of its control group was reached, and not the end of the host's memory."""
     is_own: bool = True
     """False if it may have been a process of another container on this machine."""
+    times: int = 1
+    """Number of processes, where only that is known."""
+    within_ms: int = 0
+    """Time by which it may have been earlier."""
 
     def text(self, *, named: bool = True) -> str:
         """Returns `the kernel killed java, which used 1.2G: the host had no memory left`."""
@@ -73,13 +77,15 @@ class KillCounter:
         own = cgroups / "memory.events"
         self._file = own if in_container and own.exists() else vmstat
         self._is_own = not in_container or self._file == own
-        self._count = self._read()
+        self._count, self._read_ms = self._read(), wall_ms()
 
     def new_kills(self) -> list[MemoryKill]:
         """Returns one kill if the count has grown since the last call."""
         before, self._count = self._count, self._read()
-        grown = before is not None and self._count is not None and self._count > before
-        return [MemoryKill(wall_ms(), is_own=self._is_own)] if grown else []
+        since_ms, self._read_ms = self._read_ms, wall_ms()
+        grown = 0 if before is None or self._count is None else self._count - before
+        kill = MemoryKill(self._read_ms, is_own=self._is_own, times=grown, within_ms=self._read_ms - since_ms)
+        return [kill] if grown > 0 else []
 
     def _read(self) -> int | None:
         with contextlib.suppress(OSError):

@@ -313,7 +313,12 @@ class NodeMethods:
         )
         from agent.alerts.remote_rows import RemoteRows
 
-        sources = DetailSources(self._lists.gather, self._pages.last_seen)
+        async def last_line(node: int, name: str) -> str:
+            swim = self._gossip.swim
+            member = swim.local if node == swim.local.id else swim.members.get(node)
+            return await self._service_methods.last_line(member, name) if member and member.present else ""
+
+        sources = DetailSources(self._lists.gather, self._pages.last_seen, last_line)
         return RemoteRows(
             self._context.mesh, self._network.federation, sources, lambda: self.alerts.spec.values()
         )

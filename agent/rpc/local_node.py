@@ -98,6 +98,8 @@ class LocalNode:
             return "drain"
         if adopted is not None and adopted.is_done:
             return "done"
+        if self._assignments.restore.is_searching(name):
+            return "start"
         view = loop.snapshot.daemons.get(name)
         return "daemon" if view is not None and view.waits_for is not None and not view.held else None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import Any
+from typing import Any, cast
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import Service
@@ -16,13 +16,14 @@ from agent.daemons.supervisor import Supervisor
 from agent.engine.assignments import Assignments
 from agent.engine.engine import Engine
 from agent.host.services.host_services import HostServices
-from agent.mesh.network.call_params import text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
 from agent.rpc.remote_logs import RemoteLogs
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
+from discovery.member import Member
 
 FORWARD_TIMEOUT_S = 8.0
 
@@ -87,6 +88,19 @@ class ServiceMethods:
         async with contextlib.aclosing(self._host_services.read_log(found, query)) as lines:
             async for message in messages(lines, query):
                 yield message
+
+    async def last_line(self, member: Member, name: str) -> str:
+        """Returns the last line in the log of a unit or container on a node of this mesh; empty if it has none."""
+        query = LogQuery(1)
+        lines: AsyncGenerator[Any, None]
+        if member.id == self._context.id:
+            lines = self._host_services.read_log(await self._host_services.find_log(name), query)
+        else:
+            lines = cast(Any, self._forwarder.stream(member, "service_log", {"name": name, **query.params()}))
+        async with contextlib.aclosing(lines):
+            found = [mapping(item) async for item in lines]
+        last = [mapping(line) for item in found for line in item.get("lines") or [item]][-1:]
+        return "".join(str(line.get("line") or "") for line in last)
 
     async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         me = self._context

@@ -35,7 +35,10 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     held_back: Annotated[str | None, Doc("why it isn't started although it should run")] = None
     held_for: Annotated[
         str | None,
-        Doc("if that is no failure: a `drain`, another `daemon`, or its work is `done`", kind="word"),
+        Doc(
+            "if that is no failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
+            kind="word",
+        ),
     ] = None
     status: Annotated[str | None, Doc("what it reports about itself (`STATUS=`)")] = None
     resources: Annotated[Row | None, Doc("what the spec reserves: `cpu` in cores, `memory` in bytes")] = None

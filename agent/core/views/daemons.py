@@ -135,7 +135,7 @@ class DaemonRow(ReportedRow):
 
     @property
     def held_for(self) -> str:
-        """`drain`, `daemon` or `done` if it doesn't run for a reason that is no failure; else empty."""
+        """`drain`, `start`, `daemon` or `done` if it doesn't run for a reason that is no failure; else empty."""
         return clean(self.data.get("held_for"))
 
     @property

@@ -54,6 +54,10 @@ class SnapshotRestore:
         """A daemon starts without its newest snapshot; with its name and the reason."""
         copies.replaced.subscribe(self._replace)
 
+    def is_searching(self, name: str) -> bool:
+        """Returns True while a daemon waits for its last snapshot."""
+        return name in self._searches and name not in self._ready
+
     def hold_reasons(self, wanted: Iterable[str], running: Collection[str]) -> dict[str, str]:
         """Returns the daemons that may not run here yet, each with the reason, and searches for their snapshots. `wanted`:
         those that shall run here. Called when members have changed, among others."""

@@ -53,34 +53,33 @@ class FailedServices:
         self._containers_changed_ns: int | None = -1
         self._containers_at = float("-inf")
         self._containers: list[Service] = []
-        self._services: Sequence[Service] = ()
+        self._services: Sequence[Service] | None = None
         self._failed: dict[tuple[str, str], dict[str, Any]] = {}
 
     async def run(self) -> None:
         """Looks for failed services as long as the node runs."""
         while True:
-            await self._check()
+            await self.check(asked=any(not row.one_off for row in self._containers))
             await tick(CHECK_EVERY_S)
 
-    async def services(self) -> list[Service]:
-        """Returns the failed services, as `rows` does with `brief`."""
-        await self._check_soon(brief=True)
-        return list(self._services)
-
-    async def _check_soon(self, *, brief: bool) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await self._check(asked=not brief or any(not row.one_off for row in self._containers))
+    async def services(self) -> Sequence[Service]:
+        """Returns the failed services as of the last check. Waits for the first one: an empty list would end alerts."""
+        if self._services is None:
+            await self.check(asked=False)
+        return self._services or ()
 
     async def rows(self, *, brief: bool = False) -> list[dict[str, Any]]:
-        """Returns a row of `qd failures` for each failed service, the oldest first. `brief`: containers are not listed
-        for this call while all of them are well."""
-        await self._check_soon(brief=brief)
+        """Returns a row of `qd failures` for each failed service, the oldest first. `brief`: as of the last check."""
+        if not brief or self._services is None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                    await self.check(asked=True)
         now_ms = wall_ms()
         rows = [{**row, "age_ms": max(0, now_ms - row["at_ms"])} for row in self._failed.values()]
         return sorted(rows, key=lambda row: row["at_ms"])
 
-    async def _check(self, *, asked: bool = False) -> None:
+    async def check(self, *, asked: bool) -> None:
+        """Looks for failed services, unless that was just done. `asked`: lists the containers before they are due."""
         async with self._lock:
             if time.monotonic() - self._checked_at > FRESH_S:
                 self._update(await self._find(asked) if self.is_reporter() else [])

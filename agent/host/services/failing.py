@@ -17,6 +17,8 @@ LOOP_CRASHES = 3
 """Crashes in a row that are a crash loop. A run of CRASH_SHOWN_MS ends the row."""
 CALM_MS = 15_000
 """Time that a service in a crash loop has to run, beyond twice its longest run in it, to be well again."""
+UNLISTED_S = 20.0
+"""Time for which a service in a crash loop is still failing while it isn't listed: the journal may have been too slow."""
 FORGET_AFTER_S = 120.0
 
 
@@ -29,6 +31,8 @@ class _Crashes(msgspec.Struct):
     run_ms: int = 0
     """Age of its present run."""
     longest_ms: int = 0
+    looping: Service | None = None
+    """Its row, if it was in a crash loop."""
 
 
 class FailingServices:
@@ -39,11 +43,20 @@ class FailingServices:
         self._crashes: dict[tuple[str, str], _Crashes] = {}
 
     def judged(self, services: Iterable[Service], now_s: float) -> list[Service]:
-        """Returns the services with `failing` set."""
+        """Returns the services with `failing` set, and those that were in a crash loop a moment ago."""
         self._crashes = {
             key: known for key, known in self._crashes.items() if now_s - known.seen_s < FORGET_AFTER_S
         }
-        return [msgspec.structs.replace(row, failing=self._is_failing(row, now_s)) for row in services]
+        rows = [msgspec.structs.replace(row, failing=self._is_failing(row, now_s)) for row in services]
+        listed = {(row.kind, row.name) for row in rows}
+        return rows + [
+            msgspec.structs.replace(known.looping, failing=True)
+            for key, known in self._crashes.items()
+            if known.looping and key not in listed and now_s - known.seen_s < UNLISTED_S
+            if known.looping.kind != "daemon"
+            and not known.looping.wanted_as
+            and not self._is_ignored(known.looping)
+        ]
 
     def _is_failing(self, row: Service, now_s: float) -> bool:
         is_down = row.state == "failed" or (row.state == "restarting" and (row.bad or row.kind == "daemon"))
@@ -69,4 +82,6 @@ class FailingServices:
             known.longest_ms = max(known.longest_ms, known.run_ms)
         known.restarts, known.run_ms, known.seen_s = row.restarts, run_ms, now_s
         self._crashes[key] = known
-        return known.count >= LOOP_CRASHES and run_ms < CALM_MS + 2 * known.longest_ms
+        is_looping = known.count >= LOOP_CRASHES and run_ms < CALM_MS + 2 * known.longest_ms
+        known.looping = row if is_looping else None
+        return is_looping

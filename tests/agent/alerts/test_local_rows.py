@@ -10,7 +10,7 @@ from agent.alerts.alert_details import DetailSources
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import Listing, Note, Query
 from agent.core.spec.alert_rules import AlertRule
 from discovery.identity import id_text
 
@@ -52,6 +52,18 @@ def test_console_whose_window_was_closed_is_not_dead() -> None:
         assert [row["state"] for row in rows.changes()[0]] == [state]
 
 
+def test_failed_container_stays_while_its_engine_does_not_answer() -> None:
+    failed = {"kind": "container", "node": "web-1", "node_id": "1", "name": "db", "state": "failed"}
+
+    async def gather(spec: Any, query: Query) -> Listing:
+        is_known = spec.name == "services" and query.brief
+        return Listing([failed]) if is_known else Listing([], notes=[Note("web-1", "podman: no answer yet")])
+
+    rule = AlertRule(name="any", when="daemons trouble:yes")
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [rule])  # type: ignore[arg-type]
+    assert [row.name for row in asyncio.run(others.rows("daemons"))[0]] == ["db"]
+
+
 def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
     well = {
         "kind": "unit",
@@ -66,7 +78,7 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
         return Listing([] if spec.name == "daemons" else [ailing, well] if query.all else [ailing])
 
     spec = AlertRule(name="web", when="daemons node:web !state:running")
-    others = RemoteRows("alpha", None, DetailSources(gather, None), lambda: [spec])  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [spec])  # type: ignore[arg-type]
     speaks = RuleMatcher(spec, "alpha")
     rows, _ = asyncio.run(others.rows("daemons"))
     assert [row.name for row in rows if speaks.matches(row, 0.0)] == ["backup.service"]

@@ -65,3 +65,10 @@ def test_crash_loop_is_failing_without_a_break_and_ends_within_a_minute(every_s:
     found = failing_at(list(range(0, 601, every_s)), 800)
     assert found == list(range(found[0], found[-1] + 1, 5))
     assert found[0] <= 2 * every_s + 6 and 600 < found[-1] <= 660
+
+
+def test_crash_loop_outlasts_a_list_that_lacks_the_unit() -> None:
+    judge = FailingServices()
+    for restarts in (1, 2, 3):
+        judge.judged([unit(state="running", restarts=restarts, since_ms=500)], 5.0 * restarts)
+    assert [[row.failing for row in judge.judged([], now_s)] for now_s in (20.0, 40.0)] == [[True], []]
