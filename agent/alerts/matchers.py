@@ -60,6 +60,8 @@ SHARE_MARGIN, LOAD_MARGIN = 5.0, 0.1
 part of the threshold."""
 NEAR_THRESHOLD_S = 24 * 3600.0
 """Time after which an alert also ends if its figure has stayed just short of the threshold."""
+FIRST_CHECKS_S = 30.0
+"""Time that an agent needs after its start to find again that a service is unhealthy or in a crash loop."""
 EVENT_NEWS_MS = 12 * 3_600_000
 """Age up to which an event causes an alert. Alerts are remembered for longer, so that none is sent twice."""
 FLEET_VIEWS = frozenset({"fleet", "map"})
@@ -123,6 +125,7 @@ class RuleMatcher:
         self._figures = {c: table.schema[c] for c in sorted(columns & FIGURE_COLUMNS)}
         """Figures in the condition, to be shown in the alert's text."""
         self._has_state_age = columns <= STATE_COLUMNS and bool(columns & {"state", "expired"})
+        self.asks_health = not columns.isdisjoint(("failing", "trouble", "health"))
         self._asks_failing = columns - STATE_COLUMNS == {"failing"}
         about = [
             term
@@ -234,6 +237,16 @@ class ViewRows:
         self.rows: dict[str, Any] = {}
         self._near_since_s: dict[AlertKey, float] = {}
         """Since when the figure of a firing alert has been just short of its threshold."""
+        self._matched_s: dict[AlertKey, float] = {}
+        """When a condition on the health of a service has last matched."""
+
+    def _may_not_know_yet(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
+        """Returns True if a service may only seem well, because its agent has started since it was last seen in trouble."""
+        age_ms = row.figure("agent_age_ms") if alert.asks_health and isinstance(row, DaemonRow) else None
+        key = alert.name, row.id
+        if age_ms is None or age_ms / 1000 >= FIRST_CHECKS_S or not due.is_firing(key):
+            return False
+        return self._matched_s.get(key, float("-inf")) < now.s - age_ms / 1000
 
     def _matches(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
         """Returns True if a row matches, or if its alert fires and its figure has not yet got clear of the threshold."""
@@ -250,9 +263,12 @@ class ViewRows:
         for alert in self.alerts:
             key = alert.name, row.id
             if not self._matches(alert, row, due, now):
-                if has_current_state(row):
+                if has_current_state(row) and not self._may_not_know_yet(alert, row, due, now):
+                    self._matched_s.pop(key, None)
                     due.clear(key, now)
             elif not starting or alert.names_state(row):
+                if alert.asks_health:
+                    self._matched_s[key] = now.s
                 due.add_match(key, alert.make_match(row, now.s), now)
 
     def recheck(self, due: MatchGroups, now: Now) -> None:

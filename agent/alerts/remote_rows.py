@@ -84,6 +84,10 @@ class RemoteRows:
             services = await self._services(brief)
             found.rows = with_absent_nodes(with_services(found, services.rows).rows)
             silent.update(services.missing.names)
+            starts = found.more.get("starts", {})
+            silent.update(name for name, start in starts.items() if start.get("incomplete"))
+            ages_ms = {name: start.get("agent_age_ms") for name, start in starts.items()}
+            found.rows = [{**row, "agent_age_ms": ages_ms.get(row.get("node"))} for row in found.rows]
             unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
             found.rows = [
                 row for row in found.rows if row.get("node") not in unjudged or row["state"] != "running"

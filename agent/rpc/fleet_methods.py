@@ -60,7 +60,7 @@ class FleetMethods:
     async def own_daemons(self, query: Query) -> Report[Row]:
         """Returns this node's daemons. With `all`, `absent` lists the daemons it knows of that run nowhere."""
         more = {"absent": self._missing_daemons.rows()[:ROWS_PER_NODE]} if query.all else {}
-        return Report(self._local_node.daemons(), more=more)
+        return Report(self._local_node.daemons(), more={**more, "start": self._local_node.start_fields()})
 
     async def own_failures(self, query: Query) -> Report[Row]:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
@@ -88,7 +88,7 @@ class FleetMethods:
 
     async def daemons(self, query: Query) -> Listing:
         """Returns every live node's daemons. With `all` also wanted daemons that run nowhere, and those of dead nodes, as
-        the holders of their chains know them."""
+        the holders of their chains know them; and `starts`, the `start_fields` of each agent by its name."""
         found, mesh = await self._lists.ask(DAEMONS, query), self._context.mesh
         members = {member.record.name for member in self._fanout.live_members()}
         is_whole = (
@@ -100,6 +100,9 @@ class FleetMethods:
         found.notes = [
             note for note in found.notes if not query.all or note.code != AWAY
         ]  # the rows say that
+        if query.all:
+            starts = {node["node"]: answer.get("start") for node, answer in found.answers}
+            found.more["starts"] = {name: start for name, start in starts.items() if isinstance(start, dict)}
         found.rows = self._missing_daemons.with_real_counts(found.rows)
         if query.all and is_whole:
             found.rows += Listing.of(self._missing_daemons.unmet(running)).rows

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +22,8 @@ CLOCK_JUMP_MS = 1_000
 
 ERRORS_KEPT_MS = 10_000
 """Time for which the errors that were counted in a log are reported again."""
+LISTED_MS, PLANNED_MS = 5_000, 60_000
+"""Time after its start by which an agent lists its daemons, and that it may take to find out which it has to run."""
 WAITING_STATES = ("backing_off", "crash_looping")
 """States of a daemon that waits for its next start."""
 
@@ -34,6 +37,7 @@ class LocalNode:
         self._engine = engine
         self._assignments = assignments
         self._name_of = name_of
+        self._started_s = time.monotonic()
         self._node_fields = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
         self._errors: dict[str, tuple[int, int, ErrorRate]] = {}
         """When the errors in the log of a daemon were counted, its pid then, and the result."""
@@ -90,6 +94,13 @@ class LocalNode:
                 }
             )
         return rows
+
+    def start_fields(self) -> dict[str, Any]:
+        """Returns `agent_age_ms`, and `incomplete`: True while this agent starts or stops, and may not list all daemons."""
+        age_ms = round((time.monotonic() - self._started_s) * 1000)
+        is_starting = age_ms < LISTED_MS or (self._assignments.plan is None and age_ms < PLANNED_MS)
+        is_stopping = self._engine.loop.state.life.stopping is not None
+        return {"agent_age_ms": 0 if is_stopping else age_ms, "incomplete": is_starting or is_stopping}
 
     def _held_for(self, name: str) -> str | None:
         """Returns a word for the reason why a daemon is held back, if that is no failure of its own."""

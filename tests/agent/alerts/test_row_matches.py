@@ -300,3 +300,14 @@ def test_printed_rules_are_a_spec_with_the_same_meaning() -> None:
     again = rules_in_force(read_spec(rules_toml(rules)).alert)
     assert [rule.spec_keys() for rule in again] == [rule.spec_keys() for rule in rules]
     assert tomllib.loads(rules_toml(rules))["alert"][1]["for"] == "30s"
+
+
+@pytest.mark.parametrize(("agent_ages_s", "ends_at"), [([900, 1, 11, 21, 31], 4), ([3, 13], 1)])
+def test_restart_of_an_agent_does_not_end_the_alert_about_its_service(
+    agent_ages_s: list[int], ends_at: int
+) -> None:
+    view, alert = ViewRows("daemons", [RuleMatcher(BUILTIN["service failed"], "lab")]), OneAlert()
+    for step, age_s in enumerate(agent_ages_s):
+        api = {**WEB, "name": "api", "state": "running", "health": None if step else "unhealthy"}
+        view.put(DaemonRow({**api, "agent_age_ms": age_s * 1000}, 0.0), alert, Now(step * 10.0, 0))  # type: ignore[arg-type]
+        assert alert.is_firing(None) is (step < ends_at)
