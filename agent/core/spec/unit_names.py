@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from fnmatch import fnmatchcase
 
 SUFFIX = ".service"
 OTHER_SUFFIXES = (".mount", ".automount", ".swap", ".socket", ".timer", ".path")
@@ -18,26 +17,6 @@ OFF_LIMITS = frozenset(
     ]
 )
 """Units that end the host, suspend it or open a shell, without suffix and instance."""
-NOISY_UNITS = (
-    *(
-        "*-wait-online",
-        "*-wait-online@*",
-        "fwupd-refresh",
-        "motd-news",
-        "apt-daily*",
-        "man-db",
-        "user@*",
-        "run-*",
-    ),
-    "[0-9a-f]" * 64 + "*",  # a health check of Podman, whose container is reported itself
-)
-"""Units that fail on hosts that are well, as patterns for `matches_any`."""
-
-
-def matches_any(name: str, patterns: Iterable[str]) -> bool:
-    """Returns True if the name of a unit or container, with or without its suffix, matches a pattern of the shell."""
-    stem = name.rpartition(".")[0] if name.endswith((SUFFIX, *OTHER_SUFFIXES)) else name
-    return any(fnmatchcase(name, pattern) or fnmatchcase(stem, pattern) for pattern in patterns)
 
 
 def unit_name(text: str) -> str:

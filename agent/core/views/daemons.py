@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from agent.core.noisy_units import NOISY_UNITS, matches_any
 from agent.core.quantities import cores_text, size_text
-from agent.core.spec.unit_names import NOISY_UNITS, matches_any
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import number

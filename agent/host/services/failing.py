@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from agent.core.spec.unit_names import NOISY_UNITS, matches_any
+from agent.core.noisy_units import NOISY_UNITS, matches_any
 from agent.host.services.service import CRASH_SHOWN_MS, Service
 
 LOOP_CRASHES = 3

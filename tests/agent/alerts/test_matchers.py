@@ -58,7 +58,7 @@ def test_alert_is_read_with_its_durations() -> None:
     [
         (
             {"to": '["json://me:secret@127.0.0.1/x"]'},
-            "the URL contains a login, and every member can read the spec; put the URL",
+            "the URL contains a login, and every member can read the spec; store the URL",
         ),
         ({"to": '["json://127.0.0.1/x?user=me&pass=x"]'}, "the URL contains a login"),
         ({"to": '["json://127.0.0.1/x?+Authorization=x"]'}, "the URL contains a login"),

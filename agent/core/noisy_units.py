@@ -1,0 +1,27 @@
+"""Names of services whose failure is no reason for an alert. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+
+NOISY_UNITS = (
+    *(
+        "*-wait-online",
+        "*-wait-online@*",
+        "fwupd-refresh",
+        "motd-news",
+        "apt-daily*",
+        "man-db",
+        "user@*",
+        "run-*",
+    ),
+    "[0-9a-f]" * 64 + "*",  # a health check of Podman, whose container is reported itself
+)
+"""Units that fail on hosts that are well, as patterns for `matches_any`."""
+
+
+def matches_any(name: str, patterns: Iterable[str]) -> bool:
+    """Returns True if the name of a unit or container, with or without `.service`, matches a pattern of the shell."""
+    stem = name.removesuffix(".service")
+    return any(fnmatchcase(name, pattern) or fnmatchcase(stem, pattern) for pattern in patterns)
