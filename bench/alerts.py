@@ -49,7 +49,7 @@ class Play:
             self.known_alerts, lambda key, began_ms: new_alert_id("alpha", key, began_ms, 1)
         )
         self.due.set_rules([Rule(alert.name) for alert in alerts])
-        self.groups = MatchGroups(self.due, lambda key, match: (key, match))
+        self.groups = MatchGroups(self.due, lambda key, match, now: (key, match))
         self.sight = ViewRows("fleet", [RuleMatcher(alert, "alpha") for alert in alerts])
         self.now_s, self.changed = 0.0, 0
         self.documents = rows(NODES)

@@ -1,7 +1,7 @@
 """Manages the part that every node has in its mesh's alerts.
 
-Reads alert records from the chain, publishes for which receivers this node can notify, and elects the
-notifier. Without an `[[alert]]` in the spec, nothing here runs.
+Knows the rules in force, reads alert records from the chain, and starts the alert loop if this node is elected. Without an
+`[[alert]]` in the spec or a contact in the mesh, nothing here runs.
 """
 
 from __future__ import annotations
@@ -17,10 +17,13 @@ import msgspec
 
 from agent.alerts.alert_record import RECORD_KIND, Alert, KnownAlerts, with_news
 from agent.alerts.alert_silence import silenced_alert
+from agent.alerts.candidacy import Candidacy
 from agent.alerts.contact_results import ContactResults
-from agent.alerts.notifier_election import ELECTED, Candidate, Capabilities, rank_notifiers
+from agent.alerts.notifier_election import ELECTED, Capabilities
+from agent.alerts.pings import Pings
 from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Acked, AdminState
+from agent.core.chain.admin.secrets import Contact
 from agent.core.chain.hlc import Position, parse_stamp
 from agent.core.chain.replication.feed_server import ALERTS, Peer
 from agent.core.node_context import NodeContext
@@ -28,21 +31,17 @@ from agent.core.reconciler.inputs import LocalFailure
 from agent.core.rights import ADMIN
 from agent.core.spec.alert_rules import AlertRule
 from agent.core.spec.builtin_alerts import rules_in_force
-from agent.core.spec.spec_file import FleetSpec
+from agent.core.spec.spec_file import AlertSpec, FleetSpec
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.process.event_log import wall_ms
-from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.gossip_pool import GossipPool
 from discovery.identity import node_id
-from discovery.lifecycle import State
-from discovery.member import Member
 from discovery.wording import counted
 
 if TYPE_CHECKING:
-    from agent.alerts.evaluator import Evaluator
+    from agent.alerts.alert_loop import AlertLoop
 
 COMMIT_WAIT_S = 0.5
 """Seconds to wait until another node has the record. The notification is sent even without that."""
@@ -51,9 +50,7 @@ CONTACTS_CHECK_S = 10.0
 """Seconds between two looks at the contact files, which an operator may have corrected."""
 SETTLE_S = 4.0
 """Seconds after joining in which a node doesn't notify, because it doesn't know all members yet."""
-HANDOVER_S = 300.0
-"""Seconds for which other nodes are preferred, after this one could not reach a receiver."""
-LAST_DAEMONS_S = 3.0
+LAST_DAEMONS_S = 1.5
 """Seconds to wait for the daemons of a dead node. Its alert is sent even without them."""
 CATCH_UP_S = 1.0
 CATCH_UP_PEERS = 8
@@ -62,26 +59,23 @@ ACKED_SHOWN = 8
 
 
 class AlertManager:
-    """Runs the evaluator on the nodes that notify or stand by. `watch(alerts)` makes that evaluator."""
+    """Runs the alert loop on the nodes that notify or stand by."""
 
     def __init__(
         self,
         context: NodeContext,
-        pool: GossipPool,
-        life: Shutdown,
+        candidacy: Candidacy,
         engine: Engine,
         chains: NodeChains,
-        make_evaluator: Callable[[AlertManager], Evaluator],
+        make_loop: Callable[[AlertManager], AlertLoop],
         daemons_by_spec: Callable[[int], set[str]],
     ) -> None:
         """`daemons_by_spec(node)`: returns the names of the daemons that belong on a dead node by the spec."""
         self._context = context
-        self._pool = pool
-        self._swim = pool.swim
-        self._life = life
+        self._candidacy = candidacy
         self._engine = engine
         self._chains = chains
-        self._make_evaluator = make_evaluator
+        self._make_loop = make_loop
         self._daemons_by_spec = daemons_by_spec
         self.known_alerts = KnownAlerts()
         max_role = context.settings.max_role
@@ -90,27 +84,23 @@ class AlertManager:
             context.home.config, ban, context.place.secrets, ContactResults(context.journal)
         )
         self.spec: dict[str, AlertRule] = {}
+        """The rules in force, by name."""
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
-        self.capabilities = Capabilities(())
+        self.capabilities = Capabilities()
+        self._of_spec: list[AlertSpec] = []
+        self._stored: Mapping[str, Contact] = {}
+        self._pinged: list[str] = []
         self._read_ids: dict[bytes, int] = {}
         """Id of the last record read, by the node that wrote it."""
-        self._changed_members: set[int] | None = None
-        self._candidates: dict[int, Candidate] = {}
         self._acked: Mapping[str, Acked] = {}
-        self._published = b""
-        self._since_ms = context.start_ms
-        self._rankings: dict[str, list[int]] = {}
-        """Notifier and standby node by capability. Cleared when any member changes."""
-        self._rankings_key: tuple[object, ...] = ()
-        self._evaluator: Evaluator | None = None
+        self._loop: AlertLoop | None = None
         self._tasks = Tasks("alerts")
+        self._pings = Pings(self.contacts, self._tasks, self._is_pinging)
         self._contacts_check: asyncio.Task[None] | None = None
         self._programs_lock = asyncio.Lock()
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
-        self._handed_over_until: dict[str, float] = {}
-        """Capabilities whose receivers can't be reached from here, and until when other nodes are preferred."""
         self._committing = asyncio.Lock()
 
     # --- news
@@ -119,171 +109,117 @@ class AlertManager:
         """Takes the alerts of the spec that is now in force."""
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
-        alerts = rules_in_force(spec.alert)
-        before, self.spec = self.spec, {alert.name: alert for alert in alerts}
-        if self.spec == before:
+        self._of_spec, self._stored = spec.alert, self.admin_state.contacts
+        self._update_rules()
+
+    def admin_changed(self, state: AdminState) -> None:
+        """Takes new contacts, silences, acks and forgotten nodes from the admin chain."""
+        self._acked = state.acks
+        if state.contacts != self._stored:
+            self._stored = state.contacts
+            self._update_rules()
+        if self._loop is not None:
+            self._loop.admin_changed(state)
+
+    def _update_rules(self) -> None:
+        pinged = {name: contact for name, contact in self._stored.items() if contact.ping_ms}
+        self._pings.set_contacts(pinged)
+        rules = rules_in_force(
+            self._of_spec,
+            {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
+            any_contact=len(self._stored) > len(pinged),
+        )
+        before = self.spec, self._pinged
+        self.spec, self._pinged = {rule.name: rule for rule in rules}, sorted(pinged)
+        if (self.spec, self._pinged) == before:
             return
         if self._contacts_check is None or self._contacts_check.done():
             self._contacts_check = self._tasks.keep_running(self._check_contacts)
-        self.capabilities = Capabilities(alerts)
-        self._candidates.clear()
-        if self._changed_members is None:
-            self._changed_members = self._swim.watch_changes()
-        self._changed_members.update(self._swim.members)
-        self.publish_capabilities()
+        self.capabilities = Capabilities(rules, self._pinged)
+        self._candidacy.set_capabilities(self.capabilities)
         self._tasks.spawn(self._check_programs())
-        self.members_changed()
-        self._update_role()
-        if self._evaluator is not None:
-            self._evaluator.apply_spec()
+        self.read_chain()
+        self.contacts_changed()
+        if self._loop is not None:
+            self._loop.apply_rules()
 
     def members_changed(self) -> None:
         """Elects again if a member's capabilities changed: the notifier may have left."""
-        if not self.spec or self._changed_members is None:
-            return
-        changed = False
-        for node in self._changed_members:
-            member = self._swim.members.get(node)
-            found = self._candidate(member) if member is not None else None
-            changed = changed or found != self._candidates.get(node)
-            if found is None:
-                self._candidates.pop(node, None)
-            else:
-                self._candidates[node] = found
-        self._changed_members.clear()
-        if changed:
+        if (self.spec or self._pinged) and self._candidacy.update_members():
             self._update_role()
-        if self._evaluator is not None:
-            self._evaluator.wake()
+        if self._loop is not None:
+            self._loop.wake()
 
     def chain_changed(self) -> None:
-        """Reads new alert records and wakes the evaluator."""
+        """Reads new alert records and wakes the loop."""
         if self.spec or self.known_alerts.alerts:
             self.read_chain()
-            if self._evaluator is not None:
-                self._evaluator.wake()
-
-    def admin_changed(self, state: AdminState) -> None:
-        """Takes new silences, acks and forgotten nodes from the admin chain."""
-        self._acked = state.acks
-        if self._evaluator is not None:
-            self._evaluator.admin_changed(state)
+            if self._loop is not None:
+                self._loop.wake()
 
     def contacts_changed(self) -> None:
-        """Elects again, because this node has got or lost the URL of a contact."""
-        self.publish_capabilities()
+        """Elects again, because this node may have got or lost a contact or a program."""
+        needs = self.capabilities.needs if self.spec or self._pinged else {}
+        self._candidacy.offer([way for way in needs if not self.contacts.missing(needs[way])], self._stored)
         self._update_role()
 
     # --- election
 
-    def _candidate(self, member: Member) -> Candidate | None:
-        if not member.present or member.record.state is State.UPDATING:
-            return None
-        return self.capabilities.parse(member.id, member.record.kind, member.record.tells)
-
-    def publish_capabilities(self) -> None:
-        """Publishes in this node's member record which receivers it can notify."""
-        self._handed_over_until = {
-            way: until for way, until in self._handed_over_until.items() if until > time.monotonic()
-        }
-        able = [
-            way
-            for way, needs in self.capabilities.needs.items()
-            if way not in self._handed_over_until and not self.contacts.missing(needs)
-        ]
-        tells = self.capabilities.pack(self._since_ms, able) if self.spec else b""
-        if tells != self._published:
-            self._published = tells
-            self._swim.update_self(time.monotonic(), tells=tells)
-            self._pool.flush()
-
     def notifiers(self, name: str) -> list[int]:
-        """Returns the ids of the notifier and the standby node of this alert.
-
-        If no node can reach its receivers, the nodes that only read alerts are returned, so that one of them
-        reports it.
-        """
-        stands = (self._published, self._life.stopping, self._swim.local.record.state)
-        if stands != self._rankings_key:
-            self._rankings_key = stands
-            self._rankings.clear()
-        way = self.capabilities.by_alert[name]
-        if way not in self._rankings:
-            mine = None if self._life.stopping else self._candidate(self._swim.local)
-            candidates = [*self._candidates.values(), *([] if mine is None else [mine])]
-            self._rankings[way] = rank_notifiers(way, candidates) or rank_notifiers(
-                self.capabilities.default, candidates
-            )
-        return self._rankings[way]
+        """Returns the ids of the notifier and the standby node of this alert."""
+        return self._candidacy.ranking(self.capabilities.by_alert[name])
 
     def count_able(self, name: str) -> int:
         """Returns the number of nodes that can notify the receivers of this alert, without consoles."""
-        mine = self._candidate(self._swim.local)
-        everybody = [*self._candidates.values(), *([mine] if mine is not None else [])]
-        return sum(
-            self.capabilities.by_alert[name] in each.capabilities and not each.is_console
-            for each in everybody
-        )
+        return self._candidacy.count_able(self.capabilities.by_alert[name])
 
     def is_notifier(self, name: str) -> bool:
         """Returns True if this node notifies the receivers of this alert now."""
         return name in self.spec and self.notifiers(name)[:1] == [self._context.id]
 
-    def hand_over(self, name: str) -> bool:
-        """Lets the standby node notify, because the receivers can't be reached from here. Returns False if
-        there is no such node.
+    def _is_pinging(self) -> bool:
+        return (
+            self._candidacy.ranking(self.capabilities.of_pings)[:1] == [self._context.id] and self.is_settled
+        )
 
-        This node then ranks last, so that it doesn't take the task back.
-        """
-        way = self.capabilities.by_alert.get(name, self.capabilities.default)
-        if way == self.capabilities.default or len(self.notifiers(name)) < 2:
+    def hand_over(self, name: str) -> bool:
+        """Lets the standby node notify, because the receivers can't be reached from here. Returns False if this node
+        goes on."""
+        if len(self.notifiers(name)) < ELECTED or not self._candidacy.step_back():
             return False
-        self._handed_over_until[way] = time.monotonic() + HANDOVER_S
-        self._since_ms = wall_ms()
-        self.publish_capabilities()
         self._update_role()
         return True
 
     def _update_role(self) -> None:
-        """Starts or stops the evaluator, as this node is elected or not."""
-        self._rankings.clear()
-        named = {way: name for name, way in self.capabilities.by_alert.items()}
-        part = any(self._context.id in self.notifiers(name)[:ELECTED] for name in named.values())
-        if part and self._evaluator is None:
-            self._evaluator = self._make_evaluator(self)
-            self._tasks.keep_running(self._evaluator.run)
-        elif not part and self._evaluator is not None:
-            watch, self._evaluator = self._evaluator, None
-            self._tasks.spawn(watch.close())
+        """Starts or stops the loop, as this node is elected or not."""
+        ways = set(self.capabilities.by_alert.values())
+        is_elected = any(self._context.id in self._candidacy.ranking(way) for way in ways)
+        if is_elected and self._loop is None:
+            self._loop = self._make_loop(self)
+            self._tasks.keep_running(self._loop.run)
+        elif not is_elected and self._loop is not None:
+            loop, self._loop = self._loop, None
+            self._tasks.spawn(loop.close())
 
     async def _check_contacts(self) -> None:
-        """Publishes this node's capabilities again whenever a contact file changed or a handover has ended."""
-        known: object = None
-        while self.spec:
-            over = any(until <= time.monotonic() for until in self._handed_over_until.values())
-            if (now := self.contacts.fingerprint()) != known or over:
-                known = now
-                self.publish_capabilities()
-                self._update_role()
+        """Looks again and again if contact files or programs have come or gone."""
+        while self.spec or self._pinged:
             await asyncio.sleep(CONTACTS_CHECK_S)
             await self._check_programs()
 
     async def _check_programs(self) -> None:
-        """Publishes this node's capabilities again if the program of an alert has come or gone."""
         async with self._programs_lock:
-            before = self.contacts.program_problems
             await self.contacts.look_for_programs(self.capabilities.needs.values())
-        if self.contacts.program_problems != before:
-            self.publish_capabilities()
-            self._update_role()
+        self.contacts_changed()
 
     @property
     def is_settled(self) -> bool:
-        """Returns True once this node has been in the mesh long enough to know its members."""
+        """Returns True once this node has been in the mesh long enough to know its members, and what they can send."""
         if self._joined_s is None and self._engine.begun and self._engine.loop.life.joined:
             now = time.monotonic()
             self._joined_s = now if now - self._created_s < 3 * SETTLE_S else now - SETTLE_S
-        return self._joined_s is not None and time.monotonic() - self._joined_s >= SETTLE_S
+        is_known = self._joined_s is not None and time.monotonic() - self._joined_s >= SETTLE_S
+        return is_known and self._candidacy.is_agreed
 
     # --- the chain
 
@@ -309,7 +245,8 @@ class AlertManager:
     async def commit(self, alerts: Iterable[Alert]) -> None:
         """Writes alerts to the chain as they are now. If the disk refuses, an event says so and notifications
         go out all the same."""
-        changed = list(alerts)
+        if not (changed := list(alerts)):
+            return
         async with self._committing:
             for start in range(0, len(changed), ALERTS_PER_RECORD):
                 known = self.known_alerts.alerts
@@ -395,11 +332,11 @@ class AlertManager:
 
     def muted_by(self, alert: Alert) -> dict[str, str | None]:
         """Returns what mutes an alert, for its row: a silence, or the reason. Empty if this node doesn't evaluate alerts."""
-        if self._evaluator is None or not alert.quiet or not alert.is_firing:
+        if self._loop is None or not alert.quiet or not alert.is_firing:
             return {}
-        if self._evaluator.is_planned(alert):
+        if self._loop.evaluator.muting.is_planned(alert.node_id):
             return {"reason": f"muted by planned work on {alert.node}"}
-        return {"silence": self._evaluator.silence_of(alert)}
+        return {"silence": self._loop.evaluator.silence_of(alert, time.monotonic())}
 
     @property
     def admin_state(self) -> AdminState:
@@ -418,11 +355,11 @@ class AlertManager:
 
     def pending(self) -> list[dict[str, Any]]:
         """Rows of matches that have not lasted long enough to fire. Empty on a node that doesn't evaluate."""
-        return [] if self._evaluator is None else self._evaluator.pending()
+        return [] if self._loop is None else self._loop.pending()
 
     def with_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns the rows with the reason why a notification failed, where one did."""
-        troubles = {} if self._evaluator is None else self._evaluator.failures
+        troubles = {} if self._loop is None else self._loop.delivery.reasons()
         return [{**row, "reason": troubles.get(row["id"], row["reason"])} for row in rows]
 
     def doctor_checks(self) -> list[dict[str, Any]]:
@@ -432,7 +369,8 @@ class AlertManager:
             return []
         from agent.alerts.matchers import can_never_fire  # late: loads agent.core.views
 
-        with_receivers = [alert for alert in self.spec.values() if alert.to or alert.run]
+        # `alert_gap` speaks for the built-in ones
+        with_receivers = [rule for rule in self.spec.values() if (rule.to or rule.run) and not rule.builtin]
         able = {alert.name: self.count_able(alert.name) for alert in with_receivers}
         warnings = [
             f"{name}: {'one node' if able[name] else 'no node'} can send it"
@@ -456,19 +394,16 @@ class AlertManager:
             "; ".join(warnings)
             or f"{counted(len(with_receivers), 'alert')}, each can be sent by two or more nodes"
         )
-        return [{"what": "alerts", "ok": ok, "text": text}]
+        has_own = any(not rule.builtin for rule in self.spec.values())
+        return [{"what": "alerts", "ok": ok, "text": text}] if warnings or has_own else []
 
     async def send_test(self, name: str) -> dict[str, str]:
         """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""
-        from agent.alerts.dispatch import dispatch
+        from agent.alerts.dispatch import dispatch_to_all  # late: loads agent.core.views
         from agent.alerts.messages import make_test_notification
 
-        _, failed = await dispatch(
-            self.contacts,
-            self.spec[name],
-            make_test_notification(name, self._context.name, self._context.mesh),
-        )
-        return failed
+        word = make_test_notification(name, self._context.name, self._context.mesh)
+        return await dispatch_to_all(self.contacts, self.spec[name], word)
 
     def emit(self, kind: str, alert: Alert, reason: str | None = None) -> None:
         """Emits an event of this node about an alert."""
@@ -480,11 +415,8 @@ class AlertManager:
         self._engine.publish_nowait(LocalFailure("alert", name, reason))
 
     async def close(self) -> None:
-        """Stops the evaluator after a short time for running notifications. Another node then takes over."""
-        if self._evaluator is not None:
-            await self._evaluator.close()
+        """Stops the loop after a short time for running notifications. Another node then takes over."""
+        if self._loop is not None:
+            await self._loop.close()
         await self._tasks.close()
-        if self._published:
-            self._published = b""
-            self._swim.update_self(time.monotonic(), tells=b"")
-            self._pool.flush()
+        self._candidacy.withdraw()

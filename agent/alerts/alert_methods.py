@@ -52,6 +52,7 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         if alert.quiet
         else "firing"
     )
+    withheld = "another alert has reported its cause" if alert.covered and alert.told_ms is None else None
     since_ms = alert.began_ms if alert.over_ms is None else alert.over_ms
     return {
         "id": alert.id,
@@ -67,7 +68,7 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         "node_id": alert.node_id,
         "to": list(to),
         "count": alert.count,
-        "reason": f"acked by {acked.by}" if acked is not None and alert.is_firing else None,
+        "reason": f"acked by {acked.by}" if acked is not None and alert.is_firing else withheld,
     }
 
 

@@ -22,6 +22,8 @@ DEAD, CUT_OFF, DAEMON = "dead", "cut off", "daemon"
 """Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, or daemons fail."""
 PAUSED = "paused"
 """Cause of a job that waits for a majority of the nodes."""
+RECEIVERS_MAX, LISTED_MAX = 1_024, 64
+"""Number of receivers that an alert keeps track of, and of those in the lists that 0.3.0 reads too."""
 DAEMONS_MAX = 256
 """Number of daemons that an alert names."""
 CLOSED_KEPT_MS = 24 * 3600 * 1000
@@ -62,13 +64,19 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     owed: bool = False
     """True if receivers must be notified, because the alert was not silenced all the time."""
     told_ms: UnixMs | None = None
-    """Time of the last notification that the alert fires."""
+    """Time at which a receiver last accepted the notification that the alert fires."""
+    notified: Annotated[dict[ShortText, UnixMs], Meta(max_length=RECEIVERS_MAX)] | None = None
+    """That time for each receiver. None before the first notification, and in records of 0.3.0."""
+    ended: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
+    """Receivers that have heard of its end."""
+    process_ms: UnixMs | None = None
+    """DEAD: start of the process that died. If the node returns with another one, the network wasn't the cause."""
     told_over_ms: UnixMs | None = None
     """Time of the notification that the alert is over, or of the decision that none is needed."""
     by: ShortText | None = None
     """Name of the node that sent the last notification."""
-    left: Annotated[list[ShortText], Meta(max_length=64)] = []
-    """Receivers that the last notification has not reached, while others got it."""
+    left: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
+    """Receivers that the notification `word` has not reached, while others got it. Version 0.3.0 goes by this."""
     word: Annotated[str, Meta(max_length=8)] = ""
     count: Annotated[int, Meta(ge=1)] = 1
     """Number of times this alert fired within the last hour."""
@@ -78,13 +86,12 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """DEAD, CUT_OFF or DAEMON, with `node_id`; empty for a cause that no other alert has."""
     daemons: Annotated[list[ShortText], Meta(max_length=DAEMONS_MAX)] = []
     """DEAD: names of the daemons that ran on the node. DAEMON: what fails, as `name state`."""
-    covered: Annotated[list[ShortText], Meta(max_length=64)] = []
+    covered: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
     """Receivers that are notified of the same cause through another alert."""
     state: Annotated[str, Meta(max_length=STATE_CHARS)] = ""
     """State of its node or service of which `text` speaks. Empty for other rows, and up to 0.3.0."""
     doubtful: bool = False
-    """True if the notifier saw no other node, so the trouble may have been its own network. If the alert is over before
-    anybody was notified, nobody is."""
+    """True if the trouble may be the notifier's own network. Once the alert is over, nobody hears of its beginning."""
     title: ShortText = ""
     """Where the trouble is, as `nginx on web-1`. Everybody may read it. Empty up to 0.3.0."""
     details: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=DETAILS_MAX)] = []
@@ -139,18 +146,33 @@ class Match(NamedTuple):
     is_event: bool = False
 
 
-def with_news(alert: Alert, known: Alert) -> Alert:
-    """Returns an alert that is about to be written, with what was written about it in the meantime: an end or a
-    notification."""
-    if alert.over_ms is None and known.over_ms is not None:
-        alert = msgspec.structs.replace(alert, over_ms=known.over_ms, end=known.end)
-    if (known.told_ms or 0) > (alert.told_ms or 0):
-        alert = msgspec.structs.replace(
-            alert, told_ms=known.told_ms, by=known.by, left=known.left, word=known.word, covered=known.covered
-        )
-    if known.told_over_ms is not None and alert.told_over_ms is None:
-        alert = msgspec.structs.replace(alert, told_over_ms=known.told_over_ms, by=known.by)
-    return alert
+def with_news(alert: Alert, other: Alert) -> Alert:
+    """Returns an alert with the facts that another record of it has: an end, or notifications. Two nodes write the
+    same alert while the mesh is split, and neither may undo what the other has sent."""
+    if other is alert:
+        return alert
+    news: dict[str, Any] = {}
+    if alert.over_ms is None and other.over_ms is not None:
+        news |= {"over_ms": other.over_ms, "end": other.end}
+    last = other if (other.told_ms or 0) > (alert.told_ms or 0) else alert
+    if last is other:
+        news |= {"told_ms": other.told_ms, "by": other.by, "left": other.left, "word": other.word}
+    mine, theirs = alert.notified or {}, other.notified or {}
+    names = sorted(mine.keys() | theirs.keys())
+    if last.notified is None and alert.told_ms != other.told_ms:  # 0.3.0 has sent the last one
+        news |= {"notified": None, "covered": last.covered}
+    elif names:
+        news["notified"] = {name: max(mine.get(name, 0), theirs.get(name, 0)) for name in names}
+    # a node that didn't know of all notifications closed the alert too early
+    closed = (
+        each.told_over_ms
+        for each in (alert, other)
+        if each.told_over_ms is not None
+        and (each.told_ms is not None or last.told_ms is None)
+        and (each.notified is None or len(each.notified) == len(names))
+    )
+    ended = sorted({*alert.ended, *other.ended})
+    return msgspec.structs.replace(alert, **news, ended=ended, told_over_ms=next(closed, None))
 
 
 def new_alert_id(mesh: str, key: AlertKey, began_ms: int, node: int) -> str:
@@ -170,6 +192,8 @@ class KnownAlerts:
         self._positions: dict[str, Position] = {}
         self._firing: dict[AlertKey, dict[str, Alert]] = {}
         self._latest: dict[AlertKey, Alert] = {}
+        self.ends = 0
+        """Increases whenever an alert stops firing."""
 
     def apply(self, position: Position, body: Mapping[str, Any]) -> bool:
         """Applies a chain record. Returns True if it was news. Entries that are no valid alerts are skipped."""
@@ -179,11 +203,13 @@ class KnownAlerts:
                 alert = msgspec.convert(given, Alert)
             except msgspec.ValidationError:
                 continue
-            held = self._positions.get(alert.id)
+            held, known = self._positions.get(alert.id), self.alerts.get(alert.id)
             if held is None or position > held:
                 self._positions[alert.id] = position
-                self.put(alert)
+                self.put(with_news(alert, known or alert))
                 news = True
+            elif known is not None:
+                self.put(with_news(known, alert))
         return news
 
     def put(self, alert: Alert) -> None:
@@ -192,7 +218,7 @@ class KnownAlerts:
         if alert.is_firing:
             self._firing.setdefault(alert.key, {})[alert.id] = alert
         elif (held := self._firing.get(alert.key)) is not None:
-            held.pop(alert.id, None)
+            self.ends += held.pop(alert.id, None) is not None
             if not held:
                 del self._firing[alert.key]
         last = self._latest.get(alert.key)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from agent.alerts.alert_manager import AlertManager
+from agent.alerts.candidacy import Candidacy, is_host
 from agent.core.node_context import NodeContext
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
@@ -17,7 +18,7 @@ from agent.rpc.member_rows import MemberRows
 from discovery.gossip_pool import GossipPool
 
 if TYPE_CHECKING:
-    from agent.alerts.evaluator import Evaluator
+    from agent.alerts.alert_loop import AlertLoop
     from agent.alerts.local_rows import LocalRows
     from agent.alerts.remote_rows import RemoteRows
 
@@ -53,19 +54,14 @@ def make_alerts(
 
         return LocalRows(pool.swim, view, inventory)
 
-    def make_evaluator(alerts: AlertManager) -> Evaluator:
-        from agent.alerts.evaluator import Evaluator  # late, as above
-        from agent.alerts.partition import MeshSight
+    def make_loop(alerts: AlertManager) -> AlertLoop:
+        from agent.alerts.alert_loop import AlertLoop  # late, as above
+        from agent.alerts.evaluator import Seat
+        from agent.alerts.gossip_peers import GossipPeers
 
-        return Evaluator(
-            alerts,
-            mesh=me.mesh,
-            node=me.id,
-            name=me.name,
-            rows=rows(),
-            remote_rows=others(),
-            sight=MeshSight(pool, settled_at),
-            state=chains.admin.state(),
-        )
+        seat = Seat(me.mesh, me.id, me.name, is_host(pool.swim.local.record), settled_at)
+        return AlertLoop(alerts, seat, GossipPeers(pool, inventory), rows(), others())
 
-    return AlertManager(me, pool, life, engine, chains, make_evaluator, daemons_by_spec)
+    return AlertManager(
+        me, Candidacy(pool, life, inventory, me.start_ms), engine, chains, make_loop, daemons_by_spec
+    )

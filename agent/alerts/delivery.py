@@ -1,183 +1,235 @@
-"""Sends notifications that are due, and tries again those that did not arrive."""
+"""Decides which messages leave now, and when those that failed are tried again. Pure.
+
+Each receiver has a queue of its own, so that none holds up another. A queue stores only its failures and pauses: what waits
+in it follows from the records of the alerts, and so the next notifier finds it too.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Callable, Collection, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from agent.alerts.alert_manager import AlertManager
-from agent.alerts.alert_record import DAEMON, DEAD, Alert
-from agent.alerts.dispatch import dispatch
-from agent.alerts.evaluation import FIRING, NEVER, OVER, mark_notified
-from agent.alerts.messages import make_notification
-from agent.alerts.partition import MeshSight
-from agent.process.event_log import wall_ms
-from agent.process.tasks import Tasks
+from agent.alerts.alert_record import DEAD, Alert
+from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
+from agent.alerts.evaluator import Evaluator
+from agent.alerts.notices import Notice, Round, after_delivery
+from agent.alerts.receivers import Receiver
+from agent.alerts.send_attempt import SendFailure
+from agent.core.spec.alert_rules import AlertRule
 
-RETRY_FIRST_S, RETRY_MAX_S = 1.0, 300.0
-HANDOVER_TRIES = 6
-"""Failed attempts, about half a minute, after which another node should try."""
-CLOSE_TIMEOUT_S = 1.0
-JUST_OVER_MS = 15_000
-"""Milliseconds after the end of an alert in which other ends have the same cause, and in which a failure may still be
-listed that it was about."""
-FAILURES = 2
-"""First part of the rank of alerts on failures: these report what happened, not what lasts."""
-Rank = Callable[[str], tuple[int, int]]
-"""Returns the place of an alert's name among those about the same cause. The first one notifies."""
+RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0
+BUSY_S = 20.0
+"""Seconds for which a slow receiver gets one message after the other, before it gets the rest as one."""
+DIGEST_MAX = 30
+"""Number of alerts that one message can name."""
+HANDOVER_ALL_S, HANDOVER_SOME_S = 30.0, 600.0
+"""Seconds of failures after which another node should try: if no receiver of a rule works, and if some can't be reached."""
+REPORT_EVERY_S = 300.0
+REJECTED = frozenset({400, 413, 422})
+"""HTTP statuses that may be about one message, while the receiver takes others."""
+INCIDENT_SERVICES = ("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree")
+"""Services that open and close an incident for each alert, so that alerts can't share a message."""
+
+
+class Message(NamedTuple):
+    """Holds the notices that a receiver gets in one request."""
+
+    queue: object
+    notices: tuple[Notice, ...]
+    superseded: tuple[Notice, ...] = ()
+    """Ends that go without saying, because the message says that their trouble has begun again."""
+    is_retry: bool = False
+    missed_nodes: frozenset[str] = frozenset()
+    """Ids of the nodes whose answer would show that the message isn't true any more."""
+
+    @property
+    def receiver(self) -> Receiver:
+        return self.notices[0].receiver
+
+
+@dataclass(slots=True)
+class Queue:
+    """Holds the state of the attempts at one receiver."""
+
+    sending: Message | None = None
+    waiting: list[Notice] = field(default_factory=list)
+    """Notices that were due in the last round."""
+    busy_since_s: float = NEVER
+    failure: SendFailure | None = None
+    """Outcome of the last attempt, unless it succeeded."""
+    failing_since_s: float = NEVER
+    tries: int = 0
+    again_s: float = 0.0
+    has_waited: bool = False
+    reported_s: float = -NEVER
+    rejections: Counter[str] = field(default_factory=Counter)
+    """Number of times that the receiver has refused the message about an alert, by its id."""
+
+
+class Plan(NamedTuple):
+    """Holds the alerts whose records have to be written, and the messages to send after that."""
+
+    changed: list[Alert]
+    messages: list[Message]
 
 
 class Delivery:
-    """Sends the notifications of one node. `on_sent` is called after each attempt.
-
-    A receiver hears of one cause once: an alert leaves out the receivers that another alert about the same dead node
-    notifies.
-    """
+    """Plans the messages of one node. The caller reports the outcome of each: `accepted`, `failed` or `withdrawn`."""
 
     def __init__(
-        self, alerts: AlertManager, sight: MeshSight, *, mesh: str, name: str, on_sent: Callable[[], None]
+        self, evaluator: Evaluator, receivers_for: Callable[[AlertRule], Iterable[Receiver]], name: str
     ) -> None:
-        self._alerts = alerts
-        self._sight = sight
-        self._mesh = mesh
+        self._evaluator = evaluator
+        self._known = evaluator.known_alerts
+        self._receivers_for = receivers_for
         self._name = name
-        self._on_sent = on_sent
-        self._tasks = Tasks("alerts")
-        self._running: dict[str, asyncio.Task[None]] = {}
-        """Running notifications by alert id."""
-        self._retries: dict[str, tuple[int, float]] = {}
-        """Failed attempts by alert id, and the time of the next one."""
-        self.failures: dict[str, str] = {}
-        """Reasons of failed notifications by alert id, for `qd alerts`."""
+        self._queues: dict[object, Queue] = {}
+        self.next_s = NEVER
+        """Time at which a message may be due without any news."""
 
-    @property
-    def next_s(self) -> float:
-        """Time of the next attempt."""
-        return min((at for _, at in self._retries.values()), default=NEVER)
-
-    def start(
-        self,
-        due: Sequence[tuple[Alert, str]],
-        now_s: float,
-        rank: Rank,
-        coming: Callable[[Alert], Collection[str]],
-    ) -> None:
-        """Starts to send what is due, unless its next attempt is later.
-
-        `coming(alert)` returns the names of alerts that will soon fire for the same cause.
-        """
-        owed = {*self._running, *(alert.id for alert, _ in due)}
-        for gone in self._retries.keys() - owed:  # acked, silenced, or another node notifies
-            del self._retries[gone]
-            self.failures.pop(gone, None)
-        for alert, word in sorted(due, key=lambda each: rank(each[0].name)):
-            _, again_s = self._retries.get(alert.id, (0, 0.0))
-            known = self._alerts.known_alerts.alerts.get(alert.id, alert)
-            is_old = (known.told_ms, known.told_over_ms) != (alert.told_ms, alert.told_over_ms)
-            if is_old or alert.id in self._running or again_s > now_s:
+    def plan(self, leads: Container[str], now: Now) -> Plan:
+        """Returns what is due for the rules in `leads`. The changed alerts are in the known alerts already."""
+        sending = [n for queue in self._queues.values() if queue.sending for n in queue.sending.notices]
+        look = Round(self._evaluator, self._receivers_for, sending, now)
+        if leads and self._evaluator.may_notify:
+            look.run(leads)
+        for queue in self._queues.values():
+            queue.waiting = []
+        for notice in look.notices:
+            receiver = notice.receiver
+            # a program is started for each alert, and may take a minute
+            key = (receiver.target, notice.alert.id) if receiver.program else receiver.target
+            self._queues.setdefault(key, Queue()).waiting.append(notice)
+        messages, self.next_s = [], look.next_s
+        for key, queue in list(self._queues.items()):
+            if queue.sending is not None:
                 continue
-            skip: Collection[str] = alert.covered
-            if word == FIRING and alert.cause and (alert.told_ms is None or alert.word == FIRING):
-                skip = self._covered(alert, rank, coming(alert))
-                if alert.told_ms is None:  # else they know of this alert, and have to hear of its end
-                    alert = msgspec.structs.replace(alert, covered=skip)
-            if word == OVER and alert.cause != DEAD:
-                skip = {*skip, *self._notified_of_return(alert)}
-            self._running[alert.id] = self._tasks.spawn(self._send(alert, word, skip))
-
-    def _notified_of_return(self, alert: Alert) -> list[str]:
-        """Returns those receivers of an alert that hear of its end by the message that its node is back."""
-        spec, contacts, over_ms = self._alerts.spec, self._alerts.contacts, alert.over_ms or 0
-        targets = {
-            receiver.target
-            for other in self._alerts.known_alerts.alerts.values()
-            if (other.cause, other.node_id) == (DEAD, alert.node_id)
-            and other.told_ms is not None
-            and not other.quiet
-            and abs(over_ms - (other.over_ms or 0)) <= JUST_OVER_MS
-            for receiver in (contacts.receivers_for(spec[other.name]) if other.name in spec else ())
-            if receiver.name not in other.covered
-        }
-        mine = contacts.receivers_for(spec[alert.name]) if alert.name in spec else ()
-        return [receiver.name for receiver in mine if receiver.target in targets]
-
-    def _covered(self, alert: Alert, rank: Rank, coming: Collection[str]) -> list[str]:
-        """Returns those receivers of an alert that another alert notifies of the same cause."""
-        spec, contacts = self._alerts.spec, self._alerts.contacts
-        named_daemons: dict[object, set[str]] = {}
-        """Receiver → daemons that a message to it has named, or will name."""
-        for name in coming:
-            for receiver in contacts.receivers_for(spec[name]):
-                named_daemons.setdefault(receiver.target, set()).update(alert.daemons)
-        for other in self._alerts.known_alerts.alerts.values():
-            if other.over_ms is not None and (
-                rank(alert.name)[0] != FAILURES or alert.began_ms - other.over_ms > JUST_OVER_MS
-            ):
-                continue
-            same = (other.cause, other.node_id) == (alert.cause, alert.node_id) and other.id != alert.id
-            is_silent = other.quiet and other.told_ms is None  # else it was silenced after its message
-            if not same or is_silent or other.name not in spec:
-                continue
-            is_first = rank(other.name) < rank(alert.name) or other.id in self._running
-            owed = other.left if other.word == FIRING else ()
-            for receiver in contacts.receivers_for(spec[other.name]):
-                is_notified = other.told_ms is not None and receiver.name not in owed
-                if (is_first or is_notified) and receiver.name not in other.covered:
-                    named_daemons.setdefault(receiver.target, set()).update(other.daemons)
-        return [
-            receiver.name
-            for receiver in contacts.receivers_for(spec[alert.name])
-            if receiver.target in named_daemons
-            and (alert.cause != DAEMON or named_daemons[receiver.target].issuperset(alert.daemons))
-        ]
-
-    async def _send(self, alert: Alert, word: str, skip: Collection[str]) -> None:
-        """Sends a notification to all receivers of an alert but `skip`, or only to those that the last attempt did not
-        reach."""
-        try:
-            spec, tries = self._alerts.spec.get(alert.name), self._retries.get(alert.id, (0, 0.0))[0]
-            if spec is None:
-                return
-            if tries and alert.doubtful and word == FIRING and await self._sight.find_others():
-                return  # this node had lost its network; the next evaluation knows more
-            only = alert.left if alert.word == word else ()
-            left, failed = await dispatch(
-                self._alerts.contacts, spec, make_notification(alert, word, self._mesh, wall_ms()), only, skip
-            )
-            known = self._alerts.known_alerts.alerts.get(alert.id, alert)
-            alert = msgspec.structs.replace(known, covered=alert.covered)
-            if left is not None:
-                notified = mark_notified(alert, word, by=self._name, left=left, now_ms=wall_ms())
-                await self._alerts.commit([notified])
-                self._alerts.emit("alert.told", alert, f"{word}: {alert.text}")
-            if failed:
-                self._note_failure(alert, word, failed, tries + 1, reached=left is not None)
+            if queue.again_s > now.s:
+                self.next_s = min(self.next_s, queue.again_s)
+            elif queue.waiting:
+                queue.busy_since_s = min(queue.busy_since_s, now.s)
+                queue.sending = self._next_message(key, queue, now)
+                messages.append(queue.sending)
             else:
-                self.failures.pop(alert.id, None)
-                if self._retries.pop(alert.id, None) is not None:  # others may work again, too
-                    self._retries = {other: (count, 0.0) for other, (count, _) in self._retries.items()}
-        finally:
-            self._running.pop(alert.id, None)
-            self._on_sent()
+                del self._queues[key]
+        return Plan(self._put(look.changed), messages)
 
-    def _note_failure(
-        self, alert: Alert, word: str, failed: dict[str, str], tries: int, *, reached: bool
-    ) -> None:
-        """Plans the next attempt, here or on another node, and reports the failure."""
-        again_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(tries - 1, 20))
-        self._retries[alert.id] = tries, time.monotonic() + again_s
-        if not reached and tries >= HANDOVER_TRIES and self._alerts.hand_over(alert.name):
-            del self._retries[alert.id]
-        reason = "; ".join(f"{name}: {why}" for name, why in failed.items())
-        self.failures[alert.id] = reason
-        self._alerts.report_failure(alert.name, f"{word} not sent to {reason}")
-        self._alerts.emit("alert.failed", alert, f"{word} not sent to {reason}; next try in {again_s:g} s")
+    def _next_message(self, key: object, queue: Queue, now: Now) -> Message:
+        by_alert = {notice.alert.id: notice for notice in reversed(queue.waiting)}  # a URL may have two names
+        due = sorted(by_alert.values(), key=lambda n: (queue.rejections[n.alert.id], *_order(n)))
+        first, superseded = due[0], []
+        if not _takes_digests(first.receiver) or queue.rejections:
+            due = [first]
+        elif queue.has_waited or now.s - queue.busy_since_s > BUSY_S:
+            due = due[:DIGEST_MAX]
+            begun = {notice.alert.key for notice in due if notice.word == FIRING and notice.alert.is_firing}
+            superseded = [notice for notice in due if notice.word == OVER and notice.alert.key in begun]
+            due = [notice for notice in due if notice not in superseded]
+        else:
+            old = [n for n in due if n.word == FIRING and self._evaluator.was_wrong_before(n.alert)]
+            due = old[:DIGEST_MAX] if first in old else [first]
+        missed = (node for n in due if n.word == FIRING for node in self._evaluator.missed_nodes(n.alert))
+        return Message(key, tuple(due), tuple(superseded), queue.tries > 0, frozenset(missed))
 
-    async def close(self) -> None:
-        """Gives running notifications a second."""
-        if self._running:
-            await asyncio.wait(self._running.values(), timeout=CLOSE_TIMEOUT_S)
-        await self._tasks.close()
+    def accepted(self, message: Message, now: Now) -> list[Alert]:
+        """Notes that a receiver has a message. Returns the alerts whose records have to be written."""
+        queue = self._queues[message.queue]
+        queue.sending, queue.failure, queue.failing_since_s = None, None, NEVER
+        queue.tries, queue.again_s, queue.reported_s = 0, 0.0, -NEVER
+        changed = []
+        for notice in (*message.notices, *message.superseded):
+            queue.rejections.pop(notice.alert.id, None)
+            alert = self._known.alerts.get(notice.alert.id, notice.alert)
+            rule = self._evaluator.rules.get(alert.name)
+            receivers = [] if rule is None else list(self._receivers_for(rule))
+            words = [notice.word]
+            if len(message.notices) > 1 and notice.word == FIRING and not notice.alert.is_firing:
+                words.append(OVER)  # its line says that, too
+            names = [each for each in receivers if each.target == notice.receiver.target] or [notice.receiver]
+            for told in (Notice(notice.alert, word, each) for word in words for each in names):
+                alert = after_delivery(alert, told, receivers, self._name, now.ms)
+            changed.append(alert)
+        return self._put(changed)
+
+    def failed(self, message: Message, failure: SendFailure, now: Now) -> list[Alert]:
+        """Notes that a message didn't arrive, and plans the next attempt. Returns the alerts whose records have to be
+        written."""
+        queue = self._queues[message.queue]
+        pause_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(queue.tries, 20))
+        queue.sending, queue.failure, queue.has_waited = None, failure, True
+        queue.tries, queue.failing_since_s = queue.tries + 1, min(queue.failing_since_s, now.s)
+        queue.again_s = now.s + max(pause_s, failure.retry_after_s or 0.0)
+        if failure.status in REJECTED:
+            queue.rejections.update(notice.alert.id for notice in message.notices)
+        if failure.status is None:
+            return []
+        # the receiver has answered, so this node's own line isn't why others are silent
+        alerts = (self._known.alerts.get(notice.alert.id, notice.alert) for notice in message.notices)
+        return self._put(replace(a, doubtful=False) for a in alerts if a.doubtful and a.cause == DEAD)
+
+    def withdrawn(self, message: Message, now: Now) -> None:
+        """Notes that a message wasn't sent, because a node that it misses has answered. The others follow in a moment."""
+        queue = self._queues[message.queue]
+        queue.sending, queue.again_s = None, now.s + RETRY_FIRST_S
+        queue.tries = max(queue.tries, 1)
+
+    def _put(self, alerts: Iterable[Alert]) -> list[Alert]:
+        changed = list(alerts)
+        for alert in changed:
+            self._known.put(alert)
+        return changed
+
+    def is_worth_reporting(self, message: Message, now: Now) -> bool:
+        """Returns True for the first failure at a receiver, and then every few minutes."""
+        queue = self._queues[message.queue]
+        if now.s - queue.reported_s < REPORT_EVERY_S:
+            return False
+        queue.reported_s = now.s
+        return True
+
+    def reasons(self) -> dict[str, str]:
+        """Returns the receivers that each alert waits for, and why, by its id."""
+        found: dict[str, list[str]] = {}
+        for queue in self._queues.values():
+            if queue.failure is None:
+                continue
+            for notice in queue.waiting:
+                reason = f"{notice.receiver.name}: {queue.failure.reason}"
+                found.setdefault(notice.alert.id, []).append(reason)
+        return {alert: "; ".join(reasons) for alert, reasons in found.items()}
+
+    def stuck_rules(self, now: Now) -> set[str]:
+        """Returns the rules whose receivers another node may reach better. None while a message may still arrive, or a
+        receiver has asked for a pause of which that node wouldn't know."""
+        queues = self._queues.values()
+        if any(queue.sending and not queue.failure for queue in queues) or any(
+            queue.failure and queue.failure.retry_after_s and queue.again_s > now.s for queue in queues
+        ):
+            return set()
+        found = set()
+        failing = [queue for queue in queues if now.s - queue.failing_since_s >= HANDOVER_ALL_S]
+        targets = {notice.receiver.target for queue in failing for notice in queue.waiting}
+        for queue in failing:
+            if queue.sending is not None or queue.failure is None or queue.failure.status is not None:
+                continue
+            is_long = now.s - queue.failing_since_s >= HANDOVER_SOME_S
+            for name in {notice.alert.name for notice in queue.waiting} & self._evaluator.rules.keys():
+                if is_long or _all_among(self._receivers_for(self._evaluator.rules[name]), targets):
+                    found.add(name)
+        return found
+
+
+def _order(notice: Notice) -> tuple[bool, int, str]:
+    return notice.word == FIRING, notice.alert.began_ms, notice.alert.subject
+
+
+def _all_among(receivers: Iterable[Receiver], targets: Container[object]) -> bool:
+    return all(receiver.target in targets for receiver in receivers)
+
+
+def _takes_digests(receiver: Receiver) -> bool:
+    return not receiver.program and not receiver.url.lower().startswith(INCIDENT_SERVICES)

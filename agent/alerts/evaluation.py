@@ -1,14 +1,13 @@
-"""Decides which alerts fire, are over, or need a notification. Pure.
+"""Decides which alerts fire or are over. Pure.
 
-Takes matching rows (`add_match`, `clear`) and a clock reading, and returns new and changed alerts. Only
-changed rows and expired timers are looked at, so the cost doesn't grow with the size of the mesh. `evaluator`
-is the part with I/O.
+Takes matching rows (`add_match`, `clear`) and a clock reading, and returns new and changed alerts. Only changed rows and
+expired timers are looked at, so the cost doesn't grow with the size of the mesh.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -21,10 +20,15 @@ FLAPPING_RATES = ((6, 60_000), (12, 3_600_000))
 """Firings within so many milliseconds from which on an alert flaps. Receivers are notified once, and again
 when it has been calm."""
 FLAPPING_CALM_S = 300.0
-REWRITE_AFTER_MS = 24 * 3600 * 1000
-"""Milliseconds after which a lasting alert is written again, because chains keep alerts only for a week."""
+EVENTS_APART_MS = 3_600_000
+"""Milliseconds after an event in which its repetitions send nothing."""
+SAME_EVENT_MS = 20_000
+"""Milliseconds by which the times of one event may differ, between readings and between nodes."""
+AGAIN_AFTER_S = 15.0
+"""Seconds that a row has to go on matching here, after another node has ended its alert, to begin a new one."""
 UNSURE_S = 0.2
 """Seconds after which a match is looked at again that may be an error of this node."""
+LASTS_S = 5.0
 NEVER = float("inf")
 FIRING, OVER = "firing", "over"
 
@@ -41,9 +45,6 @@ class Rule(msgspec.Struct, frozen=True):
 
     name: str
     for_s: float = 0.0
-    repeat_ms: int | None = None
-    has_receivers: bool = True
-    """False if the alert is only listed and nobody is notified."""
 
 
 class PendingMatch(msgspec.Struct, frozen=True):
@@ -68,6 +69,7 @@ class Evaluation:
         """Firing alerts whose row no longer matches, and when they count as over."""
         self.next_s = NEVER
         """Time at which the next timer expires."""
+        self._ends_seen = known_alerts.ends
 
     def set_rules(self, rules: Iterable[Rule]) -> None:
         """Takes the alerts of a new spec."""
@@ -84,15 +86,29 @@ class Evaluation:
         new = key not in self.matches
         self.matches[key] = match
         self._cleared.pop(key, None)
+        since_ms, for_s = max(0, now.ms - round(match.since_s * 1000)), self._rules[key[0]].for_s
+        if match.is_event:
+            new = key not in self.pending and self._is_new_event(key, since_ms)
         if new:
-            since_ms = max(0, now.ms - round(match.since_s * 1000))
-            until_s = now.s + max(0.0, self._rules[key[0]].for_s - match.since_s)
-            self.pending[key] = PendingMatch(self._new_id(key, now.ms), since_ms, until_s)
-            self.next_s = min(self.next_s, until_s)
+            self._add_pending(key, since_ms, for_s - match.since_s, now)
+
+    def _add_pending(self, key: AlertKey, since_ms: int, wait_s: float, now: Now) -> None:
+        until_s = now.s + max(0.0, wait_s)
+        self.pending[key] = PendingMatch(self._new_id(key, now.ms), since_ms, until_s)
+        self.next_s = min(self.next_s, until_s)
+
+    def _is_new_event(self, key: AlertKey, at_ms: int) -> bool:
+        last = self.known_alerts.latest(key)
+        if last is None:
+            return True
+        was_withheld = last.is_closed and last.told_ms is None
+        return at_ms - last.began_ms >= (SAME_EVENT_MS if was_withheld else EVENTS_APART_MS)
 
     def clear(self, key: AlertKey, now: Now) -> None:
         """Notes that a row no longer matches, or was forgotten. Don't call this for a row that merely can't
         be seen."""
+        if key in self.pending and self.matches[key].is_event:
+            return  # it has happened all the same
         if self.matches.pop(key, None) is not None:
             self.pending.pop(key, None)
         if (firing := self.known_alerts.firing_for(key)) and key not in self._cleared:
@@ -108,17 +124,22 @@ class Evaluation:
         mine: Callable[[str], bool],
         quiet: Callable[[AlertKey, Match], bool],
         sure: Callable[[Match], bool] = lambda match: True,
+        lasts: Callable[[Alert], bool] = lambda alert: False,
     ) -> list[Alert]:
         """Returns the alerts that start or end now, among those for which `mine(name)` is true.
 
-        A match for which `sure(match)` is false waits. The caller must put the alerts into the known alerts.
+        A match for which `sure(match)` is false waits, and so does the end of an alert for which `lasts(alert)` is true.
+        The caller must put the alerts into the known alerts.
         """
+        if self._ends_seen != self.known_alerts.ends:
+            self._resume_matches(now)
         if now.s < self.next_s:
             return []
         changed: list[Alert] = []
         room, following = FIRING_MAX - len(self.known_alerts.all_firing()), [NEVER]
         for key, waiting in list(self.pending.items()):
-            if self.known_alerts.firing_for(key):
+            is_known = self.matches[key].is_event and not self._is_new_event(key, waiting.since_ms)
+            if is_known or self.known_alerts.firing_for(key):
                 del self.pending[key]
             elif not mine(key[0]):
                 continue
@@ -137,11 +158,21 @@ class Evaluation:
                 continue
             elif over_s > now.s:
                 following.append(over_s)
+            elif any(map(lasts, firing)):
+                following.append(now.s + LASTS_S)
             else:
                 del self._cleared[key]
                 changed += [msgspec.structs.replace(alert, over_ms=now.ms) for alert in firing]
         self.next_s = min(following)
         return changed
+
+    def _resume_matches(self, now: Now) -> None:
+        """Lets rows fire again that still match, although another node saw them recover."""
+        self._ends_seen = self.known_alerts.ends
+        for key, match in self.matches.items():
+            last = self.known_alerts.latest(key)
+            if last is not None and last.end and not match.is_event and key not in self.pending:
+                self._add_pending(key, now.ms, max(self._rules[key[0]].for_s, AGAIN_AFTER_S), now)
 
     def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Match], bool]) -> list[Alert]:
         """Returns an alert as over, and a new one about the same row, which has another cause now. The caller must put
@@ -160,100 +191,41 @@ class Evaluation:
         ]
         began = [*recent, now.ms][-FLAPPING_RATES[-1][0] :]
         text = match.text
-        if is_flapping(began, now.ms):
+        if is_flapping(began, now.ms) and not match.is_event:
             text = f"{text}; flapping, {len(began)} times in {span_text(now.ms - began[0])}"
         return Alert(
             id=waiting.id,
             name=key[0],
             row=key[1],
-            subject=match.subject,
-            node=match.node,
-            node_id=match.node_id,
-            text=text[:1024],
             began_ms=waiting.since_ms,
+            over_ms=now.ms if match.is_event else None,
             quiet=hushed,
             owed=not hushed,
             count=len(began),
             began=began,
-            cause=match.cause,
-            state=match.state[:STATE_CHARS],
-            daemons=list(match.daemons),
-            title=match.title,
-            details=list(match.details),
-            more=match.more,
-            causes=list(match.causes),
-            is_event=match.is_event,
+            **described_by(match._replace(text=text)),
         )
 
-    # --- notifications
 
-    def due_notifications(
-        self,
-        now: Now,
-        mine: Callable[[str], bool],
-        quiet: Callable[[Alert], bool],
-        acked: Collection[str],
-    ) -> tuple[list[tuple[Alert, str]], list[Alert]]:
-        """Returns notifications that are due, as (alert, `firing` or `over`), and alerts whose record must be
-        written again.
-
-        Only alerts for which `mine(name)` is true, and those that left the spec, are considered.
-        """
-        tell, changed = [], []
-        for alert in self.known_alerts.unclosed():
-            rule = self._rules.get(alert.name)
-            if rule is not None and not mine(alert.name):
-                continue
-            if rule is None or (not alert.is_firing and not (rule.has_receivers and self._is_owed(alert))):
-                # its rule left the spec, or nobody has to hear of it any more
-                ended = now.ms if alert.over_ms is None else alert.over_ms
-                changed.append(msgspec.structs.replace(alert, over_ms=ended, told_over_ms=now.ms))
-                continue
-            if (hushed := quiet(alert)) != alert.quiet or (not hushed and not alert.owed):
-                alert = msgspec.structs.replace(alert, quiet=hushed, owed=alert.owed or not hushed)
-                changed.append(alert)
-            elif now.ms - self.known_alerts.recorded_ms(alert) > REWRITE_AFTER_MS:
-                changed.append(alert)
-            if rule.has_receivers and not hushed and (word := _word(alert, rule, now, alert.id in acked)):
-                tell.append((alert, word))
-        return tell, changed
-
-    def _is_owed(self, alert: Alert) -> bool:
-        """Returns True if receivers must hear of an alert that is over. If they could not be reached while it lasted,
-        they only hear of the last one about the same row."""
-        if alert.told_ms is not None:
-            return alert.owed
-        return alert.owed and not alert.doubtful and self.known_alerts.latest(alert.key) in (None, alert)
+def described_by(match: Match) -> dict[str, Any]:
+    """Returns the fields that an alert takes from its match."""
+    return {
+        "subject": match.subject,
+        "node": match.node,
+        "node_id": match.node_id,
+        "text": match.text[:1024],
+        "cause": match.cause,
+        "state": match.state[:STATE_CHARS],
+        "daemons": list(match.daemons),
+        "title": match.title,
+        "details": list(match.details),
+        "more": match.more,
+        "causes": list(match.causes),
+        "is_event": match.is_event,
+    }
 
 
 def is_flapping(began: Iterable[int], now_ms: int) -> bool:
     """Returns True if an alert with these start times fires and ends too often."""
     times = list(began)
     return any(sum(now_ms - at <= within_ms for at in times) >= often for often, within_ms in FLAPPING_RATES)
-
-
-def mark_notified(alert: Alert, word: str, *, by: str, left: Iterable[str], now_ms: int) -> Alert:
-    """Returns the alert after a notification was sent. `left` names the receivers that it has not reached."""
-    missing = list(left)
-    ended = now_ms if word == OVER and not missing else None
-    return msgspec.structs.replace(
-        alert,
-        by=by,
-        word=word if missing else "",
-        left=missing,
-        told_ms=now_ms if word == FIRING else alert.told_ms,
-        told_over_ms=ended,
-    )
-
-
-def _word(alert: Alert, rule: Rule, now: Now, acked: bool) -> str:
-    """Returns the next notification, `firing` or `over`; empty if none is due. The one for `firing` always
-    goes first, however late."""
-    if alert.left and not (acked and alert.word == FIRING):
-        return alert.word
-    if alert.told_ms is None:
-        return "" if acked and alert.is_firing else FIRING
-    if not alert.is_firing:
-        return OVER
-    due = rule.repeat_ms is not None and now.ms - alert.told_ms >= rule.repeat_ms
-    return FIRING if due and not acked else ""

@@ -75,11 +75,6 @@ class LocalRows:
             self._away = {node: entry.row_stamp for node, entry in entries.items()}
         return list(rows.values()), {id_text(node) for node in gone - rows.keys()}
 
-    def is_present(self, node_id: str) -> bool:
-        """Returns True if this node is in the mesh now and can report its own state."""
-        node = int(node_id, 16) if node_id else 0
-        return node == self._swim.local.id or node in self._swim.present
-
     def _note_planned(self, record: Record, state: State, row: dict[str, Any]) -> None:
         planned = is_planned(record, state, overdue=row.get("overdue") is True)
         change = self.planned.add if planned else self.planned.discard

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container
 from agent.alerts.alert_record import AlertKey, Match
 from agent.alerts.evaluation import Evaluation, Now
 
-Place = Callable[[AlertKey, Match], tuple[AlertKey, Match] | None]
+Place = Callable[[AlertKey, Match, Now], tuple[AlertKey, Match] | None]
 """Returns the key and the match of the alert that a matching row belongs to: its own, or that of its cause. None: there
 will be news of the row, and until then nothing changes."""
 
@@ -38,7 +38,7 @@ class MatchGroups:
     def add_match(self, key: AlertKey, match: Match, now: Now) -> None:
         """Notes that a row matches an alert's condition."""
         self.rows[key] = match
-        placed = self._place(key, match)
+        placed = self._place(key, match, now)
         if placed is None:
             return
         group, whole = placed
@@ -48,7 +48,10 @@ class MatchGroups:
             self._rows_of.setdefault(group, set()).add(key)
         self._evaluation.add_match(group, whole, now)
         if before is not None and before != group:
-            self._leave(before, key, now)
+            if before == key and key[1] in match.missing and self.is_firing(key):
+                del self._rows_of[key]  # nobody knows if the earlier trouble of a dead node is over
+            else:
+                self._leave(before, key, now)
 
     def clear(self, key: AlertKey, now: Now) -> None:
         """Notes that a row no longer matches, or was forgotten."""
@@ -75,8 +78,7 @@ class MatchGroups:
         """Forgets the rows of alerts that left the spec, or use another view now."""
         for key in [key for key in self.rows if key[0] in names]:
             del self.rows[key]
-            group = self._group_of.pop(key)
-            self._rows_of.pop(group, None)
+            self._rows_of.pop(self._group_of.pop(key, key), None)
 
     def rows_of(self, group: AlertKey) -> list[AlertKey]:
         """Returns the matching rows behind an alert."""

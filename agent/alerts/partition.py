@@ -1,4 +1,4 @@
-"""Finds out if missing nodes are dead, or if this node has lost its own network.
+"""Finds out if missing nodes are dead, or if this node has lost its own network. Pure.
 
 A node that loses its line sees all others die. So a death counts only while this node still hears from at least half of
 the nodes that were there before.
@@ -6,16 +6,11 @@ the nodes that were there before.
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from agent.core.views.fleet import NodeRow
-from discovery.gossip_pool import GossipPool
-from discovery.lifecycle import State
-from discovery.member import Member
 
 SAME_CAUSE_S = 60.0
 """Longest time between two losses that may have one cause."""
@@ -28,9 +23,22 @@ CONTACT_FRESH_S = 5.0
 """Seconds for which an answer of the others proves that this node's network works."""
 REJOIN_S = 60.0
 """Seconds after a network failure of this node in which the last of the others may still come back."""
-GREETED_MAX = 16
-GREETING_S, GREETING_CHECKS = 2.0, 20
-"""Seconds for an answer of a missing node, and how often this node looks for it."""
+
+
+class Peers(Protocol):
+    """Says what gossip knows now about the nodes of this mesh, beyond their rows."""
+
+    def is_present(self, node_id: str) -> bool:
+        """Returns True if a node is in the mesh now and can report its own state."""
+
+    def answered_at(self, node_id: str) -> float:
+        """Returns the time of a present node's last answer; infinity for this node."""
+
+    def last_loss_at(self) -> float:
+        """Returns the time of the last verdict of death."""
+
+    def started_ms(self, node_id: str) -> int | None:
+        """Returns the start of a node's last known process, by its own clock."""
 
 
 class Verdict(NamedTuple):
@@ -65,13 +73,14 @@ def judge_losses(lost: Mapping[str, float], present: int, heard: int, *, final: 
 
 
 class MeshSight:
-    """Judges the dead nodes of this node's mesh, and asks the others for a sign of life where that is needed."""
+    """Judges the dead nodes of this node's mesh, and says when the others have to be asked for a sign of life."""
 
-    def __init__(self, pool: GossipPool, settled_at: float) -> None:
+    def __init__(self, peers: Peers, settled_at: float, *, is_host: bool = True) -> None:
         """`settled_at`: time from which nodes that were not seen since this node's start may be reported. Before that,
-        they may still be starting, too."""
-        self._pool = pool
+        they may still be starting, too. `is_host`: False on a console or workstation."""
+        self._peers = peers
         self._settled_at = settled_at
+        self._is_host = is_host
         self._unsure_since: float | None = None
         self._rejoining: frozenset[str] = frozenset()
         """Nodes that were out of sight until this node saw half of the others again."""
@@ -80,9 +89,14 @@ class MeshSight:
         self._contact_at = float("-inf")
         """Time of the last proof that this node hears from half of its mesh."""
         self._present: list[NodeRow] = []
+        self._own_part: set[str] = set()
+        """Nodes that have answered since this one was cut off."""
+        self._loss_at = 0.0
+        """Time of the last verdict of death, which gossip forgets after a minute."""
+        self._question: float | None = None
         self.verdict = Verdict()
-        self.missing: list[str] = []
-        """Names of the nodes that are out of sight."""
+        self.missing: dict[str, str] = {}
+        """Names of the nodes that are out of sight, by id."""
         self.seen = self.total = 0
         """Number of nodes that this node sees, and that it saw before."""
         self.lasted_s = 0.0
@@ -94,91 +108,87 @@ class MeshSight:
         return bool(self.verdict.out_of_sight)
 
     @property
-    def is_alone(self) -> bool:
-        """True if this node sees no other node."""
-        return not self._pool.swim.present
+    def hosts_seen(self) -> int:
+        """Number of present hosts, which includes this node if it is one."""
+        return len(self._present)
+
+    def take_question(self) -> float | None:
+        """Returns a time, once, if the nodes that haven't answered since then have to be asked."""
+        since, self._question = self._question, None
+        return since
 
     def update(self, rows: Collection[NodeRow], now: float) -> bool:
         """Judges all dead nodes among the rows of the fleet. Returns True if the verdict changed."""
         before = self.verdict
-        dead = [row for row in rows if row.state == "dead" and _counts(row) and row.evidence[0] != "left"]
-        self._present = present = [row for row in rows if row.present and _counts(row)]
-        if not dead:
+        dead = [row for row in rows if row.state == "dead" and is_host(row) and row.evidence[0] != "left"]
+        self._present = present = [row for row in rows if row.present and is_host(row)]
+        if not dead and not self.is_cut_off:
             self.verdict, self._unsure_since = Verdict(), None
             return before != self.verdict
-        heard = self._heard_since(self._last_loss_at(), present)
+        self._loss_at = max(self._loss_at, self._peers.last_loss_at())
+        heard = self._heard_since(self._loss_at, present)
         lost = {row.id: now - (row.age_ms(now) or 0.0) / 1000 for row in dead}
-        verdict = judge_losses(lost, len(present), len(heard))
-        if verdict.unsure:
-            self._pool.swim.request_loads(now, self._last_loss_at())
-            self._pool.flush()
-            self._unsure_since = now if self._unsure_since is None else self._unsure_since
-            if now - self._unsure_since > SILENT_AFTER_S + SILENT_AFTER_S_PER_NODE * len(present):
-                verdict = judge_losses(lost, len(present), len(heard), final=True)
-        else:
-            self._unsure_since = None
+        verdict = self._judge(lost, len(heard), now)
         if verdict.out_of_sight and now < self._settled_at:
-            away = {row.id for row in dead if row.away}
+            away = {row.id for row in dead if row.away} - before.out_of_sight
             verdict = Verdict(verdict.out_of_sight - away, verdict.unsure | (verdict.out_of_sight & away))
+        absent = {row.id: row for row in rows if not row.present}
+        if heard <= self._own_part and before.out_of_sight <= absent.keys():
+            # Only an answer ends it, and no later verdict.
+            out_of_sight = verdict.out_of_sight | before.out_of_sight
+            verdict = Verdict(out_of_sight, verdict.unsure - out_of_sight)
         if verdict.out_of_sight:
             self._rejoining, self._rejoined_at = verdict.out_of_sight, now
-        elif now < self._rejoined_at + REJOIN_S:
-            verdict = Verdict(unsure=verdict.unsure | (self._rejoining & lost.keys()))
-        self.verdict = verdict
-        if verdict.out_of_sight:
-            silent = [row for row in present if row.id not in heard]
-            gone = [row for row in dead if row.id in verdict.out_of_sight]
-            self.missing = sorted({row.name for row in (*gone, *silent)})
-            self.seen, self.total = len(heard), len(heard) + len(self.missing)
+            self._own_part = heard | self._own_part
+            gone = [absent[node] for node in verdict.out_of_sight]
+            silent = [row for row in present if row.id not in self._own_part]
+            self.missing = {row.id: row.name for row in sorted((*gone, *silent), key=lambda row: row.name)}
+            self.seen = len(present) - len(silent)
+            self.total = self.seen + len(self.missing)
             self.lasted_s = max((row.since_ms(now) or 0.0) / 1000 for row in gone)
+        else:
+            self._own_part = set()
+            if now < self._rejoined_at + REJOIN_S:
+                self._rejoining = self._rejoining.intersection(absent)
+                verdict = Verdict(unsure=verdict.unsure | self._rejoining.intersection(lost))
+        self.verdict = verdict
         return before != verdict
 
-    async def find_others(self) -> bool:
-        """Greets the missing nodes, because the network may be back. Returns True if this node sees any node now."""
-        swim = self._pool.swim
-        stones = sorted(swim.tombstones.values(), key=lambda stone: -stone.at)[:GREETED_MAX]
-        swim.join([addr for stone in stones for addr in stone.record.addrs], time.monotonic())
-        self._pool.flush()
-        for _ in range(GREETING_CHECKS):
-            if not self.is_alone:
-                return True
-            await asyncio.sleep(GREETING_S / GREETING_CHECKS)
-        return not self.is_alone
+    def _judge(self, lost: Mapping[str, float], heard: int, now: float) -> Verdict:
+        present = len(self._present)
+        if self._is_host:
+            verdict = judge_losses(lost, present, heard)
+        else:  # it reports nothing about itself, so any host that answers has to do
+            all_lost = frozenset(() if heard else lost)
+            verdict = Verdict(unsure=all_lost) if present else Verdict(all_lost)
+        if not verdict.unsure:
+            self._unsure_since = None
+            return verdict
+        self._question = self._loss_at
+        self._unsure_since = now if self._unsure_since is None else self._unsure_since
+        if now - self._unsure_since > SILENT_AFTER_S + SILENT_AFTER_S_PER_NODE * present:
+            return judge_losses(lost, present, heard, final=True)
+        return verdict
 
     def has_contact(self, now: float) -> bool:
-        """Returns True if this node still hears from half of its mesh. Asks the others if it hasn't heard lately; call
-        again soon."""
+        """Returns True if this node still hears from half of its mesh. Has the others asked if it hasn't heard lately;
+        call again soon."""
         if now - self._contact_at < CONTACT_FRESH_S:
             return True
         if self._asked_at is None:
             self._asked_at = now
-        self._pool.swim.request_loads(now, self._asked_at)
-        self._pool.flush()
         heard = len(self._heard_since(self._asked_at, self._present))
         if 2 * heard < len(self._present) or (heard < 2 and len(self._present) > 1):
+            self._question = self._asked_at
             return False
         self._contact_at, self._asked_at = now, None
         return True
 
-    def _last_loss_at(self) -> float:
-        """Returns the time of the last verdict of death."""
-        members = self._pool.swim.members.values()
-        return max((member.since for member in members if member.state is State.DEAD), default=0.0)
-
     def _heard_since(self, since: float, present: Iterable[NodeRow]) -> set[str]:
         """Returns the ids of the present nodes that have answered since then. Includes this node."""
-        found = set()
-        for row in present:
-            member = self._pool.swim.present.get(int(row.id, 16))
-            if member is None or _last_answer(member) > since:
-                found.add(row.id)
-        return found
+        return {row.id for row in present if self._peers.answered_at(row.id) > since}
 
 
-def _last_answer(member: Member) -> float:
-    return max(member.last_seen, member.vitals_at or 0.0)
-
-
-def _counts(row: NodeRow) -> bool:
+def is_host(row: NodeRow) -> bool:
     """Returns True for a node that others expect to be there. People close consoles and switch off workstations."""
     return row.kind != "console" and not row.flag("workstation")

@@ -34,6 +34,7 @@ class ReceiverProblem(Exception):
     def __init__(self, failure: SendFailure | str) -> None:
         failure = SendFailure(failure) if isinstance(failure, str) else failure
         super().__init__(failure.reason)
+        self.failure = failure
         self.status, self.retry_after_s = failure.status, failure.retry_after_s
         self.unreached, self.never_connected = failure.unreached, failure.never_connected
         self.bad_url = failure.bad_url
@@ -184,7 +185,7 @@ class Receivers:
     def bad_lines(self) -> list[str]:
         """Returns a sentence for each line of a contact file whose URL can't work."""
         found = []
-        for name, *_ in self._files():
+        for name in self._files():
             with contextlib.suppress(ReceiverProblem):
                 problems = ((number, url_problem(url)) for number, url in self._lines(name))
                 found += [f"{self.folder / name}, line {number}: {why}" for number, why in problems if why]
@@ -199,17 +200,8 @@ class Receivers:
                     found.append(path)
         return found
 
-    def fingerprint(self) -> tuple[object, ...]:
-        """Returns a value that changes whenever a contact file does. `secrets_changed` tells of the mesh's contacts."""
-        return self._files()
-
-    def _files(self) -> tuple[tuple[str, int, int, int], ...]:
-        found = []
+    def _files(self) -> list[str]:
         try:
-            with os.scandir(self.folder) as entries:
-                for entry in entries:
-                    known = entry.stat()
-                    found.append((entry.name, known.st_mtime_ns, known.st_size, known.st_mode))
+            return sorted(path.name for path in self.folder.iterdir())
         except OSError:
-            return ()
-        return tuple(sorted(found))
+            return []

@@ -252,6 +252,12 @@ class Swim:
         if addr is not None and not self.view.leaving:
             self._joiner.send_hello(addr)
 
+    def greet(self, record: Record, now: float, *, over_ssh: bool) -> None:
+        """Sends hellos to a missing node now, to find out if it can be reached again."""
+        self._set_time(now)
+        if not self.view.leaving:
+            self._joiner.greet(record, over_ssh=over_ssh)
+
     def answer_ssh_hello(self, body: bytes, sender: int, addr: Addr, now: float) -> bytes:
         """Returns the answer to a hello that came over SSH: this node's record. If the sender is dead in this view, a
         notice with that incarnation follows, so that it can refute."""

@@ -98,11 +98,14 @@ class Joiner:
             self.send_hello(chosen)
             self.send_ssh_hello(chosen)
             return
-        record = view.tombstones[chosen].record
+        self.greet(view.tombstones[chosen].record, over_ssh=True)
+
+    def greet(self, record: Record, *, over_ssh: bool) -> None:
+        """Sends hellos to the addresses of a node that is no member now."""
         addrs = self._dialable_addrs(record)[:_INTRODUCTIONS]
         for addr in addrs:
             self.send_hello(addr)
-        if addrs:
+        if addrs and over_ssh:
             self.send_ssh_hello(addrs[0])
 
     def _is_answered_seed(self, addr: Addr) -> bool:

@@ -17,13 +17,16 @@ ALERT = re.compile(r"alert (\w+)\)")
 
 class AlertReceiver:
     """Receives notifications while used as a context manager. `received` has each with `at` (monotonic), `id` and
-    `word`. A test may set the answer's `status` and its delay (`delay_s`)."""
+    `word`. A test may set the answer's `status`, its delay (`delay_s`) and its `retry_after`. `pings` counts GET
+    requests."""
 
     def __init__(self) -> None:
         self.received: list[dict[str, Any]] = []
         self.status = 200
         self.refused = 0
         self.delay_s = 0.0
+        self.retry_after = ""
+        self.pings = 0
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -37,7 +40,14 @@ class AlertReceiver:
                     receiver.received.append({**printed, "at": at, "id": found and found[1], "word": word})
                 time.sleep(receiver.delay_s)
                 self.send_response(receiver.status)
+                if receiver.retry_after:
+                    self.send_header("Retry-After", receiver.retry_after)
                 self.send_header("Content-Length", "0")
+                self.end_headers()
+
+            def do_GET(self) -> None:
+                receiver.pings += 1
+                self.send_response(204)
                 self.end_headers()
 
             def log_message(self, *_: Any) -> None:

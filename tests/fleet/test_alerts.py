@@ -28,6 +28,11 @@ def apply_alert(
     assert done.returncode == 0, done.stderr
 
 
+def add_contact(fleet: Fleet, *words: str) -> None:
+    done = fleet.qd("contacts", "add", *words)
+    assert done.returncode == 0, done.stderr
+
+
 def alerts(fleet: Fleet, *words: str) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = fleet.qd_json("alerts", *words)
     return found
@@ -103,3 +108,11 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
         assert [len(receiver.of(f"{agent.name} is dead")) for agent in (victim, first)] == [1, 1]
         assert len([printed for printed in receiver.received if printed["word"] == "firing"]) == 2
         assert receiver.duplicates() == []
+
+
+def test_single_host_pings_while_no_alert_is_in_force(fleet: Fleet) -> None:
+    with AlertReceiver() as watchdog:
+        fleet.boot("a")
+        add_contact(fleet, "watchdog", watchdog.url.replace("json:", "http:"), "--ping", "5s", "--no-test")
+        wait_for(lambda: watchdog.pings, "a ping", 60.0)
+        assert alerts(fleet) == [] and watchdog.received == []

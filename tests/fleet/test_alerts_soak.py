@@ -16,7 +16,7 @@ import pytest
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.namespaces import lan
-from tests.fleet.test_alerts import alerts, apply_alert, notifying_node
+from tests.fleet.test_alerts import add_contact, alerts, apply_alert, notifying_node
 
 pytestmark = [pytest.mark.fleet, pytest.mark.soak, pytest.mark.timeout(420)]
 
@@ -77,7 +77,7 @@ def test_notification_arrives_although_the_receiver_first_fails_or_hangs(fleet: 
         )
         assert (row["state"], row["told_at_ms"]) == ("firing", None)
         assert any(row["source"] == "alert" and "503" in row["reason"] for row in fleet.qd_json("failures"))
-        wait_for(lambda: receiver.refused >= 7, "another node tries", 90.0)
+        wait_for(lambda: receiver.refused >= 5, "further attempts", 90.0)
         receiver.delay_s, receiver.status = 5.0, 200
         receiver.wait("c is dead")
         c.start()
@@ -209,3 +209,25 @@ def test_sent_notification_is_not_repeated_after_all_nodes_restart(fleet: Fleet,
         gone.start()
         assert receiver.wait("d is back", "over")["id"] == reported["id"]
         assert receiver.duplicates() == [] and len(receiver.of("d is dead")) == 1
+
+
+def test_busy_receiver_gets_its_pause_and_holds_up_neither_others_nor_pings(fleet: Fleet) -> None:
+    with AlertReceiver() as phone, AlertReceiver() as chat:
+        agents = fleet.boot("a", "b", "c", "d", "e")
+        add_contact(fleet, "phone", phone.url)
+        add_contact(fleet, "chat", chat.url)
+        add_contact(fleet, "watchdog", phone.url.replace("json:", "http:"), "--ping", "5s")
+        spec = fleet.home / "spec.toml"
+        spec.write_text('daemon = []\n[[alert]]\nname = "host down"\nfor = "1s"\n')
+        assert fleet.qd("apply", str(spec), "--json").returncode == 0
+        wait_for(lambda: phone.pings >= 2, "the sender is settled", 60.0)
+        first = notifying_node(fleet, phone)
+        chat.status, chat.retry_after = 429, "20"
+        other = next(agent for agent in reversed(agents) if agent is not first)
+        for victim in (first, other):
+            victim.signal(signal.SIGKILL)
+            phone.wait(f"{victim.name} is dead")
+        pings, chat.status = phone.pings, 200
+        assert f"{other.name} is dead" in chat.wait(f"{first.name} is dead")["message"]
+        assert chat.refused == 1
+        wait_for(lambda: phone.pings > pings, "the next sender pings", 60.0)

@@ -20,11 +20,13 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
     held = Postmortem(daemons=[{"name": name, "state": state} for name, state in states.items()])
     replicas = SimpleNamespace(local_postmortem=lambda node: held, postmortem=postmortem)
     context: Any = SimpleNamespace(
-        start_ms=0, settings=SimpleNamespace(max_role="admin"), home=SimpleNamespace(config=tmp_path)
+        settings=SimpleNamespace(max_role="admin"),
+        home=SimpleNamespace(config=tmp_path),
+        place=SimpleNamespace(secrets=None),
+        journal=SimpleNamespace(get=lambda key, default=None: default),
     )
-    pool: Any = SimpleNamespace(swim=None)
     chains: Any = SimpleNamespace(replicas=replicas)
     nothing: Any = None
     belonging = {2: {"api", "web"}}
-    alerts = AlertManager(context, pool, nothing, nothing, chains, nothing, belonging.__getitem__)
+    alerts = AlertManager(context, nothing, nothing, chains, nothing, belonging.__getitem__)
     assert asyncio.run(alerts.last_daemons("0000000000000002")) == ["api", "db", "web"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.alerts.alert_record import Alert
-from agent.alerts.dispatch import dispatch
+from agent.alerts.dispatch import dispatch_to_all
 from agent.alerts.messages import make_notification
 from agent.alerts.receivers import Receivers
 from agent.core.spec.alert_rules import AlertRule
@@ -25,7 +25,9 @@ DOWN = Alert(
 def reported(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "firing") -> dict[str, str]:
     """Who was not told, and why."""
     spec = AlertRule(name="host down", when="fleet", to=list(to), run=list(run))
-    return asyncio.run(dispatch(Receivers(tmp_path), spec, make_notification(DOWN, word, "alpha", 5_000)))[1]
+    return asyncio.run(
+        dispatch_to_all(Receivers(tmp_path), spec, make_notification(DOWN, word, "alpha", 5_000))
+    )
 
 
 def test_json_receiver_gets_the_same_request_as_from_apprise(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import alert_locator
 from agent.alerts.matchers import RuleMatcher, SilenceMatcher, can_never_fire
-from agent.alerts.notifier_election import Capabilities, rank_notifiers
+from agent.alerts.notifier_election import DEFAULT, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Silence
 from agent.core.spec import compat
@@ -97,10 +97,10 @@ def test_election_prefers_the_longest_running_able_node() -> None:
     records = {
         1: (2000, able, "compute"),
         2: (1000, able, "compute"),
-        3: (10, [ways.default], "compute"),
+        3: (10, [DEFAULT], "compute"),
         4: (1, able, "console"),
     }
-    found = [ways.parse(n, kind, ways.pack(start, can)) for n, (start, can, kind) in records.items()]
+    found = [ways.parse(n, kind, ways.pack(2**41 + start, can)) for n, (start, can, kind) in records.items()]
     candidates = [each for each in found if each is not None]
     assert rank_notifiers(ways.by_alert["host down"], candidates) == [2, 1]
     assert rank_notifiers(ways.by_alert["other"], candidates) == [3, 2]

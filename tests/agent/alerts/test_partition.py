@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from types import SimpleNamespace
 from typing import Any
 
@@ -53,19 +54,13 @@ def test_nodes_that_never_answer_count_as_out_of_sight_in_the_end() -> None:
 def test_node_has_contact_if_half_of_its_mesh_answers(
     kinds: tuple[str, ...], answers: bool, contact: bool
 ) -> None:
-    members = {node: SimpleNamespace(last_seen=0.0, vitals_at=None) for node in range(2, len(kinds) + 1)}
-
-    def ask(now: float, newer_than: float) -> None:
-        for member in members.values() if answers else ():
-            member.last_seen = now + 0.01
-
-    pool: Any = SimpleNamespace(
-        swim=SimpleNamespace(present=members, members=members, request_loads=ask), flush=lambda: None
-    )
-    sight = MeshSight(pool, 0.0)
+    answered = dict.fromkeys(range(2, len(kinds) + 1), 100.01 if answers else 0.0)
+    peers: Any = SimpleNamespace(answered_at=lambda node: answered.get(int(node, 16), math.inf))
+    sight = MeshSight(peers, 0.0)
     rows = [
         {"id": f"{n:016x}", "name": f"n{n}", "kind": kind, "state": "alive"}
         for n, kind in enumerate(kinds, 1)
     ]
     sight.update([NodeRow(row, 100.0) for row in rows], 100.0)
     assert sight.has_contact(100.0) is contact
+    assert sight.take_question() == (None if contact else 100.0)

@@ -1,0 +1,232 @@
+"""Runs the alerts on a node that notifies or stands by: reads rows, writes records and sends messages.
+
+All decisions are made by `Evaluator` and `Delivery`, which are pure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Any
+
+from agent.alerts.alert_manager import AlertManager
+from agent.alerts.alert_record import DEAD, Alert
+from agent.alerts.delivery import Delivery, Message
+from agent.alerts.dispatch import dispatch
+from agent.alerts.evaluation import NEVER, Now
+from agent.alerts.evaluator import FIGURES_EVERY_S, GREET_BEFORE_S, Evaluator, Seat
+from agent.alerts.gossip_peers import GossipPeers
+from agent.alerts.local_rows import LocalRows
+from agent.alerts.matchers import with_daemons
+from agent.alerts.messages import make_digest
+from agent.alerts.receivers import ReceiverProblem
+from agent.alerts.remote_rows import POLL_EVERY_S, RemoteRows
+from agent.core.chain.admin.admin_state import AdminState
+from agent.process.event_log import wall_ms
+from agent.process.tasks import Tasks
+from discovery.errors import QuarterdeckError
+
+DEBOUNCE_S = 0.02
+"""Seconds to collect changes before they are evaluated together."""
+STALL_S = 3.0
+"""Delay from which on this process counts as stopped meanwhile. Another node may have notified in its place."""
+UNSETTLED_S = 0.25
+"""Seconds between two looks while this node may not notify yet."""
+CLOSE_TIMEOUT_S = 1.0
+
+
+def _now() -> Now:
+    return Now(time.monotonic(), wall_ms())
+
+
+class AlertLoop:
+    """Runs until it is closed."""
+
+    def __init__(
+        self, alerts: AlertManager, seat: Seat, peers: GossipPeers, rows: LocalRows, remote_rows: RemoteRows
+    ) -> None:
+        self._alerts = alerts
+        self._mesh = seat.mesh
+        self._peers = peers
+        self._rows = rows
+        self._remote_rows = remote_rows
+        self.evaluator = Evaluator(seat, alerts.known_alerts, peers, alerts.start_timeouts_s)
+        self.evaluator.set_admin_state(alerts.admin_state)
+        self.delivery = Delivery(self.evaluator, alerts.contacts.receivers_for, seat.name)
+        self._poll_due_s: dict[str, float] = {}
+        """Time at which the rows of each view other than the fleet are fetched again."""
+        self._leading: set[str] = set()
+        """Rules for which this node was the notifier in the last turn."""
+        self._next_s = 0.0
+        self._wake = asyncio.Event()
+        self._tasks = Tasks("alerts")
+        self._sending: set[asyncio.Task[None]] = set()
+        self._greeted: set[str] = set()
+        self._closing = False
+        self.apply_rules()
+
+    def wake(self) -> None:
+        """Evaluates soon, because something may have changed."""
+        self._wake.set()
+
+    def apply_rules(self) -> None:
+        """Takes the rules that are now in force."""
+        for name, why in self.evaluator.set_rules(self._alerts.spec.values(), _now()).items():
+            self._alerts.report_failure(name, why)
+        self._poll_due_s = dict.fromkeys(self.evaluator.views.keys() - {"fleet"}, 0.0)
+        self.wake()
+
+    def admin_changed(self, state: AdminState) -> None:
+        """Takes new silences, acks and forgotten nodes."""
+        self.evaluator.set_admin_state(state)
+        self.wake()
+
+    async def run(self) -> None:
+        """Evaluates on every change until `close` is called."""
+        while not self._closing:
+            slept_s = time.monotonic()
+            wait_s = max(0.0, min([self._next_s, *self._poll_due_s.values()]) - slept_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._wake.wait()
+            await asyncio.sleep(DEBOUNCE_S)
+            self._wake.clear()
+            if time.monotonic() - slept_s > wait_s + STALL_S:
+                self._leading.clear()
+                self.evaluator.note_absence(_now())
+            self._next_s = min(await self._turn(), time.monotonic() + FIGURES_EVERY_S)
+            if (since := self.evaluator.sight.take_question()) is not None:
+                self._peers.ask_all(since)
+
+    async def close(self) -> None:
+        """Starts nothing new, and gives running notifications a second."""
+        self._closing = True
+        self.wake()
+        if self._sending:
+            await asyncio.wait(self._sending, timeout=CLOSE_TIMEOUT_S)
+        await self._tasks.close()
+
+    async def _turn(self) -> float:
+        """Does what is due, and returns the time of the next turn."""
+        alerts, evaluator = self._alerts, self.evaluator
+        self._read_rows(_now())
+        if not alerts.is_settled or self._closing:
+            return time.monotonic() + UNSETTLED_S
+        if self._leads() - self._leading:
+            await alerts.catch_up()
+            self._read_rows(_now())
+            evaluator.evaluation.next_s = 0.0
+        self._leading = self._leads()
+        if changed := evaluator.due_changes(self._leading, _now()):
+            changed = list(await asyncio.gather(*map(self._described, changed)))
+            await alerts.commit(changed)
+            for alert in changed:
+                alerts.emit("alert.firing" if alert.is_firing or alert.is_event else "alert.over", alert)
+        if self._closing or evaluator.wants_every_row:
+            return 0.0
+        now, leads = _now(), self._leading & self._leads()
+        for name in sorted(self.delivery.stuck_rules(now) & leads):
+            if alerts.hand_over(name):
+                return 0.0
+        plan = self.delivery.plan(leads, now)
+        for message in plan.messages:
+            task = self._tasks.spawn(self._send(message))
+            self._sending.add(task)
+            task.add_done_callback(self._sending.discard)
+        await alerts.commit(plan.changed)
+        missing, greet_s = evaluator.to_greet(leads, now)
+        if missing - self._greeted:
+            self._tasks.spawn(self._peers.find(missing - self._greeted, GREET_BEFORE_S))
+        self._greeted = missing
+        return min(evaluator.next_s(now), self.delivery.next_s, greet_s)
+
+    def _leads(self) -> set[str]:
+        return {name for name in self._alerts.spec if self._alerts.is_notifier(name)}
+
+    def _read_rows(self, now: Now) -> None:
+        evaluator = self.evaluator
+        rows, gone = self._rows.changes(
+            every_row=evaluator.wants_every_row, figures=evaluator.wants_figures(now)
+        )
+        if evaluator.put_fleet(rows, gone, self._rows.planned, now):
+            self._leading.clear()
+        for view, due_s in self._poll_due_s.items():
+            if due_s <= now.s:
+                self._poll_due_s[view] = NEVER
+                self._tasks.spawn(self._poll(view))
+
+    async def _poll(self, name: str) -> None:
+        """Fetches and evaluates the rows of a view other than the fleet."""
+        view = self.evaluator.views.get(name)
+        try:
+            rows, silent = await self._remote_rows.rows(name)
+            if view is not None and view is self.evaluator.views.get(name):
+                self.evaluator.put_rows(view, rows, silent, _now())
+        except QuarterdeckError:
+            pass  # the next poll tries again
+        finally:
+            if name in self._poll_due_s:
+                self._poll_due_s[name] = time.monotonic() + POLL_EVERY_S[name]
+            self.wake()
+
+    async def _described(self, alert: Alert) -> Alert:
+        """Returns an alert that begins with what only other nodes know about it."""
+        if not alert.is_firing and not alert.is_event:
+            return alert
+        if alert.cause != DEAD or alert.node_id is None:
+            return await self._remote_rows.with_details(alert)
+        alert, names = await asyncio.gather(
+            self._remote_rows.with_details(alert), self._alerts.last_daemons(alert.node_id)
+        )
+        return with_daemons(alert, sorted({*names, *self.evaluator.daemons_behind(alert)}))
+
+    async def _send(self, message: Message) -> None:
+        alerts, due = self._alerts, [(notice.alert, notice.word) for notice in message.notices]
+        try:
+            notification = make_digest(due, self._mesh, wall_ms())
+            if not await dispatch(alerts.contacts, message, notification, self._peers):
+                self.delivery.withdrawn(message, _now())
+                return
+            changed = self.delivery.accepted(message, _now())
+            for alert, word in due:
+                alerts.emit("alert.told", alert, f"{word}: {alert.text}")
+        except Exception as why:  # also a bug, or this receiver would wait for ever
+            failure = (
+                why if isinstance(why, ReceiverProblem) else ReceiverProblem(type(why).__name__)
+            ).failure
+            changed = self.delivery.failed(message, failure, _now())
+            if self.delivery.is_worth_reporting(message, _now()):
+                (alert, word), *_ = due
+                reason = f"{word} not sent to {message.receiver.name}: {failure.reason}"
+                alerts.report_failure(alert.name, reason)
+                alerts.emit("alert.failed", alert, reason)
+        finally:
+            self.wake()
+        await alerts.commit(changed)
+
+    def pending(self) -> list[dict[str, Any]]:
+        """Rows of matches that have not lasted long enough to fire."""
+        now_ms, found, evaluation = wall_ms(), [], self.evaluator.evaluation
+        for key, waiting in evaluation.pending.items():
+            match = evaluation.matches[key]
+            if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key):
+                found.append(
+                    {
+                        "id": waiting.id,
+                        "name": key[0],
+                        "mesh": self._mesh,
+                        "node": match.node,
+                        "subject": match.subject,
+                        "text": match.text,
+                        "state": "pending",
+                        "since_ms": max(0, now_ms - waiting.since_ms),
+                        "told_at_ms": None,
+                        "by": None,
+                        "node_id": match.node_id,
+                        "to": self._alerts.receivers(key[0]),
+                        "count": 1,
+                        "reason": None,
+                    }
+                )
+        return found

@@ -1,0 +1,63 @@
+"""Answers what alerts ask about the other nodes, and asks those nodes for a sign of life."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Collection
+from itertools import count, islice
+
+from agent.mesh.inventory.inventory import Inventory
+from discovery.gossip_pool import GossipPool
+from discovery.lifecycle import State
+
+GREETED_MAX = 16
+GREET_EVERY_S = 0.25
+SSH_EVERY = 20
+"""Number of greetings after which one also goes over SSH, for networks that drop datagrams."""
+
+
+class GossipPeers:
+    """Implements `Peers` for a running node."""
+
+    def __init__(self, pool: GossipPool, inventory: Inventory) -> None:
+        self._pool = pool
+        self._swim = pool.swim
+        self._inventory = inventory
+
+    def is_present(self, node_id: str) -> bool:
+        node = int(node_id, 16) if node_id else 0
+        return node == self._swim.local.id or node in self._swim.present
+
+    def answered_at(self, node_id: str) -> float:
+        member = self._swim.present.get(int(node_id, 16))
+        if member is None:
+            return math.inf if self.is_present(node_id) else -math.inf
+        return max(member.last_seen, member.vitals_at or 0.0)
+
+    def last_loss_at(self) -> float:
+        members = self._swim.members.values()
+        return max((member.since for member in members if member.state is State.DEAD), default=0.0)
+
+    def started_ms(self, node_id: str) -> int | None:
+        entry = self._inventory.entry(int(node_id, 16))
+        return None if entry is None or entry.card is None else entry.card.start_ms
+
+    def ask_all(self, since: float) -> None:
+        """Asks the present nodes that haven't answered since then."""
+        self._swim.request_loads(time.monotonic(), since)
+        self._pool.flush()
+
+    async def find(self, node_ids: Collection[str], within_s: float = math.inf) -> bool:
+        """Greets missing nodes again and again, because the network may be back. Returns True once one has answered."""
+        until = time.monotonic() + within_s
+        for turn in count():
+            if any(map(self.is_present, node_ids)) or time.monotonic() >= until:
+                break
+            for node_id in islice(node_ids, GREETED_MAX):
+                if (entry := self._inventory.entry(int(node_id, 16))) is not None:
+                    self._swim.greet(entry.record, time.monotonic(), over_ssh=turn % SSH_EVERY == 0)
+            self._pool.flush()
+            await asyncio.sleep(GREET_EVERY_S)
+        return any(map(self.is_present, node_ids))

@@ -1,0 +1,48 @@
+"""Requests the URLs of the contacts that were added with `--ping`, so that a service outside notices when they stop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Mapping
+
+from agent.alerts.receivers import ReceiverProblem, Receivers
+from agent.core.chain.admin.secrets import Contact
+from agent.process.tasks import Tasks
+
+LOOK_EVERY_S = 1.0
+RETRY_S = 30.0
+"""Seconds after a failed request until the next one, if the interval is longer."""
+
+
+class Pings:
+    """Has a timer for each such contact. `is_sender()`: True while this node is the one that would send alerts."""
+
+    def __init__(self, contacts: Receivers, tasks: Tasks, is_sender: Callable[[], bool]) -> None:
+        self._contacts = contacts
+        self._tasks = tasks
+        self._is_sender = is_sender
+        self._timers: dict[tuple[str, Contact], asyncio.Task[None]] = {}
+
+    def set_contacts(self, contacts: Mapping[str, Contact]) -> None:
+        """Starts and stops timers, so that each of these contacts has one."""
+        for gone in self._timers.keys() - contacts.items():
+            self._timers.pop(gone).cancel()
+        for name, contact in contacts.items() - self._timers.keys():
+            work = functools.partial(self._run, name, (contact.ping_ms or 0) / 1000)
+            self._timers[name, contact] = self._tasks.keep_running(work)
+
+    async def _run(self, name: str, interval_s: float) -> None:
+        while True:
+            next_s = time.monotonic() + LOOK_EVERY_S
+            if self._is_sender():
+                from agent.alerts.notifiers import ping  # late: only the sender needs it
+
+                began_s = time.monotonic()
+                next_s = began_s + min(interval_s, RETRY_S)
+                with contextlib.suppress(ReceiverProblem):  # `qd contacts` shows it
+                    await ping(self._contacts, name)
+                    next_s = began_s + interval_s
+            await asyncio.sleep(next_s - time.monotonic())

@@ -1,0 +1,239 @@
+"""Tests what each receiver gets and when, also if it is down, busy or new."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from agent.alerts.alert_record import Alert
+from agent.alerts.send_attempt import SendFailure
+from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.chain.hlc import Position
+from discovery.identity import id_text
+from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, about, rule
+
+HOST = rule("host down", "fleet state:dead")
+BOTH = rule("host down", "fleet state:dead", "ab")
+DAEMONS = rule("daemon down", "daemons !state:running")
+BROKEN = SendFailure("answered 500", 500)
+DOWN, BACK = "a: host down: n2", "a: over: host down: n2"
+
+
+def after_death(spec: str = HOST, **failing: SendFailure) -> Mesh:
+    """Returns a mesh in which the agent of n2 has just ended."""
+    mesh = Mesh(spec)
+    mesh.evidence, mesh.failing = "exited", failing
+    mesh.change("dead", 2)
+    return mesh
+
+
+def silence(mesh: Mesh, seconds: int) -> None:
+    hush = Silence("fleet n2", mesh.now.ms + seconds * 1000, "ops1", 0)
+    mesh.evaluator.set_admin_state(AdminState(silences={hush.locator: hush}))
+
+
+def test_lasting_alert_is_repeated_until_it_is_acked() -> None:
+    mesh = after_death(rule("host down", "fleet state:dead", again="1m"))
+    assert mesh.titles(60) == [DOWN]
+    assert mesh.titles(1) == [DOWN]
+    (alert,) = mesh.known_alerts.all_firing()
+    mesh.evaluator.set_admin_state(AdminState(acks={alert.id: Acked("ops1", 0)}))
+    assert mesh.titles(130) == []
+    mesh.change("alive", 2)
+    assert mesh.titles() == [BACK]
+    assert mesh.known_alerts.unclosed() == []
+
+
+def test_beginning_and_end_within_a_silence_are_sent_after_it() -> None:
+    mesh = after_death()
+    for state, title in (("dead", DOWN), ("alive", BACK)):
+        silence(mesh, 30)
+        mesh.change(state, 2)
+        assert mesh.titles() == []
+        assert mesh.titles() == [title]
+
+
+def test_alert_within_a_silence_never_notifies() -> None:
+    mesh = after_death()
+    silence(mesh, 30)
+    mesh.run(5)
+    mesh.change("alive", 2)
+    assert mesh.titles(60) == [] and mesh.known_alerts.unclosed() == []
+
+
+def test_alert_whose_rule_is_removed_ends_without_a_message() -> None:
+    mesh = after_death(HOST + DAEMONS)
+    assert mesh.titles() == [DOWN]
+    mesh.evaluator.set_rules([mesh.evaluator.rules["daemon down"]], mesh.now)
+    assert mesh.titles() == [] and mesh.known_alerts.unclosed() == []
+
+
+def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
+    mesh = after_death(a=NO_ROUTE)
+    for state in ("dead", "alive") * 3:
+        mesh.change(state, 2)
+        mesh.run(60)
+    mesh.failing.clear()
+    (_, _, late), (_, state, _) = mesh.messages(60)
+    assert "comes late" in late and state == "over"
+
+
+def test_receiver_that_asks_for_a_pause_gets_it_and_then_one_message() -> None:
+    mesh = Mesh(DAEMONS)
+    mesh.failing["a"] = SendFailure("answered 429", 429, retry_after_s=90)
+    mesh.run_daemons(2, *(f"bad{n}" for n in range(8)), state="failed")
+    mesh.run(1)
+    mesh.failing.clear()
+    assert mesh.titles(89) == [] and len(mesh.attempts) == 1
+    assert set(mesh.delivery.reasons().values()) == {"a: answered 429"} and len(mesh.delivery.reasons()) == 8
+    assert all(alert.told_ms is None for alert in mesh.known_alerts.all_firing())
+    ((_, message),) = mesh.notifications(1)
+    assert all(f"bad{n}" in message.text for n in range(8))
+    mesh.run_daemons(3, "one", "two", state="failed")
+    assert len(mesh.titles()) == 2
+
+
+def test_program_gets_each_alert_that_waited_by_itself() -> None:
+    mesh = Mesh('[[alert]]\nname = "down"\nwhen = "daemons !state:running"\nrun = ["page"]\n')
+    mesh.failing["run"] = SendFailure("page exited with 1")
+    mesh.run_daemons(2, "one", "two", state="failed")
+    mesh.run(5)
+    mesh.failing.clear()
+    assert sorted(each.fields["subject"] for _, each in mesh.notifications()) == ["one", "two"]
+
+
+def test_broken_receiver_holds_up_no_other_and_keeps_the_sender() -> None:
+    mesh = after_death(BOTH, b=NO_ROUTE)
+    assert mesh.titles(300) == [DOWN] and mesh.delivery.stuck_rules(mesh.now) == set()
+    mesh.change("dead", 3)
+    assert mesh.titles(1) == ["a: host down: n3"]
+    mesh.change("alive", 2)
+    assert mesh.titles(1) == [BACK]
+    mesh.failing.clear()
+    ((receiver, message),) = mesh.notifications(60)
+    assert receiver == "b" and "n2" in message.text and "n3" in message.text
+
+
+@pytest.mark.parametrize(("failure", "stuck"), [(NO_ROUTE, {"host down"}), (BROKEN, set())])
+def test_another_node_tries_if_this_one_reaches_no_receiver(failure: SendFailure, stuck: set[str]) -> None:
+    mesh = after_death(BOTH, a=failure, b=failure)
+    mesh.run(40)
+    assert mesh.delivery.stuck_rules(mesh.now) == stuck
+
+
+def test_next_sender_sends_only_to_those_that_got_nothing() -> None:
+    mesh = after_death(BOTH, b=BROKEN)
+    assert mesh.titles() == [DOWN]
+    mesh.failing.clear()
+    mesh.restart()
+    assert mesh.titles() == ["b: host down: n2"]
+
+
+def test_next_sender_goes_on_where_0_3_0_has_stopped() -> None:
+    mesh = after_death(BOTH)
+    old = {"name": "host down", "row": id_text(2), "subject": "n2", "node_id": id_text(2), "cause": "dead"}
+    sent = {"id": "old", "began_ms": 1, "told_ms": 2, "owed": True, "left": ["b"], "word": "firing"}
+    mesh.known_alerts.put(msgspec.convert(old | sent, Alert))
+    assert mesh.titles() == ["b: host down: n2"]
+    mesh.change("alive", 2)
+    assert mesh.titles() == [BACK, "b: over: host down: n2"]
+
+
+def test_lasting_alert_is_written_again_before_chains_drop_it() -> None:
+    mesh, written = after_death(), []
+    mesh.run(1)
+    changed = mesh.known_alerts.all_firing()
+    for hour in range(60):
+        for alert in changed:
+            written.append(hour)
+            mesh.known_alerts.apply(
+                Position(mesh.now.ms, 0, 1, hour), {"alerts": [msgspec.to_builtins(alert)]}
+            )
+        mesh.now_s += 3600
+        changed = mesh.delivery.plan(["host down"], mesh.now).changed
+    assert written == [0, 25, 50]
+
+
+@pytest.mark.parametrize(("restarted", "count"), [(False, 0), (True, 2)])
+def test_silent_hosts_are_reported_late_only_if_they_have_restarted(restarted: bool, count: int) -> None:
+    mesh = Mesh(HOST)
+    mesh.failing["a"] = NO_ROUTE
+    mesh.change("dead", 3)
+    mesh.run(120)
+    mesh.failing.clear()
+    mesh.starts[3] = int(restarted)
+    mesh.change("alive", 3)
+    assert len(mesh.titles(90)) == count and mesh.known_alerts.unclosed() == []
+
+
+def test_host_without_its_line_is_not_blamed_and_ends_it_only_after_an_answer() -> None:
+    mesh = Mesh(HOST)
+    mesh.answers = False
+    mesh.change("dead", 2)  # a busy host takes minutes for the other verdicts
+    assert mesh.titles(150) == ["a: n1 lost contact to n2, n3, n4"]
+    mesh.change("dead", 3, 4)
+    assert mesh.titles(100) == []
+    mesh.restart()
+    assert mesh.titles(100) == []
+    mesh.answers = True
+    mesh.change("alive", 2, 3, 4)
+    assert mesh.titles() == ["a: over: n1 lost contact to n2, n3, n4"]
+
+
+def test_workstation_sends_nothing_about_itself_or_while_it_sees_no_host() -> None:
+    mesh = Mesh(HOST + DAEMONS, is_host=False)
+    mesh.run_daemons(1, "mine", state="failed")
+    mesh.answers = False
+    mesh.change("dead", 2, 3, 4)
+    assert mesh.titles(100) == []
+    mesh.answers = True
+    mesh.change("alive", 2, 3, 4)
+    assert mesh.titles(100) == [] and mesh.known_alerts.alerts == {}
+    mesh.change("dead", 2, 3)
+    assert mesh.titles() == [DOWN, "a: host down: n3"]
+
+
+def test_alert_that_another_covered_is_sent_when_it_outlasts_that_cause() -> None:
+    mesh = Mesh(DAEMONS + rule("degraded", "fleet state:degraded", **{"for": "5s"}))
+    mesh.crash(2, "web")
+    assert len(mesh.titles()) == 1
+    assert [alert.name for alert in mesh.known_alerts.all_firing() if alert.told_ms is None] == ["degraded"]
+    mesh.run_daemons(2, "web")
+    mesh.reasons[2] = "disk over 95 %"
+    mesh.change("degraded", 2)
+    assert [text for _, state, text in mesh.messages() if state == "firing"] == [
+        "n2 is degraded: disk over 95 %"
+    ]
+
+
+def test_what_is_wrong_at_the_first_contact_is_one_message() -> None:
+    mesh = Mesh(contacts="a", size=7)
+    mesh.change("dead", 2, 3)
+    mesh.run(10)
+    mesh.change("dead", 4)
+    assert mesh.titles(40) == ["a: host down: n2, and 1 more", "a: host down: n4"]
+
+
+def test_job_that_a_dead_host_has_paused_is_part_of_its_message() -> None:
+    mesh = Mesh(contacts="a", size=2)
+    mesh.run(5)
+    mesh.change("dead", 2)
+    mesh.jobs = [{"id": "j1", "op": "reboot", "state": "paused", "no_majority": True, "mesh": "alpha"}]
+    ((_, message),) = mesh.notifications(100)
+    assert message.title == "host down: n2" and "paused" in message.text
+    mesh.change("alive", 2)
+    mesh.jobs = []
+    assert mesh.titles(60) == [BACK]
+
+
+@pytest.mark.parametrize(("down_s", "titles"), [(10, ["a: unplanned reboot: n2"]), (60, [DOWN, BACK])])
+def test_unplanned_reboot_is_sent_only_if_no_host_down_was(down_s: int, titles: list[str]) -> None:
+    mesh = Mesh(contacts="a")
+    mesh.run(5)
+    mesh.change("dead", 2)
+    mesh.run(down_s)
+    mesh.change("alive", 2)
+    mesh.failures = [
+        {"at_ms": mesh.now.ms, "source": "boot", "target": "n2", "reason": "no shutdown", **about(2)}
+    ]
+    assert mesh.titles(200) == titles

@@ -1,0 +1,57 @@
+"""Tests which node sends, also beside nodes of 0.3.0 and workstations."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.alerts.notifier_election import DEFAULT, START_BYTES, STOPPED, Capabilities, rank_notifiers
+from agent.core.spec.alert_rules import AlertRule
+from agent.core.spec.assignment_bits import AssignmentBits
+from agent.core.spec.builtin_alerts import BUILTIN
+from discovery.member import MAX_TELLS_BYTES
+
+NOW_MS = 1_750_000_000_000
+OWN = AlertRule(name="disk", when="fleet disk>90", to=["oncall"])
+STORED = AlertRule(name="host down", when="fleet state:dead", to=["phone"], builtin=True)
+BOTH = Capabilities([OWN, STORED], ["watchdog"])
+OF_FILE, OF_MESH = BOTH.by_alert["disk"], BOTH.by_alert["host down"]
+
+
+def test_agent_of_0_3_0_reads_the_capabilities_for_the_spec_and_ranks_behind() -> None:
+    old_bits = AssignmentBits([DEFAULT, OF_FILE])
+    old = (NOW_MS - 10**10).to_bytes(START_BYTES, "big") + old_bits.encode([DEFAULT, OF_FILE])
+    new = BOTH.pack(NOW_MS, BOTH.needs)
+    assert old_bits.decode(new[START_BYTES:]) == {DEFAULT, OF_FILE} and new[:START_BYTES] < old[:START_BYTES]
+    candidates = [
+        found for node, tells in enumerate((old, new)) if (found := BOTH.parse(node, "compute", tells))
+    ]
+    assert [rank_notifiers(way, candidates) for way in (OF_FILE, OF_MESH, BOTH.of_pings)] == [
+        [1, 0],
+        [1],
+        [1],
+    ]
+
+
+def test_most_capabilities_fit_into_a_record() -> None:
+    own = [AlertRule(name=f"a{n}", when="fleet", to=[f"c{n}"]) for n in range(300)]
+    builtin = [AlertRule(name=name, when="fleet", to=[name], builtin=True) for name in BUILTIN]
+    most = Capabilities([*own, *builtin], ["watchdog"])
+    tells = most.pack(NOW_MS, most.needs)
+    assert len(tells) <= MAX_TELLS_BYTES and most.offered(tells) == most.needs.keys()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "left"),
+    [
+        ([], set(BOTH.needs)),
+        ([BOTH.pack(NOW_MS, [DEFAULT])], {OF_FILE}),  # it will get the mesh's contacts
+        ([b""], {OF_FILE}),
+        ([BOTH.pack(NOW_MS, [DEFAULT]), BOTH.pack(STOPPED, BOTH.needs)], set()),  # that one is switched off
+    ],
+)
+def test_workstation_offers_only_what_no_host_has(hosts: list[bytes], left: set[str]) -> None:
+    assert BOTH.lacked_by_hosts(BOTH.needs, hosts, {"phone", "watchdog"}) == left
+
+
+def test_node_that_ends_is_no_candidate() -> None:
+    assert BOTH.parse(1, "compute", BOTH.pack(STOPPED, BOTH.needs)) is None
