@@ -41,6 +41,7 @@ SUBJECTS = (
     "search",
     "small",
     "silent",
+    "messages",
     "idle",
     "goodbye",
     "crash",
