@@ -10,7 +10,7 @@ import contextlib
 import time
 from typing import Any
 
-from agent.alerts.alert_manager import AlertManager
+from agent.alerts.alert_manager import UNSETTLED_S, AlertManager
 from agent.alerts.alert_record import DEAD, Alert
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.dispatch import dispatch
@@ -31,8 +31,6 @@ DEBOUNCE_S = 0.02
 """Seconds to collect changes before they are evaluated together."""
 STALL_S = 3.0
 """Delay from which on this process counts as stopped meanwhile. Another node may have notified in its place."""
-UNSETTLED_S = 0.25
-"""Seconds between two looks while this node may not notify yet."""
 CLOSE_TIMEOUT_S = 1.0
 
 

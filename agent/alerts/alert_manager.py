@@ -50,6 +50,8 @@ CONTACTS_CHECK_S = 10.0
 """Seconds between two looks at the contact files, which an operator may have corrected."""
 SETTLE_S = 4.0
 """Seconds after joining in which a node doesn't notify, because it doesn't know all members yet."""
+UNSETTLED_S = 0.25
+"""Seconds between two looks while this node may not notify yet."""
 LAST_DAEMONS_S = 1.5
 """Seconds to wait for the daemons of a dead node. Its alert is sent even without them."""
 CATCH_UP_S = 1.0
@@ -98,6 +100,7 @@ class AlertManager:
         self._tasks = Tasks("alerts")
         self._pings = Pings(self.contacts, self._tasks, self._is_pinging)
         self._contacts_check: asyncio.Task[None] | None = None
+        self._settling: asyncio.Task[None] | None = None
         self._programs_lock = asyncio.Lock()
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
@@ -194,12 +197,21 @@ class AlertManager:
         """Starts or stops the loop, as this node is elected or not."""
         ways = set(self.capabilities.by_alert.values())
         is_elected = any(self._context.id in self._candidacy.ranking(way) for way in ways)
-        if is_elected and self._loop is None:
+        if is_elected and self._loop is None and not self.is_settled:
+            # At first each node finds itself elected. Were the loop started now, all would keep its code in memory.
+            if self._settling is None or self._settling.done():
+                self._settling = self._tasks.spawn(self._update_role_when_settled())
+        elif is_elected and self._loop is None:
             self._loop = self._make_loop(self)
             self._tasks.keep_running(self._loop.run)
         elif not is_elected and self._loop is not None:
             loop, self._loop = self._loop, None
             self._tasks.spawn(loop.close())
+
+    async def _update_role_when_settled(self) -> None:
+        while not self.is_settled:  # noqa: ASYNC110
+            await asyncio.sleep(UNSETTLED_S)
+        self._update_role()
 
     async def _check_contacts(self) -> None:
         """Looks again and again if contact files or programs have come or gone."""

@@ -230,13 +230,19 @@ class Evaluator:
             leads.__contains__,
             lambda key, match: self._is_muted(key, match, now),
             lambda match: self._is_sure(match, now),
-            # a service that a drain has stopped may well fail again when it is started
-            lambda alert: (
-                alert.told_ms is not None and alert.cause == DAEMON and self.muting.is_planned(alert.node_id)
-            ),
+            self._may_last,
         )
         changed = [self._begun(a) if a.is_firing or a.is_event else self._ended(a, now) for a in changed]
         return changed + self._changed_causes(leads, now)
+
+    def _may_last(self, alert: Alert) -> bool:
+        """Returns True if a row that no longer matches proves no recovery: its node has gone since, or a drain has stopped
+        the service."""
+        if not alert.owed or alert.cause == CUT_OFF or alert.node_id not in self._fleet:
+            return False
+        if not self.is_in_sight(alert):
+            return not self._is_forgotten(alert.node_id)
+        return alert.cause == DAEMON and self.muting.is_planned(alert.node_id)
 
     @property
     def may_notify(self) -> bool:
@@ -417,6 +423,8 @@ class Evaluator:
         if match is None or match.missing or alert.cause == DEAD:
             return alert
         is_same = alert.owed and causes_of(match) == causes_of(alert)
+        if alert.cause == CUT_OFF:
+            is_same = list(match.causes) == alert.causes
         return alert if is_same else replace(alert, **described_by(match))
 
     def coming(self, alert: Alert, now: Now) -> list[str]:
@@ -433,7 +441,8 @@ class Evaluator:
 
     def missed_nodes(self, alert: Alert) -> list[str]:
         """Returns the ids of the nodes whose answer would show that a doubtful alert isn't true any more."""
-        return [row.id for row in self._missed_by(alert)] if alert.doubtful and alert.is_firing else []
+        missed = self._missed_by(alert) if alert.doubtful and alert.is_firing else []
+        return [row.id for row in missed if not self._peers.is_present(row.id)]
 
     def may_begin(self, alert: Alert) -> bool:
         """Returns False for an alert that fires, but is known here to be over or may not be sent from here."""

@@ -361,6 +361,9 @@ class Agent:
     def _turn(self) -> None:
         world, now = self.world, self.world.now
         self.turn_s = math.inf
+        if now.s < self.born_s + SETTLE_S:
+            self.wake(SHORTEST_TURN_S)
+            return
         if self.leads is None:
             self.leads, self.news_s = self._elect(), now.s
         leads = self.leads
@@ -375,11 +378,9 @@ class Agent:
         next_s = self.poll_s if self.news_s > self.poll_s - POLL_S else now.s + IDLE_S
         if leads and (now.s - self.news_s < LIVELY_S or any(host.is_drained for host in world.hosts)):
             next_s = min(next_s, now.s + 3 * POLL_S)
-        if now.s < self.born_s + SETTLE_S:
-            next_s = now.s
-        elif leads:
+        if leads:
             next_s = min(next_s, self._notify(evaluator, leads))
-        self.led = leads if now.s >= self.born_s + SETTLE_S else set()
+        self.led = leads
         self.wake(max(SHORTEST_TURN_S, next_s - now.s))
 
     def _notify(self, evaluator: Evaluator, leads: set[str]) -> float:
