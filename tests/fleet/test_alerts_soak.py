@@ -17,6 +17,8 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.namespaces import lan
 from tests.fleet.test_alerts import add_contact, alerts, apply_alert, notifying_node
+from tests.fleet.test_upgrade import released_agent
+from tests.stored.releases import code_of
 
 pytestmark = [pytest.mark.fleet, pytest.mark.soak, pytest.mark.timeout(420)]
 
@@ -231,3 +233,20 @@ def test_busy_receiver_gets_its_pause_and_holds_up_neither_others_nor_pings(flee
         assert f"{other.name} is dead" in chat.wait(f"{first.name} is dead")["message"]
         assert chat.refused == 1
         wait_for(lambda: phone.pings > pings, "the next sender pings", 60.0)
+
+
+def test_agent_of_0_3_0_and_a_new_one_agree_on_the_sender(fleet: Fleet, tmp_path: Path) -> None:
+    with AlertReceiver() as receiver:
+        old = released_agent(fleet, "old", code_of("0.3.0", tmp_path)).start()
+        new, gone = (fleet.agent(name, join=old).start() for name in ("new", "gone"))
+        fleet.converged([old, new, gone])
+        apply_alert(fleet, receiver.url)
+        wait_for(lambda: notifying_node(fleet, receiver) is new, "the newer version sends")
+        gone.signal(signal.SIGKILL)
+        began = receiver.wait("gone is dead")
+        wait_for(lambda: any(row["told_at_ms"] for row in alerts(fleet)), "it is recorded")
+        new.stop()
+        gone.argv, gone.env = [*old.argv[: old.argv.index("--home")], *gone.argv[1:]], old.env
+        gone.start()
+        assert receiver.wait("gone is back", "over")["id"] == began["id"]
+        assert len(receiver.of("gone is dead")) == 1 and receiver.duplicates() == []
