@@ -9,7 +9,7 @@ from typing import Any
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Listing, Note, Query, Report
+from agent.core.lists.listing import AWAY, ROWS_PER_NODE, UNPLACED, Listing, Note, Query, Report
 from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
@@ -116,6 +116,7 @@ class FleetMethods:
                 Note(
                     mesh,
                     f"daemon {each.name} runs on {each.placed} of {each.wanted} nodes; `qd daemons` says why",
+                    UNPLACED,
                 )
                 for each in self._missing_daemons.unplaced()
             ]

@@ -17,7 +17,7 @@ from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import Listing, Note, Query
 from agent.core.lists.services import SERVICES
 from agent.core.views.alerts import Alerts
 from agent.core.views.chains import Chains, mesh_source
@@ -80,8 +80,8 @@ class ServicePoll(Poll):
             found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=self.every))
             rows, silent, self._gaps = found.rows, set(found.missing.names), gaps_of(found)
             silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
-        except Exception:  # no answer, or an agent of an earlier build: daemons are shown all the same
-            pass
+        except Exception as why:  # no answer, or an agent of an earlier build: daemons are shown all the same
+            self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {why}")])
         now = self._app.now()
         before = [
             (at, row)

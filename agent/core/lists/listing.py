@@ -20,6 +20,8 @@ NAMED = 3
 """At most this many nodes are named that have the same note."""
 CUT, INVALID, AWAY = "cut", "invalid", "away"
 """Codes of notes: a node has more rows than it listed; some of its rows could not be read; it is dead or has left."""
+UNPLACED = "unplaced"
+"""Code of a note about a daemon that runs on too few nodes."""
 T = TypeVar("T", bound=Listed | Row, covariant=True)
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing
+from agent.core.lists.listing import UNPLACED, Listing
 from agent.core.lists.services import KINDS, SERVICES, STATES
 from agent.core.unanswered import Unanswered
 from agent.core.views import formatting
@@ -71,9 +71,9 @@ def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
 
 
 def gaps_of(services: Listing) -> Listing:
-    """Returns what a view of daemons and services says of the services that it lacks: hosts that are silent or away, and
-    cut rows. A node of another mesh may refuse, and a host may hide some containers for good; `qd services` says that."""
-    notes = [note for note in services.notes if note.code is not None]
+    """Returns what is missing in the services, for a view that has the daemons, too. Refusals are left out: a node of
+    another mesh may keep its units to itself."""
+    notes = [note for note in services.notes if note.code != UNPLACED]
     return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes)
 
 
