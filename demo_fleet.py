@@ -81,8 +81,10 @@ def command(
     Example:
       qd demo
     """
+    from agent.process.system.linux import require_linux
     from tui.demo.demo_fleet import DEFAULT_FLEET, parse_plan
 
+    require_linux("demo")
     if not (headless or check) and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise Fail(USAGE, "demo: needs a terminal for the console; use --headless")
     parsed = parse_plan(plan or DEFAULT_FLEET)

@@ -23,6 +23,7 @@ with StartupInterrupt():
     from agent.process.home import Home
     from agent.process.home.host_home import LOST_KEYS, has_lost_keys
     from agent.process.host_text import error_text
+    from agent.process.system.linux import require_linux
     from discovery.errors import LocalError, QuarterdeckError
 
 USAGE_ERROR = 2
@@ -47,6 +48,7 @@ def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
       qd agent --mesh lab --kind gateway
     """
     try:
+        require_linux("agent")
         home = Home.open(flags.get("home"))
         if has_lost_keys(home):
             raise LocalError(f"{home.root}: {LOST_KEYS}")

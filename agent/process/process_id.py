@@ -20,8 +20,10 @@ import msgspec
 
 from agent.process import pidfd
 from agent.process.host_text import host_text
+from agent.process.system.linux import IS_LINUX
 
-pidfd.add_missing()
+if IS_LINUX:
+    pidfd.add_missing()
 
 RUN_MARK = "QD_DAEMON_RUN"
 """Environment variable that marks the processes of a daemon's run."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.process.system.linux import require_linux
 from discovery.errors import LocalError
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.exit_codes import FAILED, USAGE, Fail
@@ -96,6 +97,7 @@ def spawn(scope: Scope) -> None:
     Example:
       qd spawn --mesh lab --name test-1
     """
+    require_linux("spawn")
     run(_spawn(scope))
 
 

@@ -90,8 +90,10 @@ def start(
     from agent.process.home.hanging import Hanging, hangs
     from agent.process.home.last_options import LastOptions
     from agent.process.home.spawn import free_slot, identity_of, register, shared_options, start_node
+    from agent.process.system.linux import require_linux
     from discovery.identity import id_text
 
+    require_linux("a new node")
     seat = seat or free_slot(home, mesh, kind, name)
     if mesh not in home.meshes():
         raise LocalError(f"mesh {mesh}: not known on this machine; {mesh_choices(home.meshes())}")

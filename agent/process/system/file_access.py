@@ -14,6 +14,8 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.process.system.linux import IS_LINUX
+
 ACL = "system.posix_acl_access"
 LABEL = "security.selinux"
 SELINUX = Path("/sys/fs/selinux/enforce")
@@ -130,7 +132,10 @@ def resolve_guarded(path: Path) -> tuple[Path, str | None]:
 def move_into_place(new: Path, target: Path) -> None:
     """Gives a complete file the name and the access of the one that it replaces. It stays as it is where there is none, or
     where this process may not do that."""
-    if (access := access_of(target)) is not None:
+    if not IS_LINUX:  # owner and attributes are read by calls that only Linux has
+        with contextlib.suppress(FileNotFoundError):
+            new.chmod(stat.S_IMODE(target.stat().st_mode))
+    elif (access := access_of(target)) is not None:
         fd = os.open(new, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with contextlib.suppress(PermissionError):
