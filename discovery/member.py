@@ -114,6 +114,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return self.limited_and_cordoned if self.limit else self.takes_no_work
 
     @property
+    def is_host(self) -> bool:
+        """False for a console or a workstation: these come and go with their operator."""
+        return self.kind != "console" and not self.workstation
+
+    @property
     def takes_no_work(self) -> bool:
         """True if the node is cordoned or limited. A workstation takes the daemons that name it."""
         return self.limit > 0 or (self.cordoned and not self.workstation)

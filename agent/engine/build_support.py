@@ -67,7 +67,7 @@ class BuildSupport:
         """Returns the names of the other hosts in view that run daemons, by id."""
         others = (member for member in self._swim.members.values() if member is not self._swim.local)
         records = (member.record for member in others if member.present)
-        return {id_text(r.id): r.name for r in records if r.kind not in NO_HOSTS and not r.workstation}
+        return {id_text(r.id): r.name for r in records if r.is_host}
 
     def refuse_without_trial(self) -> None:
         """Raises Refused `old_build` with the names of live nodes that can't go back to an earlier spec by themselves."""

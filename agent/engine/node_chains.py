@@ -108,6 +108,7 @@ class NodeChains:
             call=connections.call_queued,
             journal=self.journal,
         )
+        self.replicas.is_host = lambda node: swim.present.get(node, swim.local).record.is_host
         self.users = UserChains(
             self.replicas,
             me=me.id,

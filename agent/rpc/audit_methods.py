@@ -121,7 +121,9 @@ class AuditMethods:
         known_chains = {row["name"] for row in rows if row["kind"] == "chain"}
         unheld = chain_rows.unheld_rows(self._chains.users.unheld(), mesh)
         rows += [row for row in unheld if row["name"] not in known_chains]
-        rows += chain_rows.mesh_rows(kept, mesh, self._name_of)
+        rows += chain_rows.mesh_rows(
+            kept, mesh, self._name_of, set(filter(self._chains.replicas.is_host, kept))
+        )
         return Listing([CHAINS.complete(row) for row in rows], answers.missing)
 
     async def own_chains(self, link: Link, params: Any) -> Any:

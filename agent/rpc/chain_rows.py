@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
 from agent.core.chain.replication.rendezvous import REPLICAS_PER_CHAIN
@@ -24,9 +24,9 @@ def kept_chains(rows: Sequence[Row]) -> list[Kept]:
 
 
 def mesh_rows(
-    kept_by_node: Mapping[int, Sequence[Kept]], mesh: str, name_of: Callable[[int], str]
+    kept_by_node: Mapping[int, Sequence[Kept]], mesh: str, name_of: Callable[[int], str], hosts: Set[int]
 ) -> list[Row]:
-    """Returns the rows for the chains of the mesh itself. For users' chains see `with_size`."""
+    """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users' chains see `with_size`."""
     live = set(kept_by_node)
     found: dict[str, dict[int, Kept]] = {}
     for holder, chains in kept_by_node.items():
@@ -39,7 +39,7 @@ def mesh_rows(
         writer = int(name.removeprefix(NODE_CHAIN), 16) if name.startswith(NODE_CHAIN) else None
         desired = len(live)
         if writer is not None:
-            desired = min(REPLICAS_PER_CHAIN, len(live - {writer})) + (writer in live)
+            desired = min(REPLICAS_PER_CHAIN, len((live & hosts) - {writer})) + (writer in live)
         shown.append(
             _row(
                 name if writer is None else f"{NODE_CHAIN}{name_of(writer)}",

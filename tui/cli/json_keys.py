@@ -188,6 +188,7 @@ ANSWERS: dict[str, Answer] = {
             "expires_in_ms": "time until the mesh counts as out of reach, if its publisher stays silent",
             "expired": "true if the mesh can't be reached",
             "nodes": "number of nodes: `total`, and one key for each state",
+            "hosts": "likewise without consoles and workstations, if the mesh lists its nodes; null: an older version",
             "cpu": "mean CPU use of its running nodes, 0 to 1",
             "mem": "mean memory use of its running nodes, 0 to 1",
             "age_ms": "time since the last news of it",

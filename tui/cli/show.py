@@ -54,13 +54,14 @@ def nodes(scope: Scope) -> None:
 
 
 async def _nodes(scope: Scope) -> None:
+    from agent.core.views.fleet import is_host
     from tui.cli.text_table import nodes_table
 
     async with await scope.attach() as client:
         answer = await all_nodes(client, scope.mesh, away=scope.more["all"] or not scope.json)
         rows, away = answer["rows"], answer.get("away")
         if not scope.json and not scope.more["all"]:
-            left = [row for row in rows if is_left(row)]
+            left = [row for row in rows if is_left(row) and is_host(row)]
             rows = [row for row in rows if not is_left(row)]
             away = {
                 "count": len(left),

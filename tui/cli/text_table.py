@@ -68,7 +68,7 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
     from agent.core.views.fleet import NodeRow as Whole
 
-    wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (w.mesh, w.rank, w.name))
+    wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
         return "no nodes"
     ordered = [whole.data for whole in wholes]
@@ -154,7 +154,8 @@ def _maintenance_notes(row: Row) -> list[str]:
         return []
     stands = _whole(row)
     word = stands.maintenance.replace("_", " ")
-    notes = [word] if word and word not in stands.reason else []
+    # The reason of a draining node begins with its state of maintenance.
+    notes = [word] if word and not (stands.state == "draining" and stands.reason) else []
     notes += filter(None, [_planned(row)])
     left = stands.left_ms(0.0)
     if left is not None and (word or stands.state == "draining"):

@@ -255,7 +255,7 @@ class Client:
             raise await self.meant(why, name) from why
 
     async def meshes(self) -> list[Row]:
-        return _rows((await self.ask("meshes")).get("meshes"))
+        return [{**row, "hosts": row.get("hosts")} for row in _rows((await self.ask("meshes")).get("meshes"))]
 
     async def resolve(self, text: str) -> dict[str, Any]:
         """Returns `{"id","name","mesh","state"}` of the node that `text` names. Refused `ambiguous`, `gone` or

@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from agent.core.views import formatting
-from agent.core.views.fleet import Fleet
+from agent.core.views.fleet import Fleet, NodeRow
 from agent.core.views.glyphs import STATES, UNICODE, Glyphs
 from agent.core.views.meshes import MeshRow, impostor_text
 from agent.core.views.safe_text import clean, elide, width
 from agent.core.views.spans import Line
+from agent.core.views.table import Table
 from discovery.wording import counted
 from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, Trouble, notice
 
@@ -39,6 +40,13 @@ REJECT_TEXTS = {
 TEXTS_MAX = 2
 NODES_MAX = 3
 """Number of nodes of an unconfirmed change that are named."""
+
+
+def host_count(table: Table[NodeRow]) -> str:
+    """Returns `3 nodes`, or `1 of 3 nodes` under a filter. Consoles and workstations don't count."""
+    total = sum(row.is_host for row in table.items.values())
+    shown = sum(table.items[key].is_host for key in table.order)
+    return f"{shown} of " * (shown != total) + counted(total, "node")
 
 
 def state_counts(fleet: Fleet, mesh: str | None, glyphs: Glyphs = UNICODE) -> Line:

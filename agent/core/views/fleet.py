@@ -40,7 +40,13 @@ _SELDOM_NEW = (
     "away",
     "overdue",
     "period_ms",
+    "workstation",
 )
+
+
+def is_host(row: Doc) -> bool:
+    """Returns False for the row of a console or a workstation."""
+    return row.get("kind") != "console" and row.get("workstation") is not True
 
 
 class NodeRow:
@@ -56,6 +62,7 @@ class NodeRow:
         "expired",
         "history",
         "id",
+        "is_host",
         "kind",
         "maintenance",
         "mesh",
@@ -101,6 +108,7 @@ class NodeRow:
         self.name = clean(data.get("name")) or self.id
         self.mesh = clean(data.get("mesh"))
         self.kind = clean(data.get("kind"))
+        self.is_host = is_host(data)
         self.expired = data.get("expired") is True
         self.away = data.get("away") is True
         """True if the node is gone but not forgotten. It then has only this row."""
@@ -114,7 +122,9 @@ class NodeRow:
         if state != self.state:
             self.state, self.began = state, None
         self.rank: float = RANK.get(self.state, 0)
-        if (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
+        if not self.is_host:  # it stands last, and is no trouble
+            self.rank = len(RANK)
+        elif (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
             self.rank = min(self.rank, RANK["degraded"])
         elif self.state == "degraded" and only_busy(self.causes):
             self.rank += 0.5
@@ -416,7 +426,7 @@ class Fleet:
         self.counted_at: float | None = None
         """Time at which a counter last grew."""
         self.counts: Counter[tuple[str, str]] = Counter()
-        """Number of nodes by (mesh, state)."""
+        """Number of hosts by (mesh, state)."""
         self._counted = 0
         self.firing = 0
         """Number of alerts in the attached node's mesh that fire and are neither acked nor silenced."""
@@ -556,19 +566,19 @@ class Fleet:
             row = self.rows[node] = NodeRow(data, now)
             self._count(row, 1)
             return node
-        mesh, state = row.mesh, row.state
+        mesh, state, was_host = row.mesh, row.state, row.is_host
         row.update(data, now)
-        if state != row.state or mesh != row.mesh:
-            self.counts[mesh, state] -= 1
+        if (mesh, state, was_host) != (row.mesh, row.state, row.is_host):
+            self.counts[mesh, state] -= was_host
             self._count(row, 1)
         return node
 
     def _count(self, row: NodeRow, by: int) -> None:
-        self.counts[(row.mesh, row.state)] += by
+        self.counts[(row.mesh, row.state)] += by * row.is_host
         self._counted += 1
 
     def by_state(self, mesh: str | None = None) -> Counter[str]:
-        """Number of nodes by state, of one mesh or of all."""
+        """Number of hosts by state, of one mesh or of all."""
         found: Counter[str] = Counter()
         for (of, state), count in self.counts.items():
             if count > 0 and mesh in (None, of):
@@ -576,7 +586,7 @@ class Fleet:
         return found
 
     def meshes(self) -> dict[str, int]:
-        """Number of nodes by mesh, the dead included because they are shown. A mesh that lists no nodes has
+        """Number of hosts by mesh, the dead included because they are shown. A mesh that lists no nodes has
         its own count."""
         found: Counter[str] = Counter()
         for (mesh, _), count in self.counts.items():

@@ -333,7 +333,11 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
 
 def node_height(row: NodeRow) -> int:
     """Number of lines of a row: two if it has a detail."""
-    if row.rank >= 4 and not (row.expired or row.maintenance or row.reason or row.flag("cordoned")):
+    if (
+        row.rank >= 4
+        and row.is_host
+        and not (row.expired or row.maintenance or row.reason or row.flag("cordoned"))
+    ):
         return 1
     return 2 if node_detail(row, row.received) else 1
 

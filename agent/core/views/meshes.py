@@ -78,7 +78,7 @@ class MeshRow:
         self.route = clean(data.get("route"))
         self.backbone = clean(data.get("backbone"))
         self.impostors = tuple(_impostors(data.get("impostors")))
-        nodes = data.get("nodes")
+        nodes = data.get("hosts") or data.get("nodes")
         counts = nodes if isinstance(nodes, Mapping) else {}
         figures = {state: number(counts.get(state)) for state in STATES}
         self.counts = {state: int(count) for state, count in figures.items() if count and count > 0}
@@ -97,8 +97,8 @@ class MeshRow:
 
     @property
     def total(self) -> float | None:
-        """Number of its nodes, the dead included; None if unknown."""
-        nodes = self.data.get("nodes")
+        """Number of its hosts, the dead included; None if unknown."""
+        nodes = self.data.get("hosts") or self.data.get("nodes")
         return number(nodes.get("total")) if isinstance(nodes, Mapping) else None
 
     @property

@@ -8,9 +8,9 @@
     spread     1 / (1 + other holders in its zone); a node without a zone shares its zone with no other node
 
 Nodes that are not live, cordoned, draining, avoided, in maintenance or on the way there are not eligible and have no
-score. The same holds for a node whose disk has less free space than `least_free` (5 % by default). A node that already
-holds a copy and is avoided, or has such a disk, scores 0: either reason is enough to move its copies, whatever its
-other values.
+score. The same holds for a workstation, and for a node whose disk has less free space than `least_free` (5 % by
+default). A node that already holds a copy and is avoided, a workstation, or has such a disk, scores 0: each reason is
+enough to move its copies, whatever its other values.
 """
 
 from __future__ import annotations
@@ -26,8 +26,6 @@ HALF_SCORE_RTT_MS = 50.0
 """Round trip time at which `proximity` is 0.5."""
 MIN_FREE_SHARE = 0.05
 UNKNOWN = 0.5
-WORKSTATION_SHARE = 0.1
-"""Share of its score that a workstation gets."""
 PENDING_SHARE = 0.01
 """Share of a disk that a copy on its way is assumed to take, because the size of the disk is unknown."""
 
@@ -51,7 +49,7 @@ class HolderCandidate(msgspec.Struct, frozen=True):
     pending: int = 0
     """Number of copies on their way to the node."""
     workstation: bool = False
-    """True for an operator's own machine, which is often off: it holds copies only where there are too few hosts."""
+    """True for an operator's own machine, which is often off: it takes no copies, and hands on those it has."""
     least_free: float = MIN_FREE_SHARE
     """Share of the disk that has to stay free; with less the node counts as full."""
 
@@ -68,7 +66,8 @@ def _may_hold(candidate: HolderCandidate) -> bool:
 
 def _repels_copies(candidate: HolderCandidate) -> bool:
     """Returns True if the node should take no new copies and its present ones are better moved away."""
-    return candidate.avoided or (candidate.disk is not None and _free_share(candidate) < candidate.least_free)
+    is_full = candidate.disk is not None and _free_share(candidate) < candidate.least_free
+    return candidate.avoided or candidate.workstation or is_full
 
 
 def score(candidate: HolderCandidate, me: int, zones_of_holders: Counter[str]) -> float:
@@ -91,7 +90,7 @@ def score(candidate: HolderCandidate, me: int, zones_of_holders: Counter[str]) -
         + PROXIMITY_WEIGHT * proximity
         + SPREAD_WEIGHT * spread
     )
-    return min(1.0, max(0.0, total)) * (WORKSTATION_SHARE if candidate.workstation else 1)
+    return min(1.0, max(0.0, total))
 
 
 def scores(candidates: Iterable[HolderCandidate], holders: Collection[int], me: int) -> dict[int, float]:
@@ -140,7 +139,7 @@ def placement_obstacle(candidates: Iterable[HolderCandidate], holders: Collectio
 def _ineligible_reason(candidate: HolderCandidate) -> str:
     if candidate.draining:
         return "draining or in maintenance"
-    if candidate.cordoned:
+    if candidate.cordoned or candidate.workstation:
         return "accepting no new copies"
     return "avoided" if candidate.avoided else "low on disk space"
 

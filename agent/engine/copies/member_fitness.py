@@ -39,11 +39,7 @@ def is_draining(member: Member) -> bool:
 
 def copy_keepers(members: Mapping[int, Member]) -> dict[int, Member]:
     """Returns the live members that keep copies of other nodes' state, logs and snapshots, by id."""
-    return {
-        node: member
-        for node, member in members.items()
-        if member.present and member.record.kind != CONSOLE and not member.record.workstation
-    }
+    return {node: member for node, member in members.items() if member.present and member.record.is_host}
 
 
 class PlacementCandidates(Mapping[int, HolderCandidate]):

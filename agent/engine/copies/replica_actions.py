@@ -354,9 +354,7 @@ class ReplicaActions:
         """
         leader, key = await self._read_request(link, params)
         await self._check_leader(leader, key)
-        own_candidate = self._context.members().get(self._context.node_id)
-        if self._context.is_draining() or (own_candidate is not None and own_candidate.cordoned):
-            raise self._refused("not_eligible", "this node accepts no new copies")
+        self._require_eligible()
         kind, name = key
         item = self._context.holdings.current(key)
         if item is not None and self._holders[kind].head(name) is not None and self._has_version(item):
@@ -367,6 +365,11 @@ class ReplicaActions:
         self._accepted_placements.add(name)
         self._context.send_event(LocalReplicaIntent(name, "hold"))
         return {"held": False}
+
+    def _require_eligible(self) -> None:
+        own = self._context.members().get(self._context.node_id)
+        if self._context.is_draining() or (own is not None and (own.cordoned or own.workstation)):
+            raise self._refused("not_eligible", "this node accepts no new copies")
 
     async def _serve_evict(self, link: Link, params: Any) -> Any:
         """`{"kind", "name", "version"}` from a leader: this node should drop the item. → `{"held": bool}`: True if it
@@ -388,9 +391,7 @@ class ReplicaActions:
         holder, key = await self._read_request(link, params)
         if holder not in self._context.holdings.holders(key):
             raise self._refused("not_a_holder", "the calling node has no copy, as far as this node knows")
-        own_candidate = self._context.members().get(self._context.node_id)
-        if self._context.is_draining() or (own_candidate is not None and own_candidate.cordoned):
-            raise self._refused("not_eligible", "this node accepts no new copies")
+        self._require_eligible()
         if self._holders[key[0]].head(key[1]) is None:
             self._check_space_for(self._context.holdings.current(key))
             try:

@@ -378,9 +378,10 @@ class UserChains:
             await asyncio.sleep(HOLDER_INTERVAL_S)
 
     def _eligible_nodes(self) -> frozenset[int]:
-        """Nodes that may begin a chain."""
+        """Nodes that may begin a chain. A workstation does so only if no host can."""
         candidates = self._data.candidates() if self._data is not None else {}
-        return frozenset(n for n, c in candidates.items() if c.live and not c.cordoned and not c.draining)
+        able = [c for c in candidates.values() if c.live and not c.cordoned and not c.draining]
+        return frozenset(c.id for c in [c for c in able if not c.workstation] or able)
 
     def _waiting_reason(
         self, name: str, eligible: frozenset[int], candidates: Mapping[int, HolderCandidate]

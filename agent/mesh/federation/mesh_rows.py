@@ -64,6 +64,7 @@ class MeshRows:
             "expires_in_ms": None if expires_s is None else _ms(expires_s),
             "expired": False,
             "nodes": _counts(Counter(m.state for m in members)),
+            "hosts": _counts(Counter(m.state for m in members if m.record.is_host)),
             "cpu": _share(cpu),
             "mem": _share(mem),
             "age_ms": 0,
@@ -84,8 +85,9 @@ class MeshRows:
         source_row = source_rows[1] if source_rows else {}
         if listing.has_rows:
             counts = Counter(m.state for m in listing.members.values())
+            hosts = Counter(m.state for m in listing.members.values() if m.record.is_host)
         else:
-            counts = Counter(dict(summary.counts))
+            counts = hosts = Counter(dict(summary.counts))
         expired = self._federation.is_expired(listing)
         left_s = self._federation.directory.expires_in_s(listing.mesh, now)
         addr = summary.addrs[0] if summary.addrs else None
@@ -102,6 +104,7 @@ class MeshRows:
             "expires_in_ms": _ms(left_s) if left_s is not None else None,
             "expired": expired,
             "nodes": _counts(counts, known=not listing.expired),
+            "hosts": _counts(hosts, known=not listing.expired),
             "cpu": _share(None if listing.expired else summary.cpu),
             "mem": _share(None if listing.expired else summary.mem),
             "age_ms": _ms(listing.silent_s(now)),

@@ -34,6 +34,11 @@ def overview_lines(*given: dict[str, Any], cells: int = 100, **more: Any) -> lis
     ]
 
 
+def test_consoles_and_workstations_are_no_trouble() -> None:
+    busy = row("laptop", 1, workstation=True, state="degraded", reason="disk 99 %")
+    assert overview_lines(busy, row("alpha.console.2", 2, kind="console", **DEAD)) == []
+
+
 def test_healthy_fleet_has_no_trouble_lines() -> None:
     well = [
         daemon("web", "alpha.broker.1", 1),

@@ -20,7 +20,7 @@ from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
 from tui.model.overview import Trouble, overview, recovered
-from tui.model.status_lines import build_text, lease_text, ranked_notices, state_counts
+from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices, state_counts
 from tui.model.trouble_text import LINES_MAX, trouble_lines
 
 if TYPE_CHECKING:
@@ -228,18 +228,15 @@ class FleetView(PanedTable):
     def title(self, cells: int) -> Line:
         table, fleet = self.table, self.app.fleet
         mesh = table.locator.mesh
-        total, shown = len(table.items), len(table.order)
         left: Line = [(" fleet", "title")]
         if mesh:
             left.append((f" @{mesh}", "accent"))
         if table.locator.terms:
             left.append((f" {table.locator.filter_text()}", "accent"))
-        noun = "node" if total == 1 else "nodes"
         if fleet.received is not None:
-            count = f"{total}" if shown == total else f"{shown} of {total}"
-            left.append((f"  {count} {noun}  ", "text"))
+            left.append((f"  {host_count(table)}  ", "text"))
         left += state_counts(fleet, mesh, self.app.glyphs)
-        if missed := sum(mesh in (None, row.mesh) for row in fleet.away.values()):
+        if missed := sum(row.is_host and mesh in (None, row.mesh) for row in fleet.away.values()):
             left.append((f"  {missed} away", "dead"))
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))

@@ -23,7 +23,7 @@ from tui.console.widgets.scroll_page import PageView, highlight_part
 from tui.model import dependencies
 from tui.model import mesh_map as chart_model
 from tui.model.mesh_map import MeshMap
-from tui.model.status_lines import state_counts
+from tui.model.status_lines import host_count, state_counts
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -279,9 +279,7 @@ class MapView(ConsoleView):
             left.append((f" @{mesh}", "accent"))
         if self.table.locator.terms:
             left.append((f" {self.table.locator.filter_text()}", "accent"))
-        total, shown = len(self.table.items), len(self.table.order)
-        noun = "node" if total == 1 else "nodes"
-        left.append((f"  {total} {noun}  " if total == shown else f"  {shown} of {total} {noun}  ", "text"))
+        left.append((f"  {host_count(self.table)}  ", "text"))
         left += state_counts(app.fleet, mesh, app.glyphs)
         if self.table.marks:
             left.append((f"  {len(self.table.marks)} marked", "accent"))

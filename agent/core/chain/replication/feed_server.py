@@ -120,6 +120,8 @@ class FeedServer:
         self.holders_of: Callable[[str], Collection[int]] | None = None
         """Returns the nodes that hold a user chain, if that is known. Without it every member is asked, and one
         that does not keep the chain refuses."""
+        self.is_host: Callable[[int], bool] = lambda node: True
+        """Returns True for a present node that keeps the chains of other nodes."""
         self._me = me
         self._members = members
         self._present_peers = there or self._present_members
@@ -236,13 +238,11 @@ class FeedServer:
     # -- placement
 
     def is_kept(self, chain: str, live: set[int] | None = None) -> bool:
-        """Returns True if this node has to keep a replica of a chain. `live`: the present nodes, if known."""
+        """Returns True if this node has to keep a replica of a chain. `live`: the present hosts, if known."""
         if chain in REPLICATED_EVERYWHERE or chain in self.held_chains or self._is_own(chain):
             return True
         if chain.startswith(NODE_CHAIN):
-            return self._me in self._placement.holders(
-                chain, {self._me, *self._present_peers()} if live is None else live
-            )
+            return self._me in self._placement.holders(chain, self._hosts() if live is None else live)
         return False
 
     def holders(self, chain: str) -> list[Peer]:
@@ -250,12 +250,15 @@ class FeedServer:
         newest ones."""
         members = self._present_peers()
         if chain.startswith(NODE_CHAIN):
-            return [members[n] for n in self._placement.holders(chain, {self._me, *members}) if n in members]
+            return [members[n] for n in self._placement.holders(chain, self._hosts()) if n in members]
         if chain not in REPLICATED_EVERYWHERE and self.holders_of is not None:
             return [members[n] for n in self.holders_of(chain) if n in members]
         if chain == ALERTS and len(members) > ALERT_PUSH_ALL_MAX:
             return [members[n] for n in rendezvous.holders(chain, members, ALERT_PUSH_MEMBERS)]
         return list(members.values())
+
+    def _hosts(self) -> set[int]:
+        return set(filter(self.is_host, (self._me, *self._present_peers())))
 
     def _present_members(self) -> Mapping[int, Peer]:
         return {m.id: m for m in self._members().values() if m.present and m.id != self._me}
@@ -268,7 +271,7 @@ class FeedServer:
 
     def _kept_chains(self) -> list[str]:
         own = [self._journal.chain] if self._journal is not None else []
-        live = {self._me, *self._present_peers()}
+        live = self._hosts()
         return [*own, *(chain for chain in self.store.chains() if self.is_kept(chain, live))]
 
     def local_postmortem(self, node: int) -> Postmortem | None:
