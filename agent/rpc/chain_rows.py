@@ -26,7 +26,8 @@ def kept_chains(rows: Sequence[Row]) -> list[Kept]:
 def mesh_rows(
     kept_by_node: Mapping[int, Sequence[Kept]], mesh: str, name_of: Callable[[int], str], hosts: Set[int]
 ) -> list[Row]:
-    """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users' chains see `with_size`."""
+    """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users'
+    chains see `with_size`."""
     live = set(kept_by_node)
     found: dict[str, dict[int, Kept]] = {}
     for holder, chains in kept_by_node.items():

@@ -396,6 +396,7 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
 
 async def _of_hosts(rows: list[Row], hosts: Mapping[str, Row], old: set[str]) -> list[Check]:
     """Returns the checks of a mesh's hosts, from their rows and what each has reported. `old` ones have no self-test."""
+    from agent.core.views.fleet import is_host
     from agent.process.system.interpreter import AgentPython
     from discovery.lifecycle import CauseCode
     from tui.deploy.python_builds import list_builds
@@ -407,7 +408,7 @@ async def _of_hosts(rows: list[Row], hosts: Mapping[str, Row], old: set[str]) ->
     for row in sorted(rows, key=lambda row: str(row["name"])):
         name = row["name"]
         if row["state"] == "dead":
-            expected = row["kind"] == "console" or row.get("planned")
+            expected = not is_host(row) or row.get("planned")
             checks.append(
                 _check("state", None if expected else False, f"dead; `qd node {name}` says why", name)
             )

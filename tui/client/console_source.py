@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.process.home import Home
+from agent.process.system.linux import IS_LINUX
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
 from tui.keys.known_hosts import KnownHosts
@@ -38,7 +38,7 @@ class ConsoleSource:
         self._own = list(dict.fromkeys([*own, *known]))
         self._known = known
         self._nodes: list[ConsoleNode] = []
-        self._may_join = sys.platform == "linux" and set(known) <= set(home.meshes())
+        self._may_join = IS_LINUX and set(known) <= set(home.meshes())
         self._watching: asyncio.Task[None] | None = None
 
     def start(self) -> None:

@@ -14,7 +14,7 @@ KEPT = {
 
 
 def test_chains_of_mesh_are_shown_with_holders_that_are_missing_too() -> None:
-    admin, one, gone = mesh_rows(KEPT, "alpha", lambda node: f"n{node}")
+    admin, one, gone = mesh_rows(KEPT, "alpha", lambda node: f"n{node}", KEPT.keys())
     assert (admin["name"], admin["held"], admin["desired"], admin["missing"]) == ("admin", 2, 3, 1)
     assert (one["name"], one["leader"], one["holders"], one["desired"]) == ("node/n1", "n1", ["n1", "n2"], 3)
     assert (gone["name"], gone["leader"], gone["size"], gone["desired"]) == ("node/n9", None, 70, 3)
