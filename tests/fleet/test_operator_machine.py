@@ -1,5 +1,6 @@
 """Tests the operator's own machine: it needn't run Linux, and a node on it is no host."""
 
+import json
 import os
 import subprocess
 import sys
@@ -75,13 +76,15 @@ def test_workstation_is_listed_last_keeps_no_copies_and_is_not_missed(mesh, tmp_
     (row,) = mesh.qd_json("meshes", "--via", "web-1")
     assert (row["nodes"]["total"], row["hosts"]["total"]) == (3, 2)
     (file := tmp_path / "notes").write_text("notes")
-    assert mesh.qd("put", str(file), "--replicas", "2", "--via", "a-laptop").returncode == 0
+    assert mesh.qd("put", str(file), "--replicas", "3", "--via", "web-1").returncode == 0
 
     def holders():
         rows = mesh.ask(mesh.agents["web-1"], lambda client: client.fetch(CHAINS)).rows
         return {row["name"]: sorted(row["holders"]) for row in rows}
 
-    wait_for(lambda: holders()["notes"] == ["web-1", "web-2"], "the file has moved to the hosts")
+    wait_for(lambda: holders()["notes"] == ["web-1", "web-2"], "the hosts have the file")
+    (row,) = (row for row in mesh.qd_json("chains", "--via", "web-1") if row["name"] == "notes")
+    assert "accepting no new copies" in json.dumps(row)
     wait_for(lambda: holders().get("node/web-1") == ["web-1", "web-2"], "only hosts have its records")
     assert next(row["desired"] for row in mesh.qd_json("chains") if row["name"] == "node/web-1") == 2
     mesh.agents["a-laptop"].stop()

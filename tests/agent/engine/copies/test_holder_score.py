@@ -36,6 +36,13 @@ def test_score_follows_documented_formula() -> None:
     assert alone(replace(FINE, pending=10)) == pytest.approx(0.16 + 0.12 + 0.2 + 0.2)
 
 
+def test_workstation_takes_no_copy_and_its_own_moves_to_a_host() -> None:
+    laptop = replace(FINE, id=3, workstation=True)
+    assert rank_candidates([FINE, laptop], [], [], ME) == [FINE.id]
+    graded = {str(node): score for node, score in scores([FINE, laptop], [laptop.id], ME).items()}
+    assert choose_victim([laptop.id], graded, None, 0, EngineConfig()) == laptop.id
+
+
 @pytest.mark.parametrize("why", ["cordoned", "draining"])
 def test_ineligible_node_has_no_score_even_as_holder(why: str) -> None:
     out = replace(FINE, **{why: True})
