@@ -81,7 +81,7 @@ def command(
     Example:
       qd demo
     """
-    from agent.process.system.linux import require_linux
+    from agent.process.linux import require_linux
     from tui.demo.demo_fleet import DEFAULT_FLEET, parse_plan
 
     require_linux("demo")

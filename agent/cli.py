@@ -23,7 +23,7 @@ with StartupInterrupt():
     from agent.process.home import Home
     from agent.process.home.host_home import LOST_KEYS, has_lost_keys
     from agent.process.host_text import error_text
-    from agent.process.system.linux import require_linux
+    from agent.process.linux import require_linux
     from discovery.errors import LocalError, QuarterdeckError
 
 USAGE_ERROR = 2

@@ -20,7 +20,7 @@ import msgspec
 
 from agent.process import pidfd
 from agent.process.host_text import host_text
-from agent.process.system.linux import IS_LINUX
+from agent.process.linux import IS_LINUX
 
 if IS_LINUX:
     pidfd.add_missing()

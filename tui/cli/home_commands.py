@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.process.system.linux import require_linux
+from agent.process.linux import require_linux
 from discovery.errors import LocalError
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.exit_codes import FAILED, USAGE, Fail

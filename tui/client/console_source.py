@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.process.home import Home
-from agent.process.system.linux import IS_LINUX
+from agent.process.linux import IS_LINUX
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
 from tui.keys.known_hosts import KnownHosts

@@ -90,7 +90,7 @@ def start(
     from agent.process.home.hanging import Hanging, hangs
     from agent.process.home.last_options import LastOptions
     from agent.process.home.spawn import free_slot, identity_of, register, shared_options, start_node
-    from agent.process.system.linux import require_linux
+    from agent.process.linux import require_linux
     from discovery.identity import id_text
 
     require_linux("a new node")

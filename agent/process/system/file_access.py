@@ -14,7 +14,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.process.system.linux import IS_LINUX
+from agent.process.linux import IS_LINUX
 
 ACL = "system.posix_acl_access"
 LABEL = "security.selinux"
