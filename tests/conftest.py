@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import gc
 import os
 import random
 import signal
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,10 @@ if len(tempfile.gettempdir()) > 25 or " " in tempfile.gettempdir():
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The same goes for SIGHUP under `nohup`. Children don't inherit a handler that does nothing.
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
+
 
 def pytest_sessionstart() -> None:
     """Keeps the constants of our source out of fixed examples. Hypothesis draws from those of all loaded modules, so any
@@ -65,6 +71,20 @@ def rng(request: pytest.FixtureRequest) -> random.Random:
     return random.Random(int(seed))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Lets one worker at a time load a file of tests. The first one rewrites its assertions and stores the compiled
+    file, and the others read that. In a new clone each worker would otherwise do the same work, for 15 seconds."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        with contextlib.suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "rng" in getattr(item, "fixturenames", ()):
         item.add_marker("seeded")
@@ -78,21 +98,23 @@ def socket_folder() -> Iterator[Path]:
         yield Path(folder)
 
 
-FLEET_SHARE = 0.85
+FLEET_SHARE = 0.8
 """Part of a run over which the files with real agents are spread. Short files come last, so that all workers end at about
 the same time."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mixes the files with real agents, which mostly wait, evenly among those that compute, so that the processors are
-    always busy. Within each kind the files with the most tests come first."""
+    always busy. Within each kind the files with the most tests come first. Those that compute are spaced by their number
+    of tests, or the many small ones would leave the second half of the run with nothing but waiting."""
     sizes = Counter(item.path for item in items)
-    turns: dict[Path, float] = {}
-    for fleet in (True, False):
-        files = [path for path in sizes if ("fleet" in path.parts) is fleet]
-        files.sort(key=lambda path: -sizes[path])
-        for turn, path in enumerate(files):
-            turns[path] = (FLEET_SHARE if fleet else 1.0) * turn / len(files)
+    waiting = [path for path, _ in sizes.most_common() if "fleet" in path.parts]
+    computing = Counter({path: size for path, size in sizes.items() if "fleet" not in path.parts})
+    turns = {path: FLEET_SHARE * turn / len(waiting) for turn, path in enumerate(waiting)}
+    before, total = 0, computing.total()
+    for path, size in computing.most_common():
+        turns[path] = before / total
+        before += size
     items.sort(key=lambda item: turns[item.path])
 
 
