@@ -386,8 +386,10 @@ class Keymap:
         for key in {key for name in remap for key in known[name].keys}:
             self.free(key)
         for action in self.actions:
+            taken = set(action.keys)
             for other in self.actions:
-                self._check(action, other, remap)
+                if not taken.isdisjoint(other.keys):
+                    self._check(action, other, remap)
 
     def free(self, key: str) -> None:
         """Takes a key that the user's own settings use from actions that yield theirs."""
