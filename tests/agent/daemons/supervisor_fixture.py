@@ -108,11 +108,15 @@ def sh(script: str, *, name: str = "d", **fields: Any) -> DaemonSpec:
 
 
 async def wait_until(condition: Callable[[], object], description: str = "") -> None:
-    """Waits until a condition is true. AssertionError with the description after TIMEOUT_S."""
+    """Waits until a condition is true. AssertionError with the description after TIMEOUT_S. A slow condition, such as
+    a search in /proc, is checked less often."""
     deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
+    while True:
+        asked = time.monotonic()
+        if condition():
+            return
         assert time.monotonic() < deadline, f"not within {TIMEOUT_S:g} s: {description}"
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(max(0.005, 4 * (time.monotonic() - asked)))
 
 
 def environment_of(pid: int) -> dict[str, str]:

@@ -52,17 +52,28 @@ class Console:
         return next((line for line in self.text.partition(" NODE ")[2].splitlines() if name in line), "")
 
     async def until(self, condition: Callable[[], object], what: str = "") -> None:
-        """Waits until the condition is true. On a timeout it fails and prints the screen."""
+        """Waits until the condition is true. On a timeout it fails and prints the screen. The pause is four times as
+        long as the check took: to read the screen draws it, in the event loop that the console needs for its work."""
         loop = asyncio.get_running_loop()
         end = loop.time() + LIMIT_S
-        while not condition():
+        while True:
+            asked = loop.time()
+            if condition():
+                return
             assert loop.time() < end, f"never came: {what}\n{self.text}"
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(max(0.02, 4 * (loop.time() - asked)))
 
     async def shows(self, *parts: str) -> None:
         """Waits until all these texts are on the screen and the layout is complete."""
-        for part in parts:
-            await self.until(lambda part=part: part in self.text, part)
+        missing = list(parts)
+
+        def all_seen() -> bool:
+            text = self.text
+            while missing and missing[0] in text:
+                del missing[0]
+            return not missing
+
+        await self.until(all_seen, ", ".join(parts))
         await self.pilot.pause()
 
     async def hides(self, part: str) -> None:
