@@ -179,6 +179,12 @@ def keygen(*args: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]
     return subprocess.run(["ssh-keygen", *args], input=stdin, capture_output=True, timeout=60)
 
 
+def make_key(file: Path, kind: str) -> None:
+    """Makes a key without a passphrase. One of RSA is short, because the default takes a second."""
+    bits = ("-b", "2048") if kind == "rsa" else ()
+    assert keygen("-q", "-t", kind, *bits, "-N", "", "-f", str(file)).returncode == 0
+
+
 @needs("ssh-keygen")
 def test_openssh_accepts_our_signature(tmp_path: Path) -> None:
     (tmp_path / "signers").write_text(f"ops1 {SIGNER.pub_openssh()}\n")
@@ -191,7 +197,7 @@ def test_openssh_accepts_our_signature(tmp_path: Path) -> None:
 
 @needs("ssh-keygen")
 @pytest.mark.parametrize(
-    "kind", [("ed25519", "256"), ("ecdsa", "256"), ("ecdsa", "384"), ("ecdsa", "521"), ("rsa", "3072")]
+    "kind", [("ed25519", "256"), ("ecdsa", "256"), ("ecdsa", "384"), ("ecdsa", "521"), ("rsa", "2048")]
 )
 @pytest.mark.parametrize("digest", ["sha512", "sha256"])
 def test_openssh_signature_of_every_kind_of_key_verifies(
@@ -212,8 +218,8 @@ def test_openssh_signature_of_every_kind_of_key_verifies(
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
 def test_openssh_signature_with_a_certificate_shows_key_and_certificate(kind: str, tmp_path: Path) -> None:
     key, ca = tmp_path / "key", tmp_path / "ca"
-    for name, made_of in ((key, kind), (ca, "ed25519")):
-        assert keygen("-q", "-t", made_of, "-N", "", "-f", str(name)).returncode == 0
+    make_key(key, kind)
+    make_key(ca, "ed25519")
     assert keygen("-q", "-s", str(ca), "-I", "ops1", "-n", "op", str(key) + ".pub").returncode == 0
     certificate = tmp_path / "key-cert.pub"
     agentless = tmp_path / "key-cert"
@@ -232,8 +238,8 @@ def test_openssh_signature_with_a_certificate_shows_key_and_certificate(kind: st
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
 def test_signature_that_carries_a_certificate_exposes_both(kind: str, tmp_path: Path) -> None:
     key, ca = tmp_path / "key", tmp_path / "ca"
-    for name, made_of in ((key, kind), (ca, "ed25519")):
-        assert keygen("-q", "-t", made_of, "-N", "", "-f", str(name)).returncode == 0
+    make_key(key, kind)
+    make_key(ca, "ed25519")
     assert keygen("-q", "-s", str(ca), "-I", "ops1", "-n", "op", str(key) + ".pub").returncode == 0
     certificate = base64.b64decode((tmp_path / "key-cert.pub").read_text().split()[1])
     plain = base64.b64decode((tmp_path / "key.pub").read_text().split()[1])

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from agent.rpc.read_methods import PAGE_TIMEOUT_S
+from tests.fleet import preloaded
 from tests.fleet.cli_contract import (
     EVENT,
     MESH,
@@ -127,8 +128,8 @@ def test_doctor_is_content_and_tells_what_is_wrong(fleet: Fleet, tmp_path: Path)
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_of_every_shell_is_a_script(shell: str) -> None:
-    done = subprocess.run([BIN / "qd", "completion", shell], capture_output=True, text=True)
+def test_completion_of_every_shell_is_a_script(fleet: Fleet, shell: str) -> None:
+    done = preloaded.run([str(BIN / "qd"), "completion", shell], fleet.env, 60)
     assert done.returncode == 0 and "_QD_COMPLETE" in done.stdout
 
 

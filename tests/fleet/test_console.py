@@ -33,7 +33,7 @@ def console_of(agent: Agent) -> str:
     )
 
 
-@pytest.mark.parametrize(("columns", "rows"), [(160, 45), (80, 24)])
+@pytest.mark.parametrize(("columns", "rows"), [pytest.param(160, 45, marks=pytest.mark.soak), (80, 24)])
 def test_console_joins_as_a_node_and_shows_the_fleet(fleet: Fleet, columns: int, rows: int) -> None:
     a, *_ = fleet.boot("a-one", "b-two", "c-three")
     with console(fleet, columns=columns, rows=rows) as screen:

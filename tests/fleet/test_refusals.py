@@ -21,6 +21,7 @@ from discovery.member import Record
 from discovery.seal import Keyring, Opener, Sealer
 from discovery.swim import Swim, SwimConfig
 from discovery.udp_mux import UdpMux, bind_pair
+from tests.fleet import preloaded
 from tests.fleet.harness import BIN, Fleet, wait_for
 from tests.needs import small_disk
 
@@ -37,9 +38,7 @@ def run_agent(fleet: Fleet, *flags: str, home: Path | None = None) -> subprocess
         "--no-mdns",
         *flags,
     ]
-    return subprocess.run(
-        argv, capture_output=True, text=True, timeout=60, env=fleet.env, stdin=subprocess.DEVNULL
-    )
+    return preloaded.run(argv, fleet.env, 60)
 
 
 def assert_one_line(done: subprocess.CompletedProcess[str], status: int, *words: str) -> None:

@@ -59,9 +59,10 @@ def test_hour_under_way_is_not_rolled_up_and_one_that_is_done_not_twice() -> Non
 
 def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
     rolled = Rollup()
-    for day in range(398):  # a day at a time, which is much less work
+    for day in range(398):  # a day at a time and eight samples an hour, which is much less work
         ended = BEGIN_MS + (day + 1) * DAY_MS
-        rolled = extend_rollup(rolled, minutes(24 * day, 24, 200), ended + 5_000) or rolled
+        samples = [(at, 205, 500, 900, 1, 1) for at in range(ended - DAY_MS, ended, HOUR_MS // 8)]
+        rolled = extend_rollup(rolled, samples, ended + 5_000) or rolled
     rolled = run(48, rolled, first_hour=24 * 398)
     assert len(rolled.hours) + len(rolled.days) == 5 * (HOURS_KEPT + DAYS_KEPT)
     reported = list(parts(rolled))
