@@ -112,11 +112,11 @@ async def wait_until(condition: Callable[[], object], description: str = "") -> 
     a search in /proc, is checked less often."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
-        asked = time.monotonic()
+        began = time.thread_time()
         if condition():
             return
         assert time.monotonic() < deadline, f"not within {TIMEOUT_S:g} s: {description}"
-        await asyncio.sleep(max(0.005, 4 * (time.monotonic() - asked)))
+        await asyncio.sleep(max(0.005, 4 * (time.thread_time() - began)))
 
 
 def environment_of(pid: int) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from typing import Any
@@ -52,16 +53,16 @@ class Console:
         return next((line for line in self.text.partition(" NODE ")[2].splitlines() if name in line), "")
 
     async def until(self, condition: Callable[[], object], what: str = "") -> None:
-        """Waits until the condition is true. On a timeout it fails and prints the screen. The pause is four times as
-        long as the check took: to read the screen draws it, in the event loop that the console needs for its work."""
+        """Waits until the condition is true. On a timeout it fails and prints the screen. The pause is four times the
+        processor time of the check: to read the screen draws it, in the event loop that the console needs for its work."""
         loop = asyncio.get_running_loop()
         end = loop.time() + LIMIT_S
         while True:
-            asked = loop.time()
+            began = time.thread_time()
             if condition():
                 return
             assert loop.time() < end, f"never came: {what}\n{self.text}"
-            await asyncio.sleep(max(0.02, 4 * (loop.time() - asked)))
+            await asyncio.sleep(max(0.02, 4 * (time.thread_time() - began)))
 
     async def shows(self, *parts: str) -> None:
         """Waits until all these texts are on the screen and the layout is complete."""

@@ -183,7 +183,7 @@ def test_log_is_narrowed_by_level_and_searched_to_and_fro() -> None:
 
 
 def test_log_that_can_not_be_followed_says_why_and_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_poll, "AGAIN_S", 0.0)
+    monkeypatch.setattr(log_poll, "AGAIN_S", 600.0)
 
     async def main() -> None:
         async with console() as here:
@@ -191,6 +191,7 @@ def test_log_that_can_not_be_followed_says_why_and_is_tried_again(monkeypatch: p
             await here.shows("6 lines")
             here.client.logs[CRASHER].put_nowait(Unreachable("alpha.broker.77b1e9: it has gone"))
             await here.shows("it has gone; trying again")
+            monkeypatch.setattr(log_poll, "AGAIN_S", 0.0)
             here.app._tick()
             await here.until(lambda: here.client.followed[CRASHER] == 1, "the stream again")
             assert "6 lines" in here.text
