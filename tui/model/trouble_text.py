@@ -29,7 +29,7 @@ def trouble_sentence(trouble: Trouble, cells: int, ellipsis: str = "…") -> Lin
         name = elide(names[0], max(12, cells // 2), ellipsis)
         line: Line = [(name, "name"), (f" {trouble.what}{age}", trouble.role or "text")]
     else:
-        line = [(f"{len(names)} {trouble.noun} {trouble.what}", trouble.role or "text")]
+        line = [(trouble_words(trouble), trouble.role or "text")]
         why = "; ".join(filter(None, (name_list(names, NAMES_MAX, cells - line_width(line) - 2), why)))
     room = cells - line_width(line) - 2
     full = "; ".join(filter(None, (why, trouble.wait)))
@@ -45,8 +45,10 @@ def trouble_words(trouble: Trouble) -> str:
     """Returns a trouble in a few words, for the last line."""
     if not trouble.names:
         return trouble.brief or trouble.what
-    who = trouble.names[0] if len(trouble.names) == 1 else f"{len(trouble.names)} {trouble.noun}"
-    return f"{who} {trouble.what}"
+    if len(trouble.names) == 1:
+        return f"{trouble.names[0]} {trouble.what}"
+    what = "have left" if trouble.what == "left" else trouble.what  # `5 nodes left` would say that 5 remain
+    return f"{len(trouble.names)} {trouble.noun} {what}"
 
 
 def trouble_lines(

@@ -16,7 +16,7 @@ from agent.core.views.spans import line_text, line_width
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
-from tui.model.overview import NOTED, notice, overview, recovered
+from tui.model.overview import NOTED, Trouble, notice, overview, recovered
 from tui.model.trouble_text import trouble_lines, trouble_words
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
@@ -260,3 +260,8 @@ def test_overview_leaves_room_for_nodes_at_80_columns() -> None:
 def test_short_words_of_a_note_keep_its_countdown() -> None:
     sentence = "run echo a: b on web-1 is undone in 0:42 unless confirmed"
     assert [trouble_words(each) for each in overview([], 0.0, notes=[notice(0, "", sentence)])] == [sentence]
+
+
+def test_nodes_that_have_left_are_not_worded_as_remaining() -> None:
+    trouble = Trouble(0, "leaving", ("web-1", "web-2"), "left", "nodes")
+    assert trouble_words(trouble) == "2 nodes have left"
