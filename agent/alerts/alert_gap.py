@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from agent.alerts.alert_manager import AlertManager
 from agent.core.lists.contacts import AlertGap
 
@@ -14,11 +12,3 @@ def find_gap(alerts: AlertManager) -> AlertGap | None:
     if not senders:
         return AlertGap("no_contact")
     return None if max(senders) > 1 else AlertGap("one_sender" if max(senders) else "no_sender")
-
-
-def contact_checks(alerts: AlertManager) -> list[dict[str, Any]]:
-    """Returns the checks of `qd doctor`: the gap, and the lines of this host's contact files that can't work."""
-    found = [{"what": "contacts", "ok": False, "text": text} for text in alerts.contacts.bad_lines()]
-    if (gap := find_gap(alerts)) is not None:
-        found.append({"what": "contacts", "ok": None, "text": gap.sentence})
-    return found

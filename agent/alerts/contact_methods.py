@@ -12,7 +12,7 @@ from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.core.lists.contacts import CONTACTS, GAP, ListedContact
-from agent.core.lists.listing import Listing, Query, Report
+from agent.core.lists.listing import AWAY, Listing, Note, Query, Report
 from agent.core.node_context import NodeContext
 from agent.core.secrets.secret_store import may_hold_secrets
 from agent.mesh.federation.fanout import Fanout
@@ -65,21 +65,34 @@ class ContactMethods:
         )
 
     async def own_contacts(self, query: Query) -> Report[ListedContact]:
-        """Returns the contacts whose URL this node holds, with its own results."""
-        return Report(
-            [self._row(name) for name, each in self._store.contacts.items() if self._store.has(each)]
-        )
+        """Returns the contacts whose URL this node holds, with its own results, and a note on each line of its contact
+        files that can't work."""
+        held = [name for name, each in self._store.contacts.items() if self._store.has(each)]
+        return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines())
 
     async def contacts(self, query: Query) -> Listing:
         """Returns the contacts in force, with the results of all hosts."""
-        found = await self._lists.ask(CONTACTS, Query(), self._holders() if self._store.contacts else ())
+        found = await self._lists.ask(CONTACTS, Query(), self._holders())
         reports: dict[tuple[str, int], list[ListedContact]] = {}
         for row in CONTACTS.parse(found.rows):
             reports.setdefault((row.name, row.at_ms), []).append(row)
         own = map(self._row, sorted(self._store.contacts))
         listing = Listing.of(merged(row, reports.get((row.name, row.at_ms), ())) for row in own)
         listing.missing, listing.more = found.missing, {GAP: msgspec.to_builtins(find_gap(self._alerts))}
+        away = self._fanout.away_hosts(None) if listing.rows else []
+        listing.notes = found.notes + [
+            Note(name, "away, so what it sent is not counted", AWAY) for name in away
+        ]
         return listing
+
+    async def doctor_checks(self) -> list[dict[str, Any]]:
+        """Returns the checks of `qd doctor`: those of the alerts, the lines of contact files on any host that can't work,
+        and the gap."""
+        notes = (note for note in (await self.contacts(Query())).notes if note.code is None)
+        found = [{"what": "contacts", "ok": False, "text": f"on {note.node}, {note.text}"} for note in notes]
+        if (gap := find_gap(self._alerts)) is not None:
+            found.append({"what": "contacts", "ok": None, "text": gap.sentence})
+        return [*self._alerts.doctor_checks(), *found]
 
     def _holders(self) -> list[Member]:
         return [

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.alerts.alert_gap import contact_checks
 from agent.alerts.alert_methods import AlertMethods
 from agent.alerts.alert_setup import make_alerts
 from agent.alerts.contact_methods import ContactMethods
@@ -302,7 +301,7 @@ class NodeMethods:
             fanout=self._fanout,
             chains=chains,
             name_conflicts=network.name_conflicts,
-            alert_checks=lambda: [*self.alerts.doctor_checks(), *contact_checks(self.alerts)],
+            alert_checks=self._contact_methods.doctor_checks,
             failed_services=self._fleet_methods.failed_services,
         )
 

@@ -53,7 +53,7 @@ class DoctorMethods:
         fanout: Fanout,
         chains: NodeChains,
         name_conflicts: NameConflicts,
-        alert_checks: Callable[[], list[dict[str, Any]]],
+        alert_checks: Callable[[], Awaitable[list[dict[str, Any]]]],
         failed_services: Callable[[], Awaitable[list[Row]]],
     ) -> None:
         self._self_checks = self_checks
@@ -69,10 +69,11 @@ class DoctorMethods:
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
-        way, failed, notes, pages = await asyncio.gather(
+        way, failed, notes, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
             self._failed_services(),
             self._service_notes(),
+            self._alert_checks(),
             self._fanout.ask(
                 others, "node", lambda member: {"id": id_text(member.id)}, PAGE_TIMEOUT_S, needs="daemons"
             ),
@@ -92,7 +93,7 @@ class DoctorMethods:
                 way,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, [note for note in notes if NO_ANSWER not in note]),
-                *self._alert_checks(),
+                *of_alerts,
                 *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
                 *_service_checks(failed),
             ],

@@ -132,6 +132,7 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     for words, why in (
         (("json://ops:pa/ss@127.0.0.1:9/",), "%2F"),
         (("nosuch://x", "--no-test"), "nosuch://"),
+        (("https://127.0.0.1:9/x",), "--ping"),
         (("json://127.0.0.1:9/", "--ping", "1m"), "http://"),
         (("http://127.0.0.1:9/", "--ping", "1s"), "5s"),
     ):
@@ -145,6 +146,10 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     )
     refused = apply_daemon(fleet, tmp_path, '[[alert]]\nname = "x"\nwhen = "fleet"\nto = ["outside"]\n')
     assert refused.returncode and "--ping" in refused.stderr
+    (fleet.home / "config" / "contacts").mkdir()
+    (fleet.home / "config" / "contacts" / "hook").write_text("json://ops:pa/ss@127.0.0.1:9/\n")
+    doctor = fleet.qd("doctor")
+    assert doctor.returncode == 1 and "hook, line 1: " in doctor.stdout and "%2F" in doctor.stdout
 
 
 @pytest.mark.soak

@@ -83,7 +83,7 @@ def test_ssh_command_is_answered_and_no_other_program_runs(gateway: Agent, tmp_p
     mark = tmp_path / "mark"
     status, out, errors = run_over_ssh(gateway, f"nodes; touch {mark}")
     assert (status, out) == (2, "") and "not available over ssh" in errors
-    for words in ("jobs pause 01K5", "orders withdraw 01K5"):
+    for words in ("jobs pause 01K5", "orders withdraw 01K5", "secrets remove db"):
         status, _, errors = run_over_ssh(gateway, words)
         assert status == 4 and "connect again with `ssh -A`" in errors
     refused = {

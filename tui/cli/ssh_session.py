@@ -51,6 +51,8 @@ ACTING = (
 )
 """Commands that need nothing but an agent: no file, no home, no other program."""
 ACTING_BELOW = {
+    "contacts": {"add", "remove"},
+    "secrets": {"set", "remove"},
     "jobs": {"pause", "resume", "cancel"},
     "orders": {"withdraw"},
     "operators": {"grant", "revoke"},
