@@ -12,7 +12,7 @@ from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.core.lists.contacts import CONTACTS, GAP, ListedContact
-from agent.core.lists.listing import AWAY, Listing, Note, Query, Report
+from agent.core.lists.listing import Listing, Query, Report
 from agent.core.node_context import NodeContext
 from agent.core.secrets.secret_store import may_hold_secrets
 from agent.mesh.federation.fanout import Fanout
@@ -79,10 +79,8 @@ class ContactMethods:
         own = map(self._row, sorted(self._store.contacts))
         listing = Listing.of(merged(row, reports.get((row.name, row.at_ms), ())) for row in own)
         listing.missing, listing.more = found.missing, {GAP: msgspec.to_builtins(find_gap(self._alerts))}
-        away = self._fanout.away_hosts(None) if listing.rows else []
-        listing.notes = found.notes + [
-            Note(name, "away, so what it sent is not counted", AWAY) for name in away
-        ]
+        away = self._fanout.away_notes("what it sent is not counted", None) if listing.rows else []
+        listing.notes = found.notes + away
         return listing
 
     async def doctor_checks(self) -> list[dict[str, Any]]:

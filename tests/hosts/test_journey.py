@@ -107,10 +107,10 @@ def test_phone_gets_a_test_and_becomes_a_contact(
     user: User, operator: Operator, receivers: Receivers
 ) -> None:
     assert "nobody would be notified" in user.types("qd doctor")
-    refused = operator.qd("contacts", "add", "phone", f"ntfy://ntfy.sh/{TOPIC}")
+    refused = operator.qd("contacts", "add", "phone", f"ntfys://ntfy.sh/{TOPIC}")
     assert refused.returncode == 1 and "certificate is not trusted" in refused.stderr
     receivers.install_certificate()
-    user.types("qd contacts add phone ntfy://ntfy.sh/TOPIC", TOPIC=TOPIC)
+    user.types("qd contacts add phone ntfys://ntfy.sh/TOPIC", TOPIC=TOPIC)
     (message,) = receivers.on_phone(TOPIC)
     assert message["title"].startswith("test from Quarterdeck") and "Nothing is wrong" in message["message"]
     assert "phone" in user.types("qd contacts")

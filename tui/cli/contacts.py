@@ -74,7 +74,7 @@ def add(scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping
 
     \b
     Example:
-      qd contacts add phone ntfy://ntfy.sh/TOPIC
+      qd contacts add phone ntfys://ntfy.sh/TOPIC
     """
     check_name("contacts add", name)
     what, ping_ms = f"contacts add {name}", None if ping is None else _interval_ms(ping)

@@ -26,7 +26,7 @@ def is_plain_json(url: str) -> bool:
 def url_problem(url: str, *, ping: bool = False) -> str:
     """Returns `why; what to do` for a URL that can't work as it is written; else an empty text."""
     if (found := _URL.fullmatch(url)) is None:
-        return "not a URL; write it as SERVICE://…, such as ntfy://ntfy.sh/TOPIC"
+        return "not a URL; write it as SERVICE://…, such as ntfys://ntfy.sh/TOPIC"
     if not url.isprintable():
         return "the URL has a line end or another control character; give one URL on one line"
     scheme = found["scheme"].lower()

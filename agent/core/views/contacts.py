@@ -23,5 +23,5 @@ VIEW = list_view(
     *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
     printed=COLUMNS,
     order=lambda row: row.name,
-    empty=("no contacts", "`qd contacts add phone ntfy://ntfy.sh/TOPIC` sends alerts to your phone"),
+    empty=("no contacts", "`qd contacts add phone ntfys://ntfy.sh/TOPIC` sends alerts to your phone"),
 )
