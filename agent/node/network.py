@@ -89,7 +89,7 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         invitations,
         router,
         NatWatch(pool, connections),
-        PathChecks(swim, connections, router),
+        PathChecks(swim, connections, router, advertised),
         federation,
         NameConflicts(context, gossip.port, swim, keys, seeds),
     )

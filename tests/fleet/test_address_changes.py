@@ -119,6 +119,7 @@ def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(t
         a.argv.remove("--no-mdns")
         assert "vpn0" in a.start().wait("address.awaited")["reason"]
         assert sockets("-tul") == {"127.0.0.1:7420"}
+        assert "its setting bind, vpn0" in one.qd("doctor", "--via", "a").stdout
 
         vpn.plug(one.namespace, 1, "vpn0")
         b.wait("node.joined", node="a")

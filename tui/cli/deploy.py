@@ -342,6 +342,8 @@ async def _meet(work: HostTask, membership: MeshMembership, row: NodeRow, daemon
         await forget_former(work, membership, known.id)
         return True
     why = f"no other node of {membership.mesh} can reach it; open port {work.port}, TCP and UDP"
+    if (bind := work.settings.bind or work.host.stand["bind"]) not in (None, "::"):
+        why += f", and check that the other hosts reach it in {bind}"
     work.fail(f"its agent runs, but {membership.failure or why}")
     return False
 

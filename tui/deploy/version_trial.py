@@ -93,6 +93,8 @@ class VersionTrial:
         company = bool(row and row["others"])
         found = None if why else self.up_within(TRIAL_S, record, company, 0 if in_place else pid)
         if found is None:
+            if not why and company and self.order.get("bind") and here.row(record):
+                why = f"with --bind {self.order['bind']} the agent saw no other node within {TRIAL_S:g} s"
             why = why or f"the agent was not alive within {TRIAL_S:g} s{here.last_words()}"
             self.back(wait=row is not None or before != record["version"])
             raise Trouble(f"{why}; {after}")

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.call_params import mapping
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
@@ -53,7 +54,10 @@ class Path(msgspec.Struct):
 class PathChecks:
     """Tries the paths to members, and serves the method `echo`, by which they try theirs."""
 
-    def __init__(self, swim: Swim, connections: ConnectionPool, router: Router) -> None:
+    def __init__(
+        self, swim: Swim, connections: ConnectionPool, router: Router, advertised: AdvertisedAddrs
+    ) -> None:
+        self._advertised = advertised
         self._swim = swim
         self._connections = connections
         self._router = router
@@ -70,6 +74,9 @@ class PathChecks:
 
     async def check(self, others: Sequence[Member]) -> dict[str, Any]:
         """Returns the check `others` of `qd doctor`."""
+        if (awaited := self._advertised.awaited) is not None:
+            text = f"none can reach this node: it waits for the address of its setting bind, {awaited}"
+            return {"what": "others", "ok": False, "text": text}
         sample = random.sample(others, min(SAMPLE_SIZE, len(others)))
         paths = await asyncio.gather(*map(self._try, sample))
         me = self._swim.local.record
