@@ -29,7 +29,7 @@ BROKEN = {
     "agent.mesh.admission.key_rotation:KeyRotation.run": "keys",
     "agent.mesh.federation.name_conflict:NameConflicts.run": "names",
     "agent.mesh.network.advertise:AdvertisedAddrs.watch": "addresses",
-    "agent.mesh.network.connections:ConnectionPool._keep_sentinel": "links",
+    "agent.mesh.network.connections:ConnectionPool._keep_link": "links",
     "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
     "agent.node.group_socket:GroupSocket.begin": "group socket",
     "agent.process.build_id:CodeWatch.check": "upkeep",
