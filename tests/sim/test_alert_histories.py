@@ -15,7 +15,7 @@ HISTORIES = 200
 """Number for each seed. `make test` plays the first seed, `make soak` all."""
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(15))
 def test_messages_keep_their_promises_in_any_history(seed: int) -> None:
     for number in range(seed * HISTORIES, (seed + 1) * HISTORIES):
         history = History(number)

@@ -207,6 +207,10 @@ class History:
         lasting = {("down", host.name) for host in self.hosts if host.end}
         lasting |= {("crash", host.name) for host in living if host.is_crashing}
         lasting |= {("disk", host.name) for host in living if host.disk > 0.9}
+        if any(host.records - living[0].records for host in world.hosts):
+            # nobody alive can know of an end that was sent beyond a split, by a host that has died since
+            ends = [each for each in world.arrivals if each.word == "over" and each.sender.host.end]
+            lasting -= {trouble for each in ends for trouble in _named(each)}
         for receiver in RECEIVERS:
             said = {name for (to, _), each in self._open().items() if to == receiver for name in _named(each)}
             for trouble in sorted(lasting - said):
