@@ -59,6 +59,8 @@ class Queue:
     waiting: list[Notice] = field(default_factory=list)
     """Notices that were due in the last round."""
     busy_since_s: float = NEVER
+    tried_s: float = 0.0
+    """Start of the last attempt, from which the next one is timed: it may have hung for a minute."""
     failure: SendFailure | None = None
     """Outcome of the last attempt, unless it succeeded."""
     failing_since_s: float = NEVER
@@ -111,7 +113,7 @@ class Delivery:
             if queue.again_s > now.s:
                 self.next_s = min(self.next_s, queue.again_s)
             elif queue.waiting:
-                queue.busy_since_s = min(queue.busy_since_s, now.s)
+                queue.busy_since_s, queue.tried_s = min(queue.busy_since_s, now.s), now.s
                 queue.sending = self._next_message(key, queue, now)
                 messages.append(queue.sending)
             else:
@@ -162,7 +164,7 @@ class Delivery:
         pause_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(queue.tries, 20))
         queue.sending, queue.failure, queue.has_waited = None, failure, True
         queue.tries, queue.failing_since_s = queue.tries + 1, min(queue.failing_since_s, now.s)
-        queue.again_s = now.s + max(pause_s, failure.retry_after_s or 0.0)
+        queue.again_s = max(queue.tried_s + pause_s, now.s + max(RETRY_FIRST_S, failure.retry_after_s or 0.0))
         if failure.status in REJECTED:
             queue.rejections.update(notice.alert.id for notice in message.notices)
         if failure.status is None:

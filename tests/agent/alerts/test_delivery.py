@@ -237,3 +237,14 @@ def test_unplanned_reboot_is_sent_only_if_no_host_down_was(down_s: int, titles: 
         {"at_ms": mesh.now.ms, "source": "boot", "target": "n2", "reason": "no shutdown", **about(2)}
     ]
     assert mesh.titles(200) == titles
+
+
+def test_receiver_that_has_hung_for_a_minute_is_tried_again_at_once() -> None:
+    mesh = after_death(a=NO_ROUTE)
+    mesh.run(100)
+    mesh.now_s += 30
+    (message,) = mesh.delivery.plan(["host down"], mesh.now).messages
+    mesh.now_s += 60
+    mesh.delivery.failed(message, SendFailure("no answer in time", unreached=True), mesh.now)
+    mesh.failing.clear()
+    assert mesh.titles(1) == [DOWN]
