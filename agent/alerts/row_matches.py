@@ -15,6 +15,7 @@ from agent.core.views.jobs import JobRow
 from agent.core.views.meshes import MeshRow
 from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.safe_text import clean, shorten
+from agent.host.memory_kills import MemoryKill
 from discovery.lifecycle import CauseCode
 from discovery.wording import counted, some_names, span_text
 
@@ -131,7 +132,7 @@ def _of_failure(row: FailureRow, now: float) -> Match:
     down = _failing(row.target)
     if row.source == "oom":
         causes = (ailment(row.node_id, down),) if row.target else (same_row("failures", row.id),)
-        text = f"{match.title}: {row.reason}"
+        text = f"{match.title}: {row.reason or MemoryKill(0).text()}"  # a host at `observe` gives no reason
         return match._replace(text=text, is_event=True, causes=causes, more=f"qd top {row.node} --by mem")
     if row.source in ("unit", "container"):
         return match._replace(

@@ -31,6 +31,8 @@ CLOCK_WAIT_MS = 120_000
 """Time after a boot in which the clock has to be synchronised, for the length of the outage to be known."""
 FIRST_WAIT_MS = 180_000
 """Time after a boot in which a host may still find one that has been up for longer."""
+CLOCK_STEP_MS = 2_000
+"""Difference from which on the time of a boot is corrected. It identifies the row, so it must not jitter."""
 LOOK_EVERY_S = 1.0
 RECORD_EVERY_MS = 60_000
 """Time between two records of the load of a running node."""
@@ -82,7 +84,8 @@ class HostEvents:
         """Finds out how long the host was down, and if it was the first to be back. `uptimes_ms()`: of the other hosts."""
         while (event := self._boot) is not None and (up_ms := uptime_ms()) < FIRST_WAIT_MS:
             if event.down_ms is None:
-                event.at_ms = wall_ms() - up_ms
+                if abs(wall_ms() - up_ms - event.at_ms) > CLOCK_STEP_MS:
+                    event.at_ms = wall_ms() - up_ms
                 if up_ms <= CLOCK_WAIT_MS and self.last_record_ms is not None and is_clock_synchronised():
                     event.down_ms = outage_ms(self.last_record_ms, event.at_ms)
             event.first_up = event.first_up and all(other <= up_ms for other in uptimes_ms())

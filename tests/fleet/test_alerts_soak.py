@@ -162,7 +162,7 @@ def test_alert_of_a_crashing_daemon_names_its_node_and_ends_when_the_spec_drops_
         spec.write_text(f'{alert}[[daemon]]\nname = "web"\ncommand = ["false"]\non = "node=b"\n')
         assert fleet.qd("apply", str(spec), "--json").returncode == 0
         printed = receiver.wait("web on b")
-        assert printed["title"] == "crash: web"
+        assert printed["title"] == "crash: web on b"
         assert {row["node"] for row in alerts(fleet) if row["state"] == "firing"} <= {"b"}
         spec.write_text(f"daemon = []\n{alert}")
         assert fleet.qd("apply", str(spec), "--json").returncode == 0

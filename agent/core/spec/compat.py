@@ -53,6 +53,11 @@ def unsupported_keys(text: str) -> str | None:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
+    for alert in tables.get("alert", ()):  # first, because 0.3.0 reads other alerts
+        keys = {key.lower() for key in alert}
+        yield from ["`enabled` of an alert"] * ("enabled" in keys) + ["an alert without `when`"] * (
+            "when" not in keys
+        )
     for table, entries in tables.items():
         if table not in TABLES:
             yield f"[[{table}]]"

@@ -89,6 +89,8 @@ def test_alert_on_another_mesh_is_refused() -> None:
 
 def test_released_build_without_alerts_is_recognised() -> None:
     assert compat.unsupported_keys(WHOLE) == "[[alert]]"
+    assert compat.unsupported_keys(WHOLE + "enabled = false") == "`enabled` of an alert"
+    assert compat.unsupported_keys('[[alert]]\nname = "host down"') == "an alert without `when`"
 
 
 def test_election_prefers_the_longest_running_able_node() -> None:
