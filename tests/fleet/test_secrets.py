@@ -84,6 +84,7 @@ def test_contact_and_secret_reach_the_hosts_and_show_nowhere(
         wait_for_value(folder, agent.name, PASSWORD)
         wait_for(lambda agent=agent: len(values_on(agent)) == 2, f"{agent.name} has both values")
     assert files_with(fleet.home, PASSWORD) == [] and PASSWORD not in str([agent.events for agent in agents])
+    wait_for(lambda: not fleet.qd("contacts").stderr, "two hosts can send")
     assert fleet.qd("contacts", "remove", "phone").returncode == 0
     wait_for(lambda: [len(values_on(agent)) for agent in agents] == [1, 1], "the URL is deleted")
 
@@ -146,6 +147,9 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     )
     refused = apply_daemon(fleet, tmp_path, '[[alert]]\nname = "x"\nwhen = "fleet"\nto = ["outside"]\n')
     assert refused.returncode and "--ping" in refused.stderr
+    assert "nobody would be notified" in fleet.qd("contacts").stderr
+    assert fleet.qd("contacts", "add", "phone", "json://127.0.0.1:9/", "--no-test").returncode == 0
+    wait_for(lambda: "only one host can send" in fleet.qd("contacts").stderr, "the warning changes")
     (fleet.home / "config" / "contacts").mkdir()
     (fleet.home / "config" / "contacts" / "hook").write_text("json://ops:pa/ss@127.0.0.1:9/\n")
     doctor = fleet.qd("doctor")
