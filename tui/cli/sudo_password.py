@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import os
 import signal
 import sys
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.core.views.safe_text import clean
 from agent.process.system.textfiles import decode_text
 from discovery.wording import some_names
 from tui.cli.common import STDIN, is_terminal, read_input, say
@@ -102,7 +104,11 @@ def _ask(question: str) -> bytes:
     """Returns what was typed, without showing it."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop's would wait for Enter
     try:
-        return os.fsencode(click.prompt(question, "", hide_input=True, show_default=False, err=True))
+        # unlike click.prompt, getpass stops the echo before it asks
+        return os.fsencode(getpass.getpass(f"{clean(question)}: ", stream=sys.stderr))
+    except (KeyboardInterrupt, EOFError):
+        say("")
+        raise click.Abort from None
     except UnicodeError:
         say("that is no text in this terminal's encoding; give it with --sudo-password-file")
         return b""
