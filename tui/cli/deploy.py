@@ -307,7 +307,7 @@ async def _prepare(work: HostTask, membership: MeshMembership) -> None:
     await host.put(new)
     if work.settings.bind is not None:
         await host.check_bind(new, work.settings.bind)
-    if not _is_new(work):
+    if not _is_new(work) or membership.mesh in host.stand["meshes"]:  # also one whose record is lost
         await _repair_keys(work, membership)
 
 
