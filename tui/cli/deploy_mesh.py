@@ -23,7 +23,7 @@ from tui.cli.common import Scope, say
 from tui.cli.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
 from tui.client.all_nodes import all_nodes, resolve_missing
 from tui.client.any_host import NoHostAnswers, attach_any
-from tui.client.attach import sees_a_host
+from tui.client.attach import reaches_a_host
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
@@ -74,13 +74,13 @@ class MeshMembership:
             return None if self._client is None or self._client.closed else self._client
 
     async def _attached(self) -> Client | None:
-        """Prefers a node of this home, unless it is a workstation or console that sees no host."""
+        """Prefers a node of this home, unless it is a workstation or console that reaches no host."""
         home, key, self.failure = self._scope.home, self._scope.operator_key, None
         own: Client | None = None
         for entry in (entry for entry in home.running() if entry.mesh == self.mesh):
             with contextlib.suppress(QuarterdeckError):
                 own = await attach_entry(home, entry, key)
-                if await sees_a_host(own):
+                if await reaches_a_host(own):
                     return own
                 break
         try:

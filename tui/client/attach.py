@@ -25,6 +25,8 @@ from tui.client.reconnect import retry_while_updating
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHosts, is_host, is_up
 
+HOSTS_ASKED = 8
+REACHED_S = 1.5
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
 given_client: Callable[[], Awaitable[Client]] | None = None
 """Connects to the agent that started this process (`tui.cli.ssh_session`), which may use no other one."""
@@ -138,19 +140,43 @@ async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, t
 
 
 async def _or_host(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Returns a client of a host in the place of a workstation or console that sees no host, as in another network."""
+    """Returns a client of a host in the place of a workstation or console that reaches no host, as in another network."""
     from tui.client.any_host import attach_any
     from tui.client.nearby_agents import hosts_of
 
     try:
-        if await sees_a_host(client):
+        if await reaches_a_host(client):
             return client
         host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as why:
-        client.no_changes = str(why)
+        with contextlib.suppress(QuarterdeckError):  # a host that it sees may only be slow
+            client.no_changes = "" if await sees_a_host(client) else str(why)
         return client
     await client.close()
     return host
+
+
+async def reaches_a_host(client: Client) -> bool:
+    """Returns True if the agent is a host, or gets an answer from one. It also sees hosts that it has just lost, and those
+    whose packets pass only one way."""
+    hosts = [str(row["id"]) for row in await client.nodes(client.mesh) if is_host(row) and is_up(row)]
+    return client.id in hosts or await any_answers(client, hosts, REACHED_S)
+
+
+async def any_answers(client: Client, nodes: Sequence[str], limit_s: float) -> bool:
+    """Returns True if one of the first of these nodes answers through the agent in time."""
+    asking = [asyncio.create_task(client.challenge(node)) for node in nodes[:HOSTS_ASKED]]
+    try:
+        with contextlib.suppress(TimeoutError):
+            for answer in asyncio.as_completed(asking, timeout=limit_s):
+                with contextlib.suppress(QuarterdeckError):
+                    await answer
+                    return True
+        return False
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
 
 
 async def sees_a_host(client: Client) -> bool:

@@ -5,19 +5,17 @@ Such a node commits the op as any member does, but its machine may be cut off, o
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from typing import NamedTuple
 
 from agent.core.ops.message import VERBS
-from discovery.errors import QuarterdeckError, Unreachable
+from discovery.errors import Unreachable
 from discovery.wording import some_names
 from tui.client.all_nodes import all_nodes
+from tui.client.attach import any_answers
 from tui.client.client import Client
 from tui.keys.known_hosts import is_host, is_up
 from tui.ops.op_result import OpResult
 
-HOSTS_ASKED = 8
 ANSWER_S = 8.0
 
 
@@ -43,7 +41,7 @@ async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | No
     running = [str(row["id"]) for row in hosts if is_up(row)]
     if not hosts or (verb == "forget" and not running):
         return OwnMachine(client.name, has_hosts=False)
-    if not await _any_answers(client, running[:HOSTS_ASKED]):
+    if not await any_answers(client, running, ANSWER_S):
         names = some_names(sorted(str(row["name"]) for row in hosts))
         raise Unreachable(
             f"nothing was sent: {client.name} is no host, and reaches none of {names}; `qd doctor` says why"
@@ -63,18 +61,3 @@ def only_here(result: OpResult, node: OwnMachine) -> OpResult:
         }
     reason = f"so far only {node.name} has it, which is no host; leave it running until it reaches one"
     return {**result, "result": "unknown", "reason": reason}
-
-
-async def _any_answers(client: Client, nodes: list[str]) -> bool:
-    asking = [asyncio.create_task(client.challenge(node)) for node in nodes]
-    try:
-        with contextlib.suppress(TimeoutError):
-            for answer in asyncio.as_completed(asking, timeout=ANSWER_S):
-                with contextlib.suppress(QuarterdeckError):
-                    await answer
-                    return True
-        return False
-    finally:
-        for task in asking:
-            task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
