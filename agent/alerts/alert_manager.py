@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import shlex
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -372,7 +373,10 @@ class AlertManager:
     def with_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns the rows with the reason why a notification failed, where one did."""
         troubles = {} if self._loop is None else self._loop.delivery.reasons()
-        return [{**row, "reason": troubles.get(row["id"], row["reason"])} for row in rows]
+        return [
+            {**row, "reason": troubles.get(row["id"], row["reason"]), "not_sent": troubles.get(row["id"])}
+            for row in rows
+        ]
 
     def doctor_checks(self) -> list[dict[str, Any]]:
         """Checks for `qd doctor`: lists alerts that fewer than two nodes can notify about, and alerts that
@@ -395,6 +399,8 @@ class AlertManager:
             f"{path}: other users can read it; run `chmod 600 {shlex.quote(str(path))}`"
             for path in self.contacts.readable_by_others()
         ]
+        waiting = Counter(() if self._loop is None else self._loop.delivery.reasons().values())
+        warnings += [f"{counted(count, 'message')} not sent to {why}" for why, count in waiting.items()]
         idle = [
             f"{alert.name}: never fires: {why}"
             for alert in self.spec.values()

@@ -67,6 +67,9 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         "by": alert.by,
         "node_id": alert.node_id,
         "to": list(to),
+        "notified": None
+        if alert.told_ms and not alert.notified
+        else alert.ended or sorted(alert.notified or ()),
         "count": alert.count,
         "reason": f"acked by {acked.by}" if acked is not None and alert.is_firing else withheld,
     }

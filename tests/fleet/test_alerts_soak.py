@@ -229,6 +229,8 @@ def test_busy_receiver_gets_its_pause_and_holds_up_neither_others_nor_pings(flee
         for victim in (first, other):
             victim.signal(signal.SIGKILL)
             phone.wait(f"{victim.name} is dead")
+        listed = fleet.qd("alerts").stdout
+        assert "chat, phone" not in listed and "not sent to chat: answered 429" in listed
         pings, chat.status = phone.pings, 200
         assert f"{other.name} is dead" in chat.wait(f"{first.name} is dead")["message"]
         assert chat.refused == 1

@@ -29,6 +29,10 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     by: Annotated[str | None, Doc("the node that sent the notification")] = None
     node_id: NodeId = None
     to: Annotated[tuple[str, ...], Doc("who is notified: contacts, URLs, a program")] = ()
+    notified: Annotated[
+        tuple[str, ...] | None, Doc("the receivers that have accepted its last notification; null: not known")
+    ] = None
+    not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
     count: Annotated[int | None, Doc("how often it fired recently")] = None
     reason: Annotated[str | None, Doc("who could not be notified, and why; or who acknowledged it")] = None
     operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None

@@ -70,12 +70,15 @@ class AlertRow(ReportedRow):
 
     def notified_text(self, context: CellContext | None = None) -> str:
         """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
-        at_ms = self.figure("told_at_ms")
-        return (
-            ""
-            if at_ms is None
-            else " ".join(filter(None, (self.to, (context or CellContext()).time_text(at_ms))))
-        )
+        if (at_ms := self.figure("told_at_ms")) is None:
+            return ""
+        names = self.to if self.data.get("notified") is None else self.text("notified")
+        return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
+
+    def detail(self, now: float) -> str:
+        """Returns the line below an alert that waits for a receiver; empty for others."""
+        why = clean(self.data.get("not_sent"))
+        return f"not sent to {why}" if why else ""
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""
@@ -142,6 +145,7 @@ VIEW = list_view(
     field("text", "", (14, 400), 0, cut=shorten_reason, grows=(2,)),
     hidden=(field.hidden("to"),),
     model=Alerts,
+    detail=AlertRow.detail,
     order=lambda alert: (alert.rank, alert.figure("since_ms") or 0.0, alert.id),
     lead=STATES.lead,
     summary=STATES.summary,

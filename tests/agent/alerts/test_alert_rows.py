@@ -1,4 +1,4 @@
-"""Tests what `qd alerts` tells about the operator who acked or silenced an alert."""
+"""Tests what `qd alerts` tells about who was notified of an alert, and who acked or silenced it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from agent.alerts.alert_methods import with_operator
+from agent.alerts.alert_methods import alert_row, with_operator
+from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import alert_locator, silences_by_alert
 from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.views.alerts import AlertRow
 
 OWN = alert_locator("k3f9a2", "host down", "web-1")
 RACK = "fleet tag.rack=3"
@@ -39,3 +41,12 @@ def test_row_names_who_muted_the_alert(
     found = with_operator(row, state, silences_by_alert(state.silences.values(), 3_000), 3_000)
     assert tuple(found[key] for key in ("state", "operator", "note", "silence")) == reported
     assert found["operator_ms"] == ({"ops1": 2_000, "ops2": 1_000}.get(found["operator"]))
+
+
+@pytest.mark.parametrize(("notified", "shown"), [({"prog": 5}, "prog"), (None, "phone, prog")])
+def test_row_names_only_receivers_that_have_the_message(notified: dict[str, int] | None, shown: str) -> None:
+    alert = Alert(id="k3f9a2", name="x", row="r", subject="s", began_ms=1, told_ms=5, notified=notified)
+    row = AlertRow(
+        alert_row(alert, "lab", ["phone", "prog"], AdminState(), 9) | {"not_sent": "phone: 500"}, 0.0
+    )
+    assert row.notified_text().startswith(f"{shown} ") and row.detail(0.0) == "not sent to phone: 500"
