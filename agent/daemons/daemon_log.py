@@ -11,10 +11,11 @@ import os
 import time
 import unicodedata
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import quote
 
 from agent.daemons import safe_files
 from agent.daemons.log_query import SentLine
@@ -34,6 +35,9 @@ RELOAD_BYTES = 256 * 1024
 ROTATE_BYTES = 10 << 20
 OLD_FILES = 3
 FOLLOWER_LINES_MAX = 4096
+MASK = "•••"
+SECRET_MIN_CHARS = 4
+"""A shorter secret is not masked: it would match in other words, too."""
 
 
 class LogLine(NamedTuple):
@@ -50,6 +54,15 @@ class LogLine(NamedTuple):
         """Returns the line as it is sent."""
         data: SentLine = {"at_ms": self.at_ms, "line": self.line}
         return data if self.number is None else {**data, "number": self.number}
+
+
+def masked(text: str, secrets: Iterable[str]) -> str:
+    """Returns a daemon's output without its secrets, to be quoted in a reason. Reasons reach every role, and contacts."""
+    parts = {part.strip() for secret in secrets for part in secret.splitlines()}
+    for part in sorted(parts, key=len, reverse=True):
+        if len(part) >= SECRET_MIN_CHARS:
+            text = text.replace(part, MASK).replace(quote(part, safe=""), MASK)
+    return text
 
 
 def escaped(text: str) -> str:
@@ -86,6 +99,8 @@ class DaemonLog:
         self._on_follow = on_follow
         self._wall_ms = wall_ms
         self._rotate_bytes = rotate_bytes
+        self.secrets: Collection[str] = ()
+        """Values of the daemon's secrets."""
         self._lines: deque[LogLine] = deque()
         self._lines_bytes = 0
         self.added = 0
@@ -243,9 +258,9 @@ class DaemonLog:
             self._followers.remove(follower)
 
     def last_line(self, limit: int = 120) -> str:
-        """Returns the last line that isn't blank, without colours, and cut to `limit` characters."""
+        """Returns the last line that isn't blank, without colours and secrets, and cut to `limit` characters."""
         for line in reversed(self.tail(8)):
-            if text := strip_colours(line.line).strip():
+            if text := masked(strip_colours(line.line), self.secrets).strip():
                 return text if len(text) <= limit else text[: limit - 1] + "…"
         return ""
 

@@ -3,10 +3,10 @@ nothing, and a loud one little. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from agent.daemons.daemon_log import LogLine
+from agent.daemons.daemon_log import LogLine, masked
 from agent.process.system.log_levels import level_of
 from agent.process.system.textfiles import strip_colours
 
@@ -25,7 +25,9 @@ class ErrorRate(NamedTuple):
     """The newest error if the program logs more errors than anything else; None for a program that works."""
 
 
-def error_rate(lines: Sequence[LogLine], now_ms: int, began_ms: int = 0) -> ErrorRate:
+def error_rate(
+    lines: Sequence[LogLine], now_ms: int, began_ms: int = 0, secrets: Iterable[str] = ()
+) -> ErrorRate:
     """Returns the errors a minute in the newest lines, which are sorted by time. Those from before `began_ms`, when the
     present run of the daemon began, don't count."""
     errors = others = 0
@@ -45,4 +47,4 @@ def error_rate(lines: Sequence[LogLine], now_ms: int, began_ms: int = 0) -> Erro
             oldest_ms = lines[-SAMPLE_LINES].at_ms or oldest_ms
     per_min = round(errors * WINDOW_MS / max(SPAN_MIN_MS, now_ms - oldest_ms))
     fails = per_min >= FAILING_ERRORS_MIN and errors > others
-    return ErrorRate(per_min, last[:TEXT_MAX] if fails else None)
+    return ErrorRate(per_min, masked(last, secrets)[:TEXT_MAX] if fails else None)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from agent.core.reconciler.actions import DispatchError
 from agent.core.spec.spec_file import DaemonSpec
-from agent.daemons.daemon_log import escaped
+from agent.daemons.daemon_log import escaped, masked
 from agent.daemons.exec_errors import start_error
 from agent.process.process_id import ProcessEnd
 from agent.process.run_program import START_ERRORS, Account, Child, Program, run_to_end, start_program
@@ -138,5 +138,6 @@ async def run_command(
         return None, ""
     except START_ERRORS as error:
         raise DispatchError(await start_error(program, error)) from error
+    output = masked(output, (env.get(variable, "") for variable in spec.secrets))
     lines = output.strip()[-LINE_MAX_CHARS:].splitlines()
     return end, escaped(lines[-1].strip()) if lines else ""

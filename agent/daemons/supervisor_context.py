@@ -77,13 +77,14 @@ class SupervisorContext(msgspec.Struct):
             variables["NOTIFY_SOCKET"] = socket_name(self.node_id, run.daemon, run.token, "n")
             if run.spec.watchdog_s is not None:
                 variables["WATCHDOG_USEC"] = str(int(run.spec.watchdog_s * 1e6))
-        return environment(run.spec, self._secrets(run.spec) | variables)
+        return environment(run.spec, self.secrets_of(run.spec) | variables)
 
     def require_secrets(self, spec: DaemonSpec) -> None:
         """Raises DispatchError if a secret of the daemon is missing. It may have been removed since the last start."""
-        for variable in spec.secrets.keys() - self._secrets(spec).keys():
+        for variable in spec.secrets.keys() - self.secrets_of(spec).keys():
             raise DispatchError(f"secret {spec.secrets[variable]} is missing")
 
-    def _secrets(self, spec: DaemonSpec) -> dict[str, str]:
+    def secrets_of(self, spec: DaemonSpec) -> dict[str, str]:
+        """Returns the values that this host has, by the variable that takes each."""
         values = {variable: self.secret(name) for variable, name in spec.secrets.items()}
         return {variable: os.fsdecode(value) for variable, value in values.items() if value is not None}

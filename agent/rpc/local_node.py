@@ -123,7 +123,7 @@ class LocalNode:
             if log is None:
                 return None
             began_ms = 0 if age_ms is None else now_ms - age_ms
-            found = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms)
+            found = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms, log.secrets)
             self._errors[name] = now_ms, pid, found
         return found
 

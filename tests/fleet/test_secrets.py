@@ -167,3 +167,15 @@ def test_living_host_of_0_3_0_refuses_contacts_secrets_and_their_key_in_a_spec(
         assert refused.returncode == 1 and "old runs an older version" in refused.stderr
         assert b"old_build" in set_secret(fleet, "db", b"x", "--via", via).stderr
     assert "old_build" in apply_daemon(fleet, tmp_path).stderr and values_on(new) == set()
+
+
+def test_secret_that_a_daemon_prints_is_masked_in_its_failures(fleet: Fleet, tmp_path_factory) -> None:
+    fleet.boot("a")
+    typed = fleet.qd("secrets", "set", "db", "hunter2")
+    assert typed.returncode == 2 and "hunter2" not in typed.stderr
+    assert set_secret(fleet, "db", b"hunter2").returncode == 0
+    spec = tmp_path_factory.mktemp("spec") / "spec.toml"
+    command = 'command = ["sh", "-c", "echo no login with $DB; exit 3"]'
+    spec.write_text(f'[[daemon]]\nname = "shop"\n{command}\nsecrets = {{ DB = "db" }}')
+    assert fleet.qd("apply", str(spec)).returncode == 0
+    assert fleet.agents["a"].wait("node.failure", target="shop")["reason"].endswith("no login with •••")

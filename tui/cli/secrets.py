@@ -36,7 +36,7 @@ def secrets(ctx: click.Context, scope: Scope) -> None:
         print_list(scope, SECRETS, run(read_list(scope, SECRETS)), empty="no secrets")
 
 
-@secrets.command("set")
+@secrets.command("set", context_settings={"allow_extra_args": True})
 @click.argument("name")
 @scoped("timeout")
 def set_(scope: Scope, name: str) -> int:
@@ -49,6 +49,11 @@ def set_(scope: Scope, name: str) -> int:
     Example:
       qd secrets set db < password.txt
     """
+    if click.get_current_context().args:
+        raise Fail(
+            USAGE,
+            "secrets set: a value on the command line stays in your history; type or pipe it in",
+        )
     check_name("secrets set", name)
     return run(_set(scope, name, read_value(f"secrets set {name}", "value")))
 
