@@ -124,9 +124,9 @@ def _age(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 def _notes(row: NodeRow, context: CellContext, cells: int) -> Line:
     out: Line = []
-    room = cells
+    room, is_tight = cells, _notes_ideal(row, context) > cells
     for word, role, _ in node_marks(row, context.me, context.holders, context.glyphs.lease):
-        if len(word) + (1 if out else 0) > room and word.startswith(context.glyphs.lease):
+        if is_tight and word.startswith(context.glyphs.lease):
             word = context.glyphs.lease
         size = len(word) + (1 if out else 0)
         if size > room:
