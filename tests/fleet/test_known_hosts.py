@@ -148,6 +148,16 @@ def test_ssh_login_carries_the_connection_and_gives_no_role(
         assert laptop.qd_json("put", str(tmp_path / "blob"), "--replicas", "0")["node"] == "a"
         assert KnownHosts(Home.open(laptop.home)).of("alpha")[0].through_ssh
 
+        hosts = site.agents["a"].fleet
+        hosts.converged([site.agents["a"], lost := hosts.agent("lost").start()])
+        wait_for(lambda: hosts.rows("a")["lost"]["rtt_ms"] is not None, "it has answered")
+        # An agent greets behind its login, as that of a host which is only cut off.
+        remember(laptop, replace(closed, name="lost", id=hosts.entry(lost).id))
+        lost.signal(signal.SIGKILL)
+        wait_for(lambda: hosts.rows("a")["lost"]["state"] == "dead", "its death")
+        assert "use `--via lost` meanwhile" in " ".join(laptop.qd("doctor", "--mesh", "alpha").stdout.split())
+        assert laptop.qd("forget", "lost", "--yes").returncode == 0
+
         remember(laptop, replace(closed, login=replace(login, agent=None)))
         KnownHosts(Home.open(laptop.home)).drop(site.host("b").id)
         assert laptop.qd("ssh", "a", "echo", "in").stdout == "in\n", "also while no agent answers"

@@ -156,7 +156,7 @@ async def _ask_a_host(scope: Scope, mesh: str) -> list[Check]:
                 return [_check("hosts", False, client.no_changes)] if client.no_changes else []
             asked = time.time()
             client.hello = await client.ask("hello")  # the search for a host is no part of its response time
-            return await _checks_of_agent(client, asked)
+            return [*await _checks_of_agent(client, asked), *await _cut_off_hosts(scope, client)]
     except QuarterdeckError as why:
         return [_check("hosts", False, str(why))]
 
@@ -365,6 +365,23 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
         return [_check("answers", False, text, entry.name)]
     async with client:
         return await _checks_of_agent(client, asked)
+
+
+async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
+    """Returns a check for each host that the others count as dead, but whose agent this machine reaches over ssh."""
+    from tui.client.all_nodes import all_nodes
+    from tui.client.any_host import LOGINS_TRIED, agent_runs
+    from tui.keys.known_hosts import KnownHosts
+
+    dead = {row["id"] for row in (await all_nodes(client, client.mesh))["rows"] if row["state"] == "dead"}
+    hosts = [host for host in KnownHosts(scope.home).all() if host.id in dead and host.login and host.addr]
+    runs = await asyncio.gather(*map(agent_runs, hosts[:LOGINS_TRIED]))
+    text = "its agent runs, but has no link to {}; check port 7420 between them, and use `--via {}` meanwhile"
+    return [
+        _check("cut off", False, text.format(client.name, host.name), host.name)
+        for host, is_running in zip(hosts, runs, strict=False)
+        if is_running
+    ]
 
 
 async def _checks_of_agent(client: Client, asked: float) -> list[Check]:

@@ -150,6 +150,15 @@ async def attach_any(
     raise _error(hosts, routes, failures)
 
 
+async def agent_runs(host: KnownHost) -> bool:
+    """Returns True if an agent greets behind the ssh login of a host."""
+    try:
+        (await Route(host, None).open()).close()
+    except QuarterdeckError:
+        return False
+    return True
+
+
 async def _first_open(routes: Sequence[Route], failures: dict[Route, QuarterdeckError]) -> OpenRoute:
     """Returns the first route on which an agent greets, and adds those that fail meanwhile to `failures`."""
     first = routes[0].host
