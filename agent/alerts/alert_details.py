@@ -87,11 +87,14 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
 
 
 def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
-    """Returns the line about the last change of a host before an alert began. A boot says nothing of a cause."""
+    """Returns the line about the last change of a host before an alert began. A boot says nothing of a cause, and a
+    new spec only of a service."""
+    idle = ("boot",) if alert.cause == DAEMON else ("boot", "spec")
     rows = [
         {**row, "at_ms": min(row["at_ms"], alert.began_ms)}
+        | ({"text": "the spec"} if row["kind"] == "spec" else {})
         for row in reversed(changes)
-        if row["text"] and row["kind"] != "boot" and row["at_ms"] <= alert.began_ms + LATE_MS
+        if row["text"] and row["kind"] not in idle and row["at_ms"] <= alert.began_ms + LATE_MS
     ]
     hint = nearest(rows, alert.began_ms, CHANGED_BEFORE_MS)
     return [f"Changed: {hint}"] if hint else []

@@ -47,7 +47,7 @@ def _sentence(alert: Alert, word: str) -> str:
         return alert.end or f"{alert.title or alert.subject}: over after {lasted}"
     if alert.is_firing or alert.is_event:
         return alert.text
-    return f"{alert.text}; this message comes late, and it is over by now"
+    return f"Over by now, after {lasted}; this message comes late: {alert.text}"
 
 
 def _fits(text: str) -> bool:
@@ -78,23 +78,37 @@ def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notifi
     return Notification(title, "\n".join([*lines, *foot]), APPRISE_TYPES[word], fields)
 
 
+def _urgency(alert: Alert, word: str) -> tuple[bool, bool, bool, int]:
+    """Sort key: what lasts comes before what is over, and hosts that are down before other trouble."""
+    return word == OVER, not alert.is_firing, alert.cause not in (DEAD, CUT_OFF), alert.began_ms
+
+
+def _age(alert: Alert, word: str, now_ms: int) -> str:
+    """Returns the words behind the title of an alert in a message about several."""
+    if alert.is_firing:
+        return f"for {span_text(now_ms - alert.began_ms)}"
+    ago = f"{span_text(now_ms - (alert.began_ms if alert.is_event else alert.over_ms or now_ms))} ago"
+    return ago if word == OVER or alert.is_event else f"over {ago}"
+
+
 def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Notification:
     """Returns one notification for several that waited for a receiver. Its keys for programs are those of the first that
     fires, with the title and text of all."""
-    ordered = sorted(due, key=lambda each: (each[1] == OVER, not each[0].is_firing, each[0].began_ms))
+    ordered = sorted(due, key=lambda each: _urgency(*each))
     first = make_notification(*ordered[0], mesh, now_ms)
     if len(ordered) == 1:
         return first
     titles = [alert_title(alert, word) for alert, word in ordered]
+    heads = [f"{title} ({_age(*each, now_ms)})" for title, each in zip(titles, ordered, strict=True)]
     full = [
-        f"{title}\n{shorten(_sentence(alert, word), LINE_CHARS)}\n"
-        for title, (alert, word) in zip(titles, ordered, strict=True)
+        f"{head}\n{shorten(_sentence(alert, word), LINE_CHARS)}\n"
+        for head, (alert, word) in zip(heads, ordered, strict=True)
     ]
     foot = f"More: qd alerts\n(mesh {mesh})"
     text, shown = "\n".join([*full, foot]), len(titles)
     while not _fits(text):  # every alert is named before any is explained
         rest = [f"and {counted(len(titles) - shown, 'more alert')}"] if shown < len(titles) else []
-        text, shown = "\n".join([*titles[:shown], *rest, foot]), min(shown - 1, TEXT_CHARS // 8)
+        text, shown = "\n".join([*heads[:shown], *rest, foot]), min(shown - 1, TEXT_CHARS // 8)
     more = f", and {len(titles) - 1} more"
     title = _fitted(titles[0], TITLE_CHARS - len(more)) + more
     return Notification(title, text, first.type, {**first.fields, "title": title, "text": text})

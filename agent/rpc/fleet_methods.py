@@ -72,7 +72,15 @@ class FleetMethods:
         of_host = await self._host_failures.rows(brief=query.brief)
         rows = [*self._local_node.failures(), *({**row, **who} for row in of_host)]
         changes = await self._changes() if rows and not query.brief else []
-        return [{**row, "changed": nearest(changes, row["at_ms"], CHANGED_BEFORE_MS)} for row in rows]
+        return [
+            {
+                **row,
+                "changed": None
+                if row["source"] == "boot"
+                else nearest(changes, row["at_ms"], CHANGED_BEFORE_MS),
+            }
+            for row in rows
+        ]
 
     async def failed_services(self) -> list[Row]:
         """Returns the units and containers that are failed now on the hosts of this mesh."""

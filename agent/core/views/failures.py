@@ -116,7 +116,9 @@ def failure_lead(failure: FailureRow, context: CellContext) -> Line:
 
 def _possible_causes(failures: list[FailureRow]) -> list[str]:
     """Returns what changed before the newest failure of each service."""
-    newest = {(failure.target, failure.node): failure.changed for failure in reversed(failures)}
+    newest = {
+        (failure.target or failure.source, failure.node): failure.changed for failure in reversed(failures)
+    }
     return [f"possible cause of {target} on {node}: {why}" for (target, node), why in newest.items() if why]
 
 

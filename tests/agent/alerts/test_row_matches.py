@@ -168,6 +168,22 @@ def test_message_fits_any_receiver_and_keeps_the_host(
         assert len(message.text) <= 1_900 and len(message.text.encode()) < 4_000
 
 
+def test_message_about_several_alerts_begins_with_the_host_that_is_still_down() -> None:
+    def dead(name: str, **more: Any) -> Alert:
+        row = NodeRow({"id": name, "name": name, "mesh": "lab", "state": "dead"}, 0.0)
+        return alert_of("host down", match_of("host down", row), cause="dead", **more)
+
+    unit = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)), began_ms=700_000)
+    due = [unit, dead("web-3", began_ms=0, over_ms=40_000), dead("web-2")]
+    message = make_digest([(alert, "firing") for alert in due], "lab", 1_120_000)
+    assert message.title == "host down: web-2, and 2 more"
+    assert message.text.splitlines()[:9:3] == [
+        "host down: web-2 (for 2 min)",
+        "service failed: shop.service on web-1 (for 7 min)",
+        "host down: web-3 (over 18 min ago)",
+    ]
+
+
 def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:
     rows = [failure("oom", age_s, target=name) for name, age_s in (("a", 900), ("a", 60), ("a", 3), ("b", 3))]
     (row,) = failures_for_alerts(rows, 0.0, everybody_here=True)
@@ -276,6 +292,12 @@ def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:
         for at_ms, kind in ((700_000, "file"), (760_000, "package"), (900_000, "boot"), (1_050_000, "unit"))
     ]
     assert change_lines(changes, alert) == ["Changed: package, 4 min before"]
+    spec = [{"at_ms": 940_000, "kind": "spec", "text": "spec 01MARNKMW9WN47BWF29MT7Q9ZN applied"}]
+    assert change_lines(spec, alert) == ["Changed: the spec, 60 s before"]
+    assert (
+        change_lines(spec, alert_of("unplanned reboot", match_of("unplanned reboot", failure("boot", 9))))
+        == []
+    )
     assert kill_lines([dict(failure("oom", 70, target="shop.service").data)], alert, 1_060_000) == [
         "Out of memory: why"
     ]
