@@ -11,11 +11,13 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.namespaces import lan
+from tests.fleet.node_files import stored_chains
 from tests.fleet.test_alerts import add_contact, alerts, apply_alert, notifying_node
 from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import code_of
@@ -109,6 +111,10 @@ def test_part_without_half_of_the_mesh_notifies_of_itself_once(tmp_path: Path) -
         assert done.returncode == 0, done.stderr
         agents[3].signal(signal.SIGKILL)
         wait_for(lambda: printed("n4"), "a death before the split", 60.0)
+        wait_for(
+            lambda: msgspec.msgpack.encode("told_ms") in stored_chains(hosts[2].fleet, agents[2]),
+            "the node that will be cut off knows that it was sent",
+        )
         hosts[2].cut()
         wait_for(lambda: len(printed("n3")) == 2, "both parts tell of the one that is cut off", 90.0)
         texts = sorted(line["text"].partition(":")[0].partition(",")[0] for line in printed("n3"))
@@ -240,7 +246,9 @@ def test_busy_receiver_gets_its_pause_and_holds_up_neither_others_nor_pings(flee
 def test_agent_of_0_3_0_and_a_new_one_agree_on_the_sender(fleet: Fleet, tmp_path: Path) -> None:
     with AlertReceiver() as receiver:
         old = released_agent(fleet, "old", code_of("0.3.0", tmp_path)).start()
-        new, gone = (fleet.agent(name, join=old).start() for name in ("new", "gone"))
+        new = fleet.agent("new", join=old).start()
+        fleet.converged([old, new])
+        gone = fleet.agent("gone", join=old).start()
         fleet.converged([old, new, gone])
         apply_alert(fleet, receiver.url)
         wait_for(lambda: notifying_node(fleet, receiver) is new, "the newer version sends")
