@@ -52,6 +52,7 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         if alert.quiet
         else "firing"
     )
+    has_sent_end = bool(alert.ended) or (alert.notified is None and alert.told_ms is not None)
     withheld = "another alert has reported its cause" if alert.covered and alert.told_ms is None else None
     since_ms = alert.began_ms if alert.over_ms is None else alert.over_ms
     return {
@@ -63,7 +64,7 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         "text": alert.text,
         "state": word,
         "since_ms": max(0, now_ms - since_ms),
-        "told_at_ms": alert.told_over_ms if alert.told_over_ms and alert.told_ms else alert.told_ms,
+        "told_at_ms": alert.told_over_ms if alert.told_over_ms and has_sent_end else alert.told_ms,
         "by": alert.by,
         "node_id": alert.node_id,
         "to": list(to),

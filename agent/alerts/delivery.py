@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from agent.alerts.alert_record import DEAD, Alert
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
-from agent.alerts.notices import Notice, Round, after_delivery
+from agent.alerts.notices import Notice, Round, after_delivery, keeps_incidents
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
 from agent.core.spec.alert_rules import AlertRule
@@ -31,8 +31,6 @@ HANDOVER_ALL_S, HANDOVER_SOME_S = 30.0, 600.0
 REPORT_EVERY_S = 300.0
 REJECTED = frozenset({400, 413, 422})
 """HTTP statuses that may be about one message, while the receiver takes others."""
-INCIDENT_SERVICES = ("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree")
-"""Services that open and close an incident for each alert, so that alerts can't share a message."""
 
 
 class Message(NamedTuple):
@@ -234,4 +232,4 @@ def _all_among(receivers: Iterable[Receiver], targets: Container[object]) -> boo
 
 
 def _takes_digests(receiver: Receiver) -> bool:
-    return not receiver.program and not receiver.url.lower().startswith(INCIDENT_SERVICES)
+    return not receiver.program and not keeps_incidents(receiver)

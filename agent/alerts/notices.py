@@ -29,6 +29,7 @@ GIVE_UP_MS = 7 * 24 * 3600 * 1000
 """Milliseconds after its end for which an alert waits for a receiver."""
 FAILURES = 2
 """Rank of the rules on failures: these report what happened, not what lasts."""
+INCIDENT_SERVICES = ("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree")
 NAME_CHARS = 256
 _NOTHING, _WAITS, _COVERED = "", "waits", "covered"
 """Outcomes for a receiver, beside FIRING and OVER: nothing is owed, it is undecided, another alert says it."""
@@ -46,6 +47,11 @@ def name_of(receiver: Receiver) -> str:
     """Returns the name of a receiver in an alert's record, which has no room for a long URL."""
     name = receiver.name
     return name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - 8]}{crc32(name.encode()):08x}"
+
+
+def keeps_incidents(receiver: Receiver) -> bool:
+    """Returns True for a service that opens and closes an incident for each alert, so that alerts can't share a message."""
+    return receiver.url.lower().startswith(INCIDENT_SERVICES)
 
 
 def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by: str, now_ms: int) -> Alert:
@@ -259,6 +265,8 @@ class Round:
         """Returns True if a receiver learns of an alert's end by the message that its node is back."""
         if alert.node_id is None or alert.cause in (DEAD, CUT_OFF):
             return False
+        if self._evaluator.rules[alert.name].builtin or keeps_incidents(receiver):
+            return False  # nobody expects a boot to cure a service or a disk, and an incident would stay open
         return any(
             other.cause == DEAD
             and other.over_ms is not None

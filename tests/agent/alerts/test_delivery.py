@@ -248,3 +248,15 @@ def test_receiver_that_has_hung_for_a_minute_is_tried_again_at_once() -> None:
     mesh.delivery.failed(message, SendFailure("no answer in time", unreached=True), mesh.now)
     mesh.failing.clear()
     assert mesh.titles(1) == [DOWN]
+
+
+def test_service_that_failed_before_its_host_died_has_an_end_of_its_own() -> None:
+    mesh = Mesh(contacts="a")
+    mesh.run_daemons(2, "mail", state="failed")
+    assert mesh.titles(70) == ["a: service failed: mail on n2"]
+    mesh.lose_daemons(2)
+    mesh.change("dead", 2)
+    assert mesh.titles(70) == [DOWN]
+    mesh.run_daemons(2, "mail")
+    mesh.change("alive", 2)
+    assert sorted(mesh.titles()) == [BACK, "a: over: service failed: mail on n2"]
