@@ -335,7 +335,7 @@ class Router:
                 if is_refusal(why):
                     assert isinstance(why, Refused)
                     raise _TargetRefused(why) from why
-                tried.append(f"direct: {str(why)[:REASON_CHARS]}")
+                tried.append(_attempt_text("direct", why, name))
                 raise
 
         async def relayed() -> tuple[Link, Via]:
@@ -442,7 +442,7 @@ class Router:
             tried.append(f"{name}: {why}")
             raise
         except QuarterdeckError as why:
-            tried.append(f"{name}: {str(why)[:REASON_CHARS]}")
+            tried.append(_attempt_text(name, why, name))
             raise Unreachable(f"{name}: {why}") from why
         self._outgoing_relayed.add(link)
         link.on_close(lambda: self._outgoing_relayed.discard(link))
@@ -495,6 +495,11 @@ class Router:
     async def _send_keepalive(self, link: Link) -> None:
         with contextlib.suppress(QuarterdeckError):
             await link.call("hello", {}, KEEPALIVE_TIMEOUT_S)
+
+
+def _attempt_text(route: str, why: QuarterdeckError, dialled: str) -> str:
+    """Returns a route with the reason why it failed, without the name of the dialled node before that reason."""
+    return f"{route}: {str(why).removeprefix(f'{dialled}: ')[:REASON_CHARS]}"
 
 
 async def _silent_since(link: Link, call: asyncio.Task[Any]) -> float | None:
