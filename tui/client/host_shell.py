@@ -24,8 +24,10 @@ from agent.process.home import Home, write_private
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import if_old
 from discovery.member import Addr, addr_text
+from discovery.sshkey import blob_of, fingerprint
 from tui.client import attach
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_words, split_option, ssh_settings
+from tui.client.ssh_failure import changed_key_text, never_changed_key
 from tui.keys.known_hosts import KnownHosts, SshLogin
 
 if TYPE_CHECKING:
@@ -146,7 +148,7 @@ async def find_route(
     known = KnownHosts(home).with_id(str(row["id"]))
     login = known.login if known else None
     try:
-        return replace(await _route(client, row, home, operator_key), login=login)
+        return replace(await _route(client, row, home, operator_key, login), login=login)
     except (Unreachable, Refused) as why:
         if login is None or (isinstance(why, Refused) and why.code not in NO_ROUTE):
             raise
@@ -154,11 +156,15 @@ async def find_route(
 
 
 def route_of_deploy(name: str, login: SshLogin) -> SshRoute:
-    """Returns the route that `qd deploy` took, for a host whose agent doesn't answer. ssh checks its key as always."""
-    return SshRoute(name, "direct", login.options, login=login)
+    """Returns the route that `qd deploy` took, for a host whose agent doesn't answer. ssh checks its key, and stops
+    at one that has changed."""
+    strict = never_changed_key(ssh_settings(login.to, login.options).get("stricthostkeychecking", ""))
+    return SshRoute(name, "direct", (*strict, *login.options), login=login)
 
 
-async def _route(client: Client, row: Mapping[str, Any], home: Home, operator_key: Path | None) -> SshRoute:
+async def _route(
+    client: Client, row: Mapping[str, Any], home: Home, operator_key: Path | None, login: SshLogin | None
+) -> SshRoute:
     node, name = str(row["id"]), str(row["name"])
     pin = HostKeyFile(home, node)
     why: QuarterdeckError | None = None
@@ -181,7 +187,8 @@ async def _route(client: Client, row: Mapping[str, Any], home: Home, operator_ke
         )
         if pin.key:
             return SshRoute(name, "direct", (*there, *pin.options))
-        known, asks = await asyncio.to_thread(_known_as, [name, str(row.get("host") or name)], addr, key)
+        names = [*([login.to.rpartition("@")[2]] if login else []), name, str(row.get("host") or name)]
+        known, asks = await asyncio.to_thread(_known_as, names, addr, key)
         if known:
             return SshRoute(name, "direct", (*there, f"HostKeyAlias={known}", "CheckHostIP=no"))
         stranger = (
@@ -236,16 +243,24 @@ async def _direct(row: Mapping[str, Any], pin: HostKeyFile) -> tuple[Addr, str] 
 
 def _known_as(names: Sequence[str], addr: Addr, key: str) -> tuple[str, bool]:
     """Returns the name under which the operator's known_hosts has this key, or an empty one; and whether ssh gets
-    along without, because it accepts new keys or can ask."""
+    along without, because it accepts new keys or can ask. LocalError if it has another key for the host."""
     settings = ssh_settings(names[0])
     called = [settings.get("hostkeyalias", ""), *names, settings.get("hostname", ""), addr[0]]
     called = [f"[{name}]:{addr[1]}" if addr[1] != SSH_PORT else name for name in called if name]
     files = " ".join(settings.get(f"{whose}knownhostsfile", "") for whose in ("user", "global")).split()
+    others: list[tuple[str, str, list[str]]] = []
     for name in dict.fromkeys(called):
-        for file in dict.fromkeys(files):
-            found = _output_lines("ssh-keygen", "-F", name, "-f", str(Path(file).expanduser()))
-            if any(line.split()[1:3] == key.split() for line in found):
+        for file in dict.fromkeys(str(Path(file).expanduser()) for file in files):
+            lines = _output_lines("ssh-keygen", "-F", name, "-f", file)
+            keys = [line.split()[1:3] for line in lines if not line.startswith(("#", "@"))]
+            if key.split() in keys:
                 return escape_percent(name), True
+            others += [(name, file, other) for other in keys]
+    for name, file, other in others:
+        if other[:1] == key.split()[:1]:
+            raise LocalError(changed_key_text(name, file, fingerprint(blob_of(key))))
+    if others:  # of another type, which ssh asks the host for
+        return escape_percent(others[0][0]), True
     strict = settings.get("stricthostkeychecking", "ask")
     return "", strict in ("no", "false", "off", "accept-new") or (strict == "ask" and _has_terminal())
 

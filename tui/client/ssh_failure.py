@@ -50,6 +50,7 @@ CURES: tuple[tuple[str, Cause, str, str], ...] = (
 """A pattern in ssh's messages, its cause, and what helps at the host itself and at a jump host, which gets no
 --ssh-option. The first match counts."""
 CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
+WHY_CHANGED = "the host was reinstalled, or another one answers in its place; if the new key is right"
 OFFENDING = re.compile(r"^Offending \S+ key in (.+):(\d+)\s*$", re.MULTILINE)
 CHANGED_NAME = re.compile(r"ost key for (\S+) has changed|ssh-keygen -f .* -R ['\"](\S+)['\"]")
 NEW_KEY = re.compile(r"sent by the remote host is\s+(\S+?)\.?\s")
@@ -99,16 +100,17 @@ def changed_host_key(printed: str) -> str:
     name, line, key = CHANGED_NAME.search(printed), OFFENDING.search(printed), NEW_KEY.search(printed)
     host = name and (name[1] or name[2])
     if host and line:
-        remove = f"run `{shlex.join(['ssh-keygen', '-R', host, '-f', line[1]])}`"
-        remove += " as root" * line[1].startswith("/etc/")
-    else:
-        remove = (
-            f"delete line {line[2]} of {line[1]}" if line else "remove its old key with `ssh-keygen -R HOST`"
-        )
-    what = f"the ssh host key of {host}" if host else "an ssh host key on the way"
+        return changed_key_text(host, line[1], key[1] if key else "")
+    remove = f"delete line {line[2]} of {line[1]}" if line else "remove the old one with `ssh-keygen -R HOST`"
+    return plain(f"an ssh host key on the way has changed: {WHY_CHANGED}, {remove}")
+
+
+def changed_key_text(host: str, file: str, fingerprint: str) -> str:
+    """Returns the error for a host that shows another key than a known_hosts file has under this name."""
+    remove = f"`{shlex.join(['ssh-keygen', '-R', host, '-f', file])}`" + " as root" * file.startswith("/etc/")
+    new = f" to {fingerprint}" if fingerprint else ""
     return plain(
-        f"{what} has changed{f' to {key[1]}' if key else ''}: the host was reinstalled, or another one answers in its "
-        f"place; if the new key is right, {remove}, and log in once with ssh"
+        f"the ssh host key of {host} has changed{new}: {WHY_CHANGED}, run {remove}, and log in once with ssh"
     )
 
 

@@ -101,7 +101,10 @@ def test_host_without_reported_key_is_checked_against_known_hosts(
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     silent = Unreachable("web: no way to it")
-    for text in ("", f"web.lan {OTHER_KEY}\n", f"other {sshd.host_key}\n"):
+    known.write_text(f"web.lan {OTHER_KEY}\n")
+    with pytest.raises(LocalError, match=f"has changed to SHA256:.*`ssh-keygen -R web.lan -f {known}`"):
+        route_to_host(home, silent)
+    for text in ("", f"other {sshd.host_key}\n"):
         known.write_text(text)
         found = route_to_host(home, silent)
         with pytest.raises(
