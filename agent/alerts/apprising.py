@@ -15,6 +15,7 @@ import json
 import logging
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -59,6 +60,8 @@ def main() -> int:
         os._exit(1)
 
     trust_host_and_mozilla()
+    if asked.action == "connect":
+        exit_when_connected()
     try:
         failure = (
             ping(asked.url) if asked.action == "ping" else by_apprise(asked, SendWatch(asked.url, give_up))
@@ -68,6 +71,19 @@ def main() -> int:
     if failure is not None:
         report(failure)
     return 0 if failure is None else 1
+
+
+def exit_when_connected() -> None:
+    """Makes this process succeed at its first connection or datagram, before anything is sent. Only Apprise knows the
+    address behind a URL."""
+    plain_connect = socket.socket.connect
+
+    def connect(self: socket.socket, address: Any) -> NoReturn:
+        plain_connect(self, address)
+        os._exit(0)
+
+    for name, instead in (("connect", connect), ("sendto", lambda *_: os._exit(0))):
+        setattr(socket.socket, name, instead)
 
 
 def ping(url: str) -> SendFailure | None:

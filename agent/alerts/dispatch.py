@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import time
 
+from agent.alerts.alert_record import CUT_OFF
 from agent.alerts.delivery import Message
 from agent.alerts.gossip_peers import GossipPeers
-from agent.alerts.notifiers import Notification, send
+from agent.alerts.notifiers import Connected, Notification, send
 from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
 from agent.core.secrets.contact_url import is_plain_json
 from agent.core.spec.alert_rules import AlertRule
@@ -29,25 +30,24 @@ async def dispatch(contacts: Receivers, message: Message, word: Notification, pe
     receiver, missed = message.receiver, message.missed_nodes
     if missed and await peers.find(missed, LAST_GREETING_S):
         return False
-    if missed and is_plain_json(receiver.url):
-        return await _send_checked(contacts, message, word, peers)
-    if not missed or not message.is_retry:
-        await _send(contacts, receiver, word)
-        return True
-    if await peers.find(missed, GREETING_S):
-        return False
-    # Another process connects, at a moment that this one doesn't learn.
-    sending = asyncio.ensure_future(_send(contacts, receiver, word))
-    finding = asyncio.ensure_future(peers.find(missed))
+    is_doubted = message.is_retry or any(notice.alert.cause == CUT_OFF for notice in message.notices)
+    began_s, is_outdated = time.monotonic(), False
+
+    async def check() -> None:
+        """Greets the missing nodes between connecting and sending: then the line is known to work."""
+        nonlocal is_outdated
+        if is_doubted or time.monotonic() - began_s > SLOW_CONNECT_S:
+            is_outdated = await peers.find(missed, GREETING_S)
+        if is_outdated:
+            raise ReceiverProblem("the line of this host was down")
+
+    is_checked = missed and (is_doubted or is_plain_json(receiver.url))  # with Apprise it costs a process
     try:
-        await asyncio.wait((sending, finding), return_when=asyncio.FIRST_COMPLETED)
-        if was_sent := sending.done():
-            sending.result()
-        return was_sent
-    finally:
-        sending.cancel()
-        finding.cancel()
-        await asyncio.gather(sending, finding, return_exceptions=True)
+        await _send(contacts, receiver, word, check if is_checked else None)
+    except ReceiverProblem:
+        if not is_outdated:
+            raise
+    return not is_outdated
 
 
 async def dispatch_to_all(contacts: Receivers, rule: AlertRule, word: Notification) -> dict[str, str]:
@@ -64,27 +64,8 @@ async def dispatch_to_all(contacts: Receivers, rule: AlertRule, word: Notificati
     return failed
 
 
-async def _send(contacts: Receivers, receiver: Receiver, word: Notification) -> None:
+async def _send(
+    contacts: Receivers, receiver: Receiver, word: Notification, connected: Connected | None = None
+) -> None:
     async with contacts.slots if receiver.program else contextlib.nullcontext():
-        await send(contacts, receiver, word)
-
-
-async def _send_checked(
-    contacts: Receivers, message: Message, word: Notification, peers: GossipPeers
-) -> bool:
-    """Greets the missing nodes between connecting and sending: then the line is known to work."""
-    began_s, is_outdated = time.monotonic(), False
-
-    async def check() -> None:
-        nonlocal is_outdated
-        if message.is_retry or time.monotonic() - began_s > SLOW_CONNECT_S:
-            is_outdated = await peers.find(message.missed_nodes, GREETING_S)
-        if is_outdated:
-            raise ReceiverProblem("the line of this host was down")
-
-    try:
-        await send(contacts, message.receiver, word, check)
-    except ReceiverProblem:
-        if not is_outdated:
-            raise
-    return not is_outdated
+        await send(contacts, receiver, word, connected)

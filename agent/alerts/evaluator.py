@@ -238,7 +238,10 @@ class Evaluator:
     def _may_last(self, alert: Alert) -> bool:
         """Returns True if a row that no longer matches proves no recovery: its node has gone since, or a drain has stopped
         the service."""
-        if not alert.owed or alert.cause == CUT_OFF or alert.node_id not in self._fleet:
+        if alert.cause == CUT_OFF:  # other nodes may have come, so that this one sees half of them again
+            missed = self._missed_by(alert)
+            return bool(missed) and not any(row.present for row in missed)
+        if not alert.owed or alert.node_id not in self._fleet:
             return False
         if not self.is_in_sight(alert):
             return not self._is_forgotten(alert.node_id)

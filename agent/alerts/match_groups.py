@@ -72,7 +72,10 @@ class MatchGroups:
     def place_again(self, now: Now) -> None:
         """Groups all rows again, because causes were found or have ended."""
         for key, match in list(self.rows.items()):
-            self.add_match(key, match, now)
+            if (
+                not match.is_event
+            ):  # its age is that of the last poll, so it would seem to have happened again
+                self.add_match(key, match, now)
 
     def forget(self, names: Container[str]) -> None:
         """Forgets the rows of alerts that left the spec, or use another view now."""

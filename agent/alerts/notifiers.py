@@ -42,7 +42,8 @@ HEADERS_MAX = 100
 APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 """Apprise's names for the kinds of notifications."""
 Connected = Callable[[], Awaitable[object]]
-"""Runs when a `json://` receiver has taken the connection, before anything is sent. May raise ReceiverProblem."""
+"""Runs when the receiver has taken a connection, before anything is sent; for a program, before its start. May raise
+ReceiverProblem."""
 
 
 class Notification(msgspec.Struct, frozen=True):
@@ -85,13 +86,19 @@ async def notify(receiver: Receiver, word: Notification, connected: Connected | 
     if receiver.problem:
         raise ReceiverProblem(receiver.problem)
     if receiver.program:
+        if connected is not None:
+            await connected()
         await _run(receiver.program, word)
     elif receiver.is_ping:
         await _by_apprise(SendRequest(receiver.url, action="ping"), PING_S)
     elif is_plain_json(receiver.url):
         await _post(receiver.url, word, connected)
     else:
-        await _by_apprise(SendRequest(receiver.url, word.title, word.text, word.type, word.fields["id"]))
+        asked = SendRequest(receiver.url, word.title, word.text, word.type, word.fields["id"])
+        if connected is not None:
+            await _by_apprise(msgspec.structs.replace(asked, action="connect"))
+            await connected()
+        await _by_apprise(asked)
 
 
 async def check_url(receiver: Receiver) -> None:

@@ -25,8 +25,9 @@ class SendRequest(msgspec.Struct, frozen=True):
     body: str = ""
     type: str = "info"
     id: str = ""
-    action: Literal["send", "check", "ping"] = "send"
-    """`check`: only finds out if the URL can be used. `ping`: requests an http or https URL."""
+    action: Literal["send", "check", "connect", "ping"] = "send"
+    """`check`: only finds out if the URL can be used. `connect`: ends once the service has taken a connection.
+    `ping`: requests an http or https URL."""
     as_json: bool = False
     """True if a failure is printed as a `SendFailure`, and not as its reason alone."""
 

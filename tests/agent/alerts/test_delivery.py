@@ -260,3 +260,17 @@ def test_service_that_failed_before_its_host_died_has_an_end_of_its_own() -> Non
     mesh.run_daemons(2, "mail")
     mesh.change("alive", 2)
     assert sorted(mesh.titles()) == [BACK, "a: over: service failed: mail on n2"]
+
+
+def test_boot_of_a_node_that_is_out_of_sight_does_not_happen_again() -> None:
+    mesh = Mesh(contacts="a")
+    mesh.change("dead", 2)
+    mesh.run(60)
+    mesh.change("alive", 2)
+    mesh.fail(2, "boot", "n2")
+    assert mesh.titles(60) == [DOWN, BACK]
+    mesh.failures.clear()  # it doesn't answer any more
+    mesh.states[2] = "leaving"
+    mesh.run(40)
+    mesh.change("dead", 3)
+    assert mesh.titles(10) == []

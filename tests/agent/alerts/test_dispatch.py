@@ -7,13 +7,17 @@ import json
 import socket
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from agent.alerts.alert_record import Alert
-from agent.alerts.dispatch import dispatch_to_all
+from agent.alerts.delivery import Message
+from agent.alerts.dispatch import dispatch, dispatch_to_all
 from agent.alerts.messages import make_notification
-from agent.alerts.receivers import Receivers
+from agent.alerts.notices import Notice
+from agent.alerts.receivers import Receiver, Receivers
 from agent.core.spec.alert_rules import AlertRule
 from tests.fleet.alert_receiver import AlertReceiver
 
@@ -103,3 +107,23 @@ def test_missing_contact_is_named(tmp_path: Path) -> None:
         failed = reported(tmp_path, "oncall", receiver.url)
         assert failed == {"oncall": "contact oncall: not known; add it with `qd contacts add oncall URL`"}
         assert len(receiver.received) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "is_back"), [("", True), ("?method=POST", True), ("?method=POST", False)]
+)
+def test_missing_node_is_greeted_between_connecting_and_sending(
+    tmp_path: Path, options: str, is_back: bool
+) -> None:
+    answers = iter((False, is_back))
+
+    async def find(nodes: object, within_s: float) -> bool:
+        return next(answers)
+
+    peers: Any = SimpleNamespace(find=find)
+    with AlertReceiver() as receiver:
+        notice = Notice(DOWN, "firing", Receiver("phone", receiver.url + options))
+        message = Message("phone", (notice,), is_retry=True, missed_nodes=frozenset({"n1"}))
+        word = make_notification(DOWN, "firing", "alpha", 5_000)
+        assert asyncio.run(dispatch(Receivers(tmp_path), message, word, peers)) is not is_back
+        assert len(receiver.received) == (not is_back)

@@ -229,7 +229,7 @@ class History:
                 yield f"blames the wrong host: {_line(each)}"
             if not alert.is_event and not any(self._has_happened(each, trouble) for trouble in _named(each)):
                 yield f"false: {_line(each)}"
-            if alert.is_event and not all(self._host(name).boots for _, name in _named(each)):
+            if alert.is_event and not any(self._has_booted(name, alert.began_ms) for _, name in _named(each)):
                 yield f"false: {_line(each)}"
 
     def _has_happened(self, each: Arrival, trouble: Trouble) -> bool:
@@ -310,8 +310,9 @@ class History:
                 yield f"request within a pause: at {at_s:.0f} to {receiver}"
             until[receiver, sender] = at_s + (failure.retry_after_s or 0.0 if failure else 0.0)
 
-    def _host(self, name: str) -> Host:
-        return next(host for host in self.world.hosts if host.name == name)
+    def _has_booted(self, name: str, at_ms: int) -> bool:
+        host = next(host for host in self.world.hosts if host.name == name)
+        return any(abs(at_s - _seconds(at_ms)) < 1 for at_s, _ in host.boots)
 
 
 def _named(each: Arrival) -> set[Trouble]:
