@@ -85,9 +85,13 @@ class ContactMethods:
 
     async def doctor_checks(self) -> list[dict[str, Any]]:
         """Returns the checks of `qd doctor`: those of the alerts, the lines of contact files on any host that can't work,
-        and the gap."""
-        notes = (note for note in (await self.contacts(Query())).notes if note.code is None)
+        contacts whose last attempt failed, and the gap. The error itself needs the role `operate`, so it is left out."""
+        listing = await self.contacts(Query())
+        notes = (note for note in listing.notes if note.code is None)
         found = [{"what": "contacts", "ok": False, "text": f"on {note.node}, {note.text}"} for note in notes]
+        for name in (row["name"] for row in listing.rows if row["last_error"]):
+            text = f"{name}: the last attempt failed; `qd contacts` says why, and `qd contacts test {name}` tries again"
+            found.append({"what": "contacts", "ok": None, "text": text})
         if (gap := find_gap(self._alerts)) is not None:
             found.append({"what": "contacts", "ok": None, "text": gap.sentence})
         return [*self._alerts.doctor_checks(), *found]

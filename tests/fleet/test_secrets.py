@@ -152,7 +152,9 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     wait_for(lambda: "only one host can send" in fleet.qd("contacts").stderr, "the warning changes")
     (fleet.home / "config" / "contacts").mkdir()
     (fleet.home / "config" / "contacts" / "hook").write_text("json://ops:pa/ss@127.0.0.1:9/\n")
+    assert fleet.qd("contacts", "test", "phone").returncode == 1
     doctor = fleet.qd("doctor")
+    assert "phone: the last attempt failed" in doctor.stdout
     assert doctor.returncode == 1 and "hook, line 1: " in doctor.stdout and "%2F" in doctor.stdout
 
 
