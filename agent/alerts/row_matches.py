@@ -17,7 +17,7 @@ from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.safe_text import clean, shorten
 from agent.host.memory_kills import MemoryKill
 from discovery.lifecycle import CauseCode
-from discovery.wording import counted, some_names, span_text
+from discovery.wording import some_names, span_text
 
 COMMAND_CHARS = 120
 FAILED = "failed"
@@ -163,7 +163,7 @@ def _of_boot(row: FailureRow, now: float) -> Match:
     text = f"All hosts were down{lasted}. {some_names(names)} {row.reason}"
     if not lasted:
         text += ". How long is not known, because no clock was synchronised"
-    title = f"{counted(len(names), 'host')}, {some_names(names, 4)}"
+    title = f"all hosts were down ({some_names(names, 3)})"
     return match._replace(
         subject=some_names(names), node=None, node_id=None, title=title, text=text, more="qd nodes"
     )
