@@ -144,6 +144,24 @@ def test_secret_is_typed_unseen_and_stands_in_no_file(user: User, hosts: list[Ns
         assert host.ssh(f"grep -rlaD skip 7f3k {STATE} /var/log /run/log").stdout == ""
 
 
+def test_failed_unit_reaches_the_phone_with_its_cause(
+    user: User, operator: Operator, hosts: list[NspawnHost], receivers: Receivers
+) -> None:
+    operator.write("fleet.toml", '[[alert]]\nname = "service failed"\nfor = "1s"\n')
+    user.types("qd apply fleet.toml")
+    assert 'when = "daemons failing:yes"\nfor = "1s"\nto = ["phone"]' in user.types("qd alerts --rules")
+    for name in ("run-noisy", "shop"):
+        hosts[1].output(f"systemd-run --unit {name} sh -c 'echo error: no database; sleep 0.2; exit 3'")
+
+    def alerts() -> list[dict[str, str]]:
+        return [each for each in receivers.on_phone(TOPIC) if not each["title"].startswith("test")]
+
+    (message,) = wait_for(alerts, "the phone has the alert", 90)
+    assert message["title"] == "service failed: shop.service on web-2"
+    assert "exit status 3" in message["message"] and "qd logs web-2/shop.service" in message["message"]
+    hosts[1].output("systemctl reset-failed")
+
+
 def test_command_runs_on_all_hosts(user: User) -> None:
     assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
     with user.opens("qd ssh web-1") as shell:
