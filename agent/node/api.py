@@ -45,6 +45,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         swim.load_history,
         machine=federation.inventory.machine,
         is_across_nat=lambda member: is_across_nat(member, swim.local.record),
+        is_host=swim.local.record.is_host,
     )
     rows.keep_admin_state(workload.chains.admin.state())
     code = CodeWatch(context.name, context.build, workload.engine.daemons.outdated_classes)

@@ -49,6 +49,8 @@ class MemberRows(msgspec.Struct):
 
     is_across_nat: Callable[[Member], bool] = lambda member: False
     """Returns True for a member whose router keeps out this node's datagrams, which is no fault."""
+    is_host: bool = True
+    """False on a console or workstation. No port has to be open to or from those."""
 
     planned: Mapping[int, Mapping[str, Planned]] = msgspec.field(default_factory=dict)
     """Cordons, drains and maintenances that operators have begun, for members of this mesh."""
@@ -165,7 +167,11 @@ class MemberRows(msgspec.Struct):
         return "; ".join(filter(None, (member.record.reason, self._udp_problem(member)))) or None
 
     def _udp_problem(self, member: Member) -> str:
-        if member.id not in self.lost or self.is_across_nat(member):
+        if (
+            member.id not in self.lost
+            or self.is_across_nat(member)
+            or not (self.is_host and member.record.is_host)
+        ):
             return ""
         return f"UDP is blocked between it and {self.resolve(self.me)}"
 

@@ -128,6 +128,8 @@ def test_row_of_member_without_udp_names_the_problem() -> None:
     row = seen.row(member(reason="cpu over 95 %"), 100.0, others=1)
     assert row["udp"] is False and row["state"] == "alive"
     assert row["reason"] == "cpu over 95 %; UDP is blocked between it and me"
+    seen.is_host = False
+    assert seen.row(member(), 100.0, others=1)["reason"] is None, "no port has to be open to a console"
 
 
 @pytest.mark.parametrize("fresh", [True, False, None])
