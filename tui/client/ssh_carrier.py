@@ -31,6 +31,8 @@ OPEN_S = 30.0
 """Time for the whole login, with the touch of a hardware key."""
 READY, NO_AGENT = b"quarterdeck: ready", b"quarterdeck: no agent"
 LINE_MAX = 4096
+INSIDE = "QD_IN_SSH_CARRIER"
+"""Variable that ssh and its ProxyCommand get. That may be `qd connect`, which would log in over ssh in turn, without end."""
 RELAY = f"""\
 import os, socket, sys, threading
 for host, port in zip(sys.argv[1::2], sys.argv[2::2]):
@@ -72,13 +74,21 @@ class SshCarrier:
     async def open(self, addrs: Sequence[Addr]) -> None:
         """Logs in, and waits until the agent greets at one of these addresses of its host. Raises Unreachable."""
         try:
+            if INSIDE in os.environ:
+                self._far_end.close()
+                raise Unreachable(f"ssh {self._login.to}: not tried, because this is part of another login")
             with tempfile.TemporaryFile() as errors, self._far_end:
                 settings = await asyncio.to_thread(ssh_settings, self._login.to, self._login.options)
                 self._jump = settings.get("proxyjump", "")
                 command = await asyncio.to_thread(_command, self._login, settings, addrs)
                 far_end = self._far_end.fileno()
                 self._process = subprocess.Popen(  # noqa: ASYNC220 (`close` has to end it without a wait)
-                    command, stdin=far_end, stdout=far_end, stderr=errors, start_new_session=True
+                    command,
+                    stdin=far_end,
+                    stdout=far_end,
+                    stderr=errors,
+                    env=os.environ | {INSIDE: "1"},
+                    start_new_session=True,
                 )
                 self._far_end.close()
                 async with asyncio.timeout(OPEN_S):
