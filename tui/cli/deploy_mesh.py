@@ -138,7 +138,8 @@ class MeshMembership:
         if await self.find() is None and self.mesh in home.meshes():
             if self.failure is not None:
                 say(
-                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later"
+                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later. "
+                    "A reinstalled one gets only the kind and tags that you give now"
                 )
             bundle = bundle_of_home(home, self.mesh)
         else:
@@ -152,6 +153,10 @@ class MeshMembership:
         """Returns all nodes that the mesh knows, missing ones included."""
         client = await self.find()
         return [] if client is None else list((await all_nodes(client, self.mesh))["rows"])
+
+    async def limited_names(self) -> list[str]:
+        """Returns the hosts that had a `max_role` below admin when this machine last heard of them."""
+        return [host.name for host in KnownHosts(self._scope.home).of(self.mesh) if host.limited]
 
     async def has_host(self, name: str) -> bool:
         """Returns True if the mesh has a node of that name, or this machine has deployed one."""

@@ -28,6 +28,7 @@ async def choose_settings(
     # also while its agent is stopped, a name belongs to the host that has it on record
     records = [record for _, host in hosts for record in (host.record, *host.other_records()) if record]
     taken |= {record["name"] for record in records if record["mesh"] == membership.mesh}
+    unknown_limits = [] if nodes or given["max_role"] else await membership.limited_names()
     names: dict[str, str] = {}
     for work, host in hosts:
         name = given["name"] or former_name(nodes, host.facts["hostname"], host.facts["address"])
@@ -48,6 +49,8 @@ async def choose_settings(
                 f"was node {name}, which runs on another host now; remove what is left with `qd undeploy {work.to}`, "
                 "and deploy it again"
             )
+        elif host.stand["blank"] and name in unknown_limits:
+            work.fail(f"node {name} had a max_role, and no host answers that knows which; give --max-role")
         else:
             taken.add(name)
             work.former = [

@@ -43,8 +43,8 @@ def host(address: int, record: Any = None, blank: bool = True) -> HostTask:
 
 def chosen(nodes: list[dict[str, object]], *works: HostTask, **typed: object) -> list[str | None]:
     membership: Any = AsyncMock(mesh="lab")
-    membership.rows.return_value = nodes
-    given = {"name": None, "kind": None, "max_role": None, "tag": {}, "untag": (), **typed}
+    membership.rows.return_value, membership.limited_names.return_value = nodes, ["rented"]
+    given = {"name": None, "kind": None, "max_role": None, "bind": None, "tag": {}, "untag": (), **typed}
     asyncio.run(choose_settings(works, membership, given))
     return [work.settings and work.settings.name for work in works]
 
@@ -79,3 +79,9 @@ def test_name_on_record_stays_with_its_host_unless_another_one_runs_under_it() -
     assert chosen([node("pi", 2)], host(1), host(2, record, blank=False)) == ["pi-2", "pi"]
     assert chosen([node("pi", 2, "alive")], host(2, record)) == ["pi"], "its state was deleted while it ran"
     assert chosen([node("pi", 9, "alive")], host(2, record)) == [None]
+
+
+def test_host_that_had_a_max_role_gets_none_by_default_only_if_the_mesh_can_be_asked() -> None:
+    work = host(1)
+    assert chosen([], work, name="rented") == [None] and "give --max-role" in work.row["reason"]
+    assert chosen([], host(1), name="rented", max_role="observe") == ["rented"]
