@@ -189,7 +189,7 @@ def test_demo_has_a_life_to_look_at_and_leaves_nothing_when_it_is_killed(tmp_pat
     kept = {k: v for k, v in os.environ.items() if not k.startswith("QD_")}
     env = {**kept, "TMPDIR": str(tmp_path), "QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100"}
     with Terminal([sys.executable, str(ROOT / "demo_fleet.py")], env) as screen:
-        screen.shows("fleet  10 nodes")
+        screen.shows("fleet  9 nodes")
         screen.shows("✕ beta.broker", "process has exited")
         screen.keys("4")
         screen.shows("crash looping", "mailer.conf: no such file", "nearly full", "ledger")

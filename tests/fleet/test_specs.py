@@ -49,7 +49,7 @@ def test_earlier_spec_is_listed_compared_and_applied_again_with_its_comments(
     (contacts / "there").write_text("json://127.0.0.1:9/\n")
     (tmp_path / "spec.toml").write_text(FIRST + "".join(alerts))
     review = fleet.qd("apply", str(tmp_path / "spec.toml"), "--dry-run").stdout
-    assert "! alert gone: no node can send it: contact gone: no such file" in review
+    assert "! alert gone: no node can send it: contact gone: not known" in review
     assert "alert there:" not in review
     unknown = fleet.qd("apply", "--restore", "nonsense")
     assert unknown.returncode and "no such spec in mesh alpha; `qd specs` lists them" in unknown.stderr

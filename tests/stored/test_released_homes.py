@@ -103,8 +103,8 @@ def test_artifact_of_the_released_build_has_its_bytes(opened: OpenedHome, tmp_pa
     assert (tmp_path / "motd").read_bytes() == b"be kind\n" * 400
 
 
-ELSEWHERE = {"orders"}
-"""Answers that another test compares with the manual, because they need a host that is away."""
+ELSEWHERE = {"orders", "contacts", "secrets"}
+"""Answers whose keys follow from their list, and which need a host that is away or a value that no release stored."""
 
 
 @pytest.fixture(scope="module")

@@ -426,7 +426,7 @@ class Fleet:
         self.counted_at: float | None = None
         """Time at which a counter last grew."""
         self.counts: Counter[tuple[str, str]] = Counter()
-        """Number of hosts by (mesh, state)."""
+        """Number of hosts by (mesh, state). Other nodes count with an empty state."""
         self._counted = 0
         self.firing = 0
         """Number of alerts in the attached node's mesh that fire and are neither acked nor silenced."""
@@ -566,22 +566,22 @@ class Fleet:
             row = self.rows[node] = NodeRow(data, now)
             self._count(row, 1)
             return node
-        mesh, state, was_host = row.mesh, row.state, row.is_host
+        before = _counted_as(row)
         row.update(data, now)
-        if (mesh, state, was_host) != (row.mesh, row.state, row.is_host):
-            self.counts[mesh, state] -= was_host
+        if before != _counted_as(row):
+            self.counts[before] -= 1
             self._count(row, 1)
         return node
 
     def _count(self, row: NodeRow, by: int) -> None:
-        self.counts[(row.mesh, row.state)] += by * row.is_host
+        self.counts[_counted_as(row)] += by
         self._counted += 1
 
     def by_state(self, mesh: str | None = None) -> Counter[str]:
         """Number of hosts by state, of one mesh or of all."""
         found: Counter[str] = Counter()
         for (of, state), count in self.counts.items():
-            if count > 0 and mesh in (None, of):
+            if count > 0 and state and mesh in (None, of):
                 found[state] += count
         return found
 
@@ -589,9 +589,9 @@ class Fleet:
         """Number of hosts by mesh, the dead included because they are shown. A mesh that lists no nodes has
         its own count."""
         found: Counter[str] = Counter()
-        for (mesh, _), count in self.counts.items():
+        for (mesh, state), count in self.counts.items():
             if count > 0:
-                found[mesh] += count
+                found[mesh] += count if state else 0
         for mesh, row in self.directory.rows.items():
             if mesh not in found:
                 found[mesh] = int(row.total or 0)
@@ -600,6 +600,10 @@ class Fleet:
     def silence_ms(self, now: float) -> float | None:
         """Milliseconds since the agent's last frame; None before the first."""
         return None if self.received is None else (now - self.received) * 1000
+
+
+def _counted_as(row: NodeRow) -> tuple[str, str]:
+    return row.mesh, row.state if row.is_host else ""
 
 
 def node_rows(documents: Iterable[Doc], now: float = 0.0) -> list[NodeRow]:

@@ -24,6 +24,7 @@ METHODS = {
         for name in ("jobs", "orders", "specs", "operators", "audit", "search", "chains", "tail")
     },
     "doctor": ("doctor",),
+    "deploy": ("greet",),
     "get": ("artifact", "fetch"),
     "logs": ("daemon_log", "service_log", "service_named"),
     "logs NODE/run:ID": ("job_output",),

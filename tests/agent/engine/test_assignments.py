@@ -80,8 +80,9 @@ class Host:
         journal = SimpleNamespace(
             get=lambda key, default, kind: self.facts.get(key) or default, set=self.facts.__setitem__
         )
+        place = SimpleNamespace(secrets=SimpleNamespace(why_missing=lambda name: ""))
         self.wanted = Assignments(
-            cast(Any, SimpleNamespace(id=ME.id, journal=journal, topics=NodeTopics())),
+            cast(Any, SimpleNamespace(id=ME.id, journal=journal, topics=NodeTopics(), place=place)),
             cast(Any, self.swim),
             Shutdown(),
             cast(Any, self.engine),

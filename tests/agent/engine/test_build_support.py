@@ -26,7 +26,7 @@ PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zon
     [
         (PLAIN, None),
         ("daemon = []", None),
-        (PLAIN + '[[alert]]\nname = "down"\n', "[[alert]]"),
+        (PLAIN + '[[alert]]\nname = "down"\nwhen = "fleet"\n', "[[alert]]"),
         ('[[daemon]]\nname = "web"\nunit = "nginx.service"\n', "`unit` of a daemon"),
         ('[[daemon]]\nname = "web"\nhealth = { udp = "1" }\n', "`health.udp` of a daemon"),
         ('[[daemon]]\nname = "web"\ncommand = ["sh", "-c", ""]\n', "an empty argument"),

@@ -27,6 +27,7 @@ def support(**answers: Any) -> tuple[BuildSupport, dict[str, str]]:
                 name=name,
                 kind="compute",
                 workstation=False,
+                is_host=True,
                 level=2 if isinstance(answers[name], Refused) else 4,
                 back_within_s=None,
                 fresh=None,

@@ -212,7 +212,7 @@ def test_view_of_daemons_tells_people_of_failed_units_too(home: Home, qd: Qd) ->
     agent.daemons = [daemon("web", "alpha.b.1", 1)]
     with agent:
         assert qd("view", "daemons") == 0 and "nginx.service" in qd.out and "web" in qd.out
-        assert "beta.b.2" not in qd.err, "it told of its daemons, and its units are none of our business"
+        assert "no answer from 1 node: beta.b.2" in qd.err, "its failed units may be missing"
         assert [row["name"] for row in qd.json("view", "daemons")] == ["web"]
         assert [row["name"] for row in qd.json("view", "services")] == ["nginx.service", "web"]
 

@@ -33,7 +33,7 @@ def test_fleet_first_frame_shows_every_node_trouble_first(size: tuple[int, int])
     async def main() -> None:
         async with console(size=size) as here:
             known = [r["name"] for r in fleet()]
-            await here.shows(*(known if size == WIDE else known[:9]), "14 nodes", "operate")
+            await here.shows(*(known if size == WIDE else known[1:9]), "12 nodes", "operate")
             shown = rows_shown(here.text)
             assert shown[:3] == ["alpha.compute.9e02f1", "alpha.broker.77b1e9", "alpha.broker.0ad412"]
             for glyph, word in (
@@ -41,7 +41,7 @@ def test_fleet_first_frame_shows_every_node_trouble_first(size: tuple[int, int])
                 ("◐", "degraded"),
                 ("▽", "draining"),
                 ("↻", "updating"),
-                ("○", "joining"),
+                *([("○", "joining")] if size == WIDE else []),  # a console, which stands last
                 ("●", "alive"),
             ):
                 assert any(glyph in line and word in line for line in here.text.splitlines()), word
@@ -180,7 +180,7 @@ def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
             assert here.client.asked[0] == f"{0x0AD412:016x}"
             await here.shows("alpha.gateway.4f1a77", "ticks   4210")
             await here.press("escape")
-            await here.shows("6 of 14 nodes")
+            await here.shows("6 of 12 nodes")
             assert here.app.view_shown().cursor_id() == f"{0x0AD412:016x}"
 
     asyncio.run(main())
@@ -211,10 +211,10 @@ def test_filter_narrows_while_typing_and_escape_takes_it_back() -> None:
     async def main() -> None:
         async with console() as here:
             await here.press("/", "=kind:gate")
-            await here.shows("2 of 14 nodes")
+            await here.shows("2 of 12 nodes")
             assert rows_shown(here.text) == ["alpha.gateway.4f1a77", "beta.gateway.b03c21"]
             await here.press("escape")
-            await here.shows("14 nodes", "alpha.broker.0ad412")
+            await here.shows("12 nodes", "alpha.broker.0ad412")
 
     asyncio.run(main())
 
@@ -229,7 +229,7 @@ def test_filter_error_is_shown_at_its_place_and_the_old_filter_stays() -> None:
             )
             lines = here.text.splitlines()
             assert lines[-2].index("^") == lines[-1].index("cpux")
-            assert "6 of 14 nodes" in here.text
+            assert "6 of 12 nodes" in here.text
             await here.press("enter")
             assert here.app.prompt is not None
 
@@ -464,14 +464,14 @@ def test_mesh_option_is_shown_in_every_title_and_stays() -> None:
         async with console(mesh="alpha", size=WIDE) as here:
             assert "beta.broker" not in here.text
             for key, title in (
-                ("1", " fleet @alpha  9 of 14 nodes"),
+                ("1", " fleet @alpha  8 of 12 nodes"),
                 ("2", " map @alpha"),
                 ("7", " events @alpha"),
             ):
                 await here.press(key)
                 await here.shows(title)
             await here.press("1", "/", "=broker", "enter", "escape")
-            await here.shows(" fleet @alpha  9 of 14 nodes")
+            await here.shows(" fleet @alpha  8 of 12 nodes")
 
     asyncio.run(main())
 

@@ -69,7 +69,7 @@ def test_enter_on_a_mesh_narrows_the_fleet_and_minus_goes_back_to_it() -> None:
     async def main() -> None:
         async with console(wide_frame(), size=WIDE) as here:
             await here.press("3", "/", "=beta", "enter", "enter")
-            await here.shows("fleet @beta  4 of 17 nodes  ●3 ◐1", "⚑ gateway.b03c21")
+            await here.shows("fleet @beta  4 of 15 nodes  ●3 ◐1", "⚑ gateway.b03c21")
             assert "alpha.broker" not in here.text.split("NODE")[1]
             await here.press("-")
             await here.shows("meshes beta  1 of 5 meshes")
@@ -83,7 +83,7 @@ def test_mesh_that_tells_only_counts_leaves_an_empty_fleet_that_says_why() -> No
             await here.press(":", "=fleet @omega", "enter")
             await here.shows("omega: counts only: it must list this mesh's key", "Esc clears the filter")
             await here.press("escape")
-            await here.shows("fleet  17 nodes")
+            await here.shows("fleet  15 nodes")
 
     asyncio.run(main())
 
@@ -108,11 +108,11 @@ def test_alarm_words_stay_in_the_header_of_every_view_and_go_when_it_is_over() -
             for key in ("1", "2", "3", "7"):
                 await here.press(key)
                 await here.shows("IMPOSTOR  EXPIRED  NATS AWAY")
-                assert "alpha 9" in here.text.splitlines()[0]
+                assert "alpha 8" in here.text.splitlines()[0]
             here.client.put(delta(meshes=[m for m in meshes() if not m["expired"]], gone=DELTA))
             await here.hides("IMPOSTOR")
             await here.hides("EXPIRED")
-            assert "alpha 9  beta 4" in here.text.splitlines()[0]
+            assert "alpha 8  beta 4" in here.text.splitlines()[0]
 
     asyncio.run(main())
 
@@ -149,7 +149,8 @@ def test_holder_of_a_lease_is_marked_in_the_fleet_and_the_mark_moves_with_it() -
                     )
                 )
             )
-            await here.until(lambda: "⚑ publisher" in here.line("alpha.console.31aa90 console"), "the mark")
+            await here.until(lambda: "⚑" in here.line("alpha.console.31aa90 console"), "the mark")
+            assert "you" in here.line("alpha.console.31aa90 console")
             assert "⚑" not in here.line("alpha.gateway.4f1a77 gateway")
 
     asyncio.run(main())
@@ -264,7 +265,7 @@ def test_node_that_comes_while_newer_figures_wait_is_shown_with_them() -> None:
         async with console(wide_frame()) as here:
             here.client.put(delta([remote_row("beta.broker.d2c9f0", 0xD2C9F0, cpu=0.5)], meshes=meshes()))
             here.client.put(delta([remote_row("beta.broker.00beef", 0xBEEF)]))
-            await here.shows("fleet  18 nodes")
+            await here.shows("fleet  16 nodes")
 
     asyncio.run(main())
 

@@ -13,8 +13,8 @@ from tests.tui.console.console_fixture import WIDE, Console, console
 @pytest.mark.parametrize(
     ("typed", "there"),
     [
-        ("nodes", "fleet  14 nodes"),
-        ("nodes state:dead", "fleet state:dead  1 of 14 nodes"),
+        ("nodes", "fleet  12 nodes"),
+        ("nodes state:dead", "fleet state:dead  1 of 12 nodes"),
         ("pods", "services  11 services"),
         ("ns", " meshes"),
         ("ev", "events  12 events"),
@@ -68,7 +68,7 @@ def test_bookmark_with_a_name_is_a_command_that_lasts(tmp_path: Path) -> None:
             await here.shows("bookmarked: gone = fleet state:dead")
         async with console(bookmarks=file) as here:
             await here.press("4", ":", "=gone", "enter")
-            await here.shows("fleet state:dead  1 of 14")
+            await here.shows("fleet state:dead  1 of 12")
         assert file.read_text() == "gone = fleet state:dead\n"
 
     asyncio.run(main())
@@ -160,7 +160,7 @@ def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> N
         async with console(locator="fleet state:alive @beta", size=WIDE) as here:
             await here.shows("fleet @beta state:alive")
             await here.press("escape")
-            await here.shows("fleet @beta  4 of 14")
+            await here.shows("fleet @beta  4 of 12")
             await here.press("4")
             await here.shows("services @beta")
             await here.press("1", ":", "=fleet @alpha", "enter")
@@ -168,7 +168,7 @@ def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> N
             await here.press("escape")
             await here.shows("fleet @beta")
             await here.press("escape")
-            await here.shows("fleet  14 nodes")
+            await here.shows("fleet  12 nodes")
             await here.press("4")
             await here.until(lambda: "services @beta" not in here.text, "services of all meshes")
 
@@ -176,8 +176,8 @@ def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> N
 def test_console_with_mesh_option_shows_that_mesh_first_and_all_on_demand() -> None:
     async def main() -> None:
         async with console(mesh="beta", size=WIDE) as here:
-            await here.shows("fleet @beta  4 of 14")
+            await here.shows("fleet @beta  4 of 12")
             await here.press(":", "=widen", "enter")
-            await here.shows("fleet  14 nodes")
+            await here.shows("fleet  12 nodes")
 
     asyncio.run(main())

@@ -355,7 +355,7 @@ def test_plan_names_the_nodes_that_the_host_has_already(
 
 def test_host_that_is_up_to_date_fails_if_no_node_reaches_it() -> None:
     row = {"id": "1", "addr": "127.0.0.1:7420", "build": "a"}
-    host: Any = AsyncMock(has=lambda *_: True, stand={"row": row})
+    host: Any = AsyncMock(has=lambda *_: True, stand={"row": row, "bind": None})
     host.damaged_keys.return_value, host.ssh.hostname.return_value = [], "127.0.0.1"
     membership: Any = AsyncMock(mesh="lab", failure=None)
     membership.sees.return_value = False

@@ -100,7 +100,7 @@ def test_invalid_meshes_are_skipped_and_names_cleaned() -> None:
 
 
 def test_mesh_without_rows_uses_its_own_count() -> None:
-    assert fleet_with_meshes().meshes() == {"alpha": 8, "beta": 4, "delta": 3, "gamma": 1, "omega": 200}
+    assert fleet_with_meshes().meshes() == {"alpha": 8, "beta": 4, "delta": 3, "gamma": 0, "omega": 200}
 
 
 # -- ages and expiry

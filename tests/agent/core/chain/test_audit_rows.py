@@ -350,6 +350,7 @@ class Answering:
         self.fold = AdminFold(GENESIS)
         self.fold.advance()
         self.ops: list[bytes] = []
+        self.hello = {"level": 3}
 
     async def __aenter__(self) -> Answering:
         return self

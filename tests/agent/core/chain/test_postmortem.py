@@ -104,6 +104,7 @@ def test_last_commands_of_a_node_are_in_words() -> None:
         "at_ms": NOW_MS + 12,
         "by": "ops1",
         "text": "run apt-get upgrade",
+        "undo_at_ms": None,
     }
     assert [row["text"] for row in found[-2:]] == ["restart unit:nginx.service", "maintenance enter"]
 

@@ -174,6 +174,7 @@ def test_every_verb_is_tested_and_has_a_role() -> None:
         "invite",
         "rotate_key",
         "apply",
+        *("set_secret", "remove_secret", "add_contact", "remove_contact"),
         "grant_operator",
         "revoke_operator",
     ]

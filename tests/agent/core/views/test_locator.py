@@ -198,13 +198,21 @@ def test_every_column_sorts_and_unknown_comes_last(column: str, sign: str) -> No
 
 def test_states_are_sorted_by_severity() -> None:
     found = [item["state"] for item in VIEWS["fleet"].select_documents(fleet(), parse_locator("sort:state"))]
-    assert [*dict.fromkeys(found)] == ["dead", "degraded", "draining", "updating", "joining", "alive"]
+    assert [*dict.fromkeys(found)] == [
+        "dead",
+        "degraded",
+        "draining",
+        "updating",
+        "alive",
+        "joining",
+    ]  # a console
 
 
 def test_default_order_is_trouble_first_then_name() -> None:
-    states = [item["state"] for item in VIEWS["fleet"].select_documents(fleet(), Locator("fleet"))]
-    assert states[:5] == ["dead", "degraded", "draining", "updating", "joining"]
-    assert set(states[5:]) == {"alive"}
+    *hosts, own, other = VIEWS["fleet"].select_documents(fleet(), Locator("fleet"))
+    states = [item["state"] for item in hosts]
+    assert states[:4] == ["dead", "degraded", "draining", "updating"] and set(states[4:]) == {"alive"}
+    assert own["kind"] == other["kind"] == "console"
 
 
 def test_headless_table_is_the_view_without_a_screen() -> None:

@@ -176,6 +176,7 @@ class DataNode:
                 {
                     **self.data.methods(),
                     "hello": self.hello,
+                    "nodes": self.nodes,
                     "challenge": self.challenge,
                     "chains": self.chains,
                     "meshes": self.meshes,
@@ -202,6 +203,9 @@ class DataNode:
     def adopt(self, link: Link) -> None:
         if link.login.node is not None:
             self.links[link.login.node] = link
+
+    async def nodes(self, link: Link, params: Any) -> Any:
+        yield {"rows": [{"id": id_text(self.id), "name": self.name, "kind": "broker", "state": "alive"}]}
 
     async def hello(self, link: Link, params: Any) -> Any:
         return {"id": id_text(self.id), "name": self.name, "mesh": MESH, "kind": "broker", "state": "alive"}

@@ -25,9 +25,7 @@ class Mesh:
 
     @staticmethod
     def _member(node: int) -> Any:
-        record = SimpleNamespace(
-            kind="compute", workstation=False, incarnation=1, host=f"h{node}", name=f"n{node}"
-        )
+        record = SimpleNamespace(is_host=True, incarnation=1, host=f"h{node}", name=f"n{node}")
         return SimpleNamespace(id=node, present=node not in (ME, DEAD), record=record)
 
     async def call(self, member: Any, method: str, params: Any, timeout_s: float) -> tuple[Any, str]:

@@ -15,6 +15,7 @@ from agent.core.reconciler.inputs import Admin, AdminOp, Alone, PlacementIntent,
 from agent.core.reconciler.tuning import EngineConfig
 from agent.engine.handlers.node_handlers import NodeHandlers
 from agent.engine.handlers.op_handlers import OpHandlers
+from agent.engine.handlers.secret_handlers import SecretHandlers
 from agent.engine.handlers.service_handlers import ServiceHandlers
 from agent.engine.loop import MeshLoop
 from agent.exec.jobs.job_handlers import JobHandlers
@@ -62,6 +63,7 @@ class Bench:
         self.handlers = (
             own.handlers() | ServiceHandlers(none, none, none).handlers() | JobHandlers(none, none).handlers()
         )
+        self.handlers |= SecretHandlers(none, none, none, none, none).handlers()
         self.acts = OpHandlers(self.life, cast(Any, engine), self.handlers)
 
 
