@@ -385,7 +385,7 @@ class AlertManager:
             return []
         from agent.alerts.matchers import can_never_fire  # late: loads agent.core.views
 
-        # `alert_gap` speaks for the built-in ones
+        # `alert_gap` reports on the built-in ones
         with_receivers = [rule for rule in self.spec.values() if (rule.to or rule.run) and not rule.builtin]
         able = {alert.name: self.count_able(alert.name) for alert in with_receivers}
         warnings = [

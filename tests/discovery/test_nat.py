@@ -1,4 +1,4 @@
-"""Who is behind NAT, and which hosts are asked to relay to such a member."""
+"""Tests which members count as behind NAT, and which hosts are asked to relay to them."""
 
 from __future__ import annotations
 

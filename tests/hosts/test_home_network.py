@@ -82,8 +82,8 @@ def use_home_hosts(operator: Operator, *options: str) -> None:
     wait_for(lambda: listed() >= set(HOSTS), "every host lists its services", 60)
     via = " ".join(options)
     assert "hello from home" in operator.output(f"qd logs pi/greeter {via}")
-    operator.output(f"head -c 300000 /dev/urandom >file && qd copy file nas:/root/file --yes {via}")
-    assert operator.network["nas"].output("sha1sum </root/file") == operator.output("sha1sum <file")
+    operator.output(f"head -c 300000 /dev/urandom >file && qd copy file nas:/srv/file --yes {via}")
+    assert operator.network["nas"].output("sha1sum </srv/file") == operator.output("sha1sum <file")
     operator.output(f"qd restart pi/greeter --yes {via}")
 
 

@@ -1,4 +1,4 @@
-"""What a node does about NAT: it learns that it is behind a router, says so, and keeps links to the outside.
+"""Handles NAT: a node learns that it is behind a router, says so, and keeps links to the outside.
 
 Nobody outside can dial such a node. Hosts with a public address relay to it over these links.
 """

@@ -1,4 +1,4 @@
-"""What the built-in alerts match, which causes they name, and how their messages read."""
+"""Tests the matches, causes and messages of the built-in alerts."""
 
 from __future__ import annotations
 
