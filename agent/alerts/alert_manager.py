@@ -99,7 +99,7 @@ class AlertManager:
         self._acked: Mapping[str, Acked] = {}
         self._loop: AlertLoop | None = None
         self._tasks = Tasks("alerts")
-        self._pings = Pings(self.contacts, self._tasks, self._is_pinging)
+        self._pings = Pings(self.contacts, self._tasks, self._is_pinging, self._hand_over_pings)
         self._contacts_check: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._programs_lock = asyncio.Lock()
@@ -189,7 +189,13 @@ class AlertManager:
     def hand_over(self, name: str) -> bool:
         """Lets the standby node notify, because the receivers can't be reached from here. Returns False if this node
         goes on."""
-        if len(self.notifiers(name)) < ELECTED or not self._candidacy.step_back():
+        return self._step_back(self.capabilities.by_alert[name])
+
+    def _hand_over_pings(self) -> bool:
+        return self._step_back(self.capabilities.of_pings)
+
+    def _step_back(self, way: str) -> bool:
+        if len(self._candidacy.ranking(way)) < ELECTED or not self._candidacy.step_back():
             return False
         self._update_role()
         return True

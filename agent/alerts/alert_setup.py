@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from agent.alerts.alert_manager import AlertManager
-from agent.alerts.candidacy import Candidacy, is_host
+from agent.alerts.candidacy import Candidacy
 from agent.core.node_context import NodeContext
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
@@ -59,7 +59,7 @@ def make_alerts(
         from agent.alerts.evaluator import Seat
         from agent.alerts.gossip_peers import GossipPeers
 
-        seat = Seat(me.mesh, me.id, me.name, is_host(pool.swim.local.record), settled_at)
+        seat = Seat(me.mesh, me.id, me.name, pool.swim.local.record.is_host, settled_at)
         return AlertLoop(alerts, seat, GossipPeers(pool, inventory), rows(), others())
 
     return AlertManager(

@@ -13,16 +13,11 @@ from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
-from discovery.member import Member, Record
+from discovery.member import Member
 
 AGREE_S = 2.0
 """Seconds after a change of this node's capabilities in which the others may not have published theirs yet."""
 STEP_BACK_EVERY_S = 300.0
-
-
-def is_host(record: Record) -> bool:
-    """Returns False for a console or a workstation."""
-    return record.kind != "console" and not record.workstation
 
 
 class Candidacy:
@@ -62,7 +57,7 @@ class Candidacy:
     def update_members(self) -> bool:
         """Takes the news about other members. Returns True if the election may have another result."""
         changed = self._read_members()
-        return (not is_host(self._pool.swim.local.record) and self._publish()) or changed
+        return (not self._pool.swim.local.record.is_host and self._publish()) or changed
 
     def _read_members(self) -> bool:
         changed = False
@@ -87,7 +82,7 @@ class Candidacy:
     def _publish(self) -> bool:
         """Returns True if this node's record has changed."""
         swim, able = self._pool.swim, self._able
-        if not (on_host := is_host(swim.local.record)):
+        if not (on_host := swim.local.record.is_host):
             able = self._capabilities.lacked_by_hosts(able, self._tells_of_hosts(), self._stored)
         tells = self._capabilities.pack(self._since_ms, able, is_host=on_host)
         if tells == self._published:
@@ -100,7 +95,7 @@ class Candidacy:
     def _tells_of_hosts(self) -> Iterator[bytes]:
         living = (member.record for member in self._pool.swim.present.values())
         for record in chain(living, (entry.record for entry in self._inventory.away())):
-            if is_host(record) and not record.limit:
+            if record.is_host and not record.limit:
                 yield record.tells
 
     @property

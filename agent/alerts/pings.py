@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
+import math
 import time
 from collections.abc import Callable, Mapping
 
@@ -15,12 +15,22 @@ from agent.process.tasks import Tasks
 LOOK_EVERY_S = 1.0
 RETRY_S = 30.0
 """Seconds after a failed request until the next one, if the interval is longer."""
+HAND_OVER_S = 30.0
+"""Seconds of failed requests after which another host should try: only this one may have lost its way out."""
 
 
 class Pings:
-    """Has a timer for each such contact. `is_sender()`: True while this node is the one that would send alerts."""
+    """Has a timer for each such contact. `is_sender()`: True while this node is the one that would send alerts.
+    `hand_over()` makes another node that one, if there is one."""
 
-    def __init__(self, contacts: Receivers, tasks: Tasks, is_sender: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        contacts: Receivers,
+        tasks: Tasks,
+        is_sender: Callable[[], bool],
+        hand_over: Callable[[], object],
+    ) -> None:
+        self._hand_over = hand_over
         self._contacts = contacts
         self._tasks = tasks
         self._is_sender = is_sender
@@ -35,6 +45,7 @@ class Pings:
             self._timers[name, contact] = self._tasks.keep_running(work)
 
     async def _run(self, name: str, interval_s: float) -> None:
+        fails_since_s = math.inf
         while True:
             next_s = time.monotonic() + LOOK_EVERY_S
             if self._is_sender():
@@ -42,7 +53,13 @@ class Pings:
 
                 began_s = time.monotonic()
                 next_s = began_s + min(interval_s, RETRY_S)
-                with contextlib.suppress(ReceiverProblem):  # `qd contacts` shows it
+                try:
                     await ping(self._contacts, name)
-                    next_s = began_s + interval_s
+                    next_s, fails_since_s = began_s + interval_s, math.inf
+                except ReceiverProblem:  # `qd contacts` shows it
+                    fails_since_s = min(fails_since_s, began_s)
+                    if time.monotonic() - fails_since_s >= HAND_OVER_S:
+                        self._hand_over()
+            else:
+                fails_since_s = math.inf
             await asyncio.sleep(next_s - time.monotonic())

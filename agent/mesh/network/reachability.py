@@ -89,10 +89,7 @@ class PathChecks:
 
     def _is_dialled(self, member: Member) -> bool:
         """Returns True if the member's port has to be open to this node. That of an operator's machine needn't."""
-        record = member.record
-        return not (
-            record.kind == "console" or record.workstation or is_across_nat(member, self._swim.local.record)
-        )
+        return member.record.is_host and not is_across_nat(member, self._swim.local.record)
 
     async def _try(self, member: Member) -> Path:
         is_dialled = self._is_dialled(member)
