@@ -25,6 +25,7 @@ from agent.process.system.inotify import FileWatcher
 DISTRIBUTION = "quarterdeck"
 PACKAGES = ("discovery", "agent", "tui")
 DEPENDENCIES = (
+    "apprise",
     "asyncssh",
     "bcrypt",
     "click",
@@ -35,6 +36,7 @@ DEPENDENCIES = (
     "platformdirs",
     "prometheus-client",
     "psutil",
+    "requests",
     "textual",
     "zeroconf",
 )
