@@ -85,9 +85,13 @@ def test_more_changes_than_one_answer_holds_are_said_and_can_all_be_read(
 def test_host_that_is_away_is_named_and_keeps_its_own_changes(fleet: Fleet) -> None:
     holder, other, gone = fleet.boot("n1", "n2", "n3")
     assert fleet.qd("tag", "n3", "rack=7").returncode == 0
-    assert fleet.qd("run", "n3", "--confirm", "1h", "--undo", "true", "--", "true").returncode == 0
+    assert (
+        fleet.qd("run", "n3", "--confirm", "1h", "--undo", "true", "--", "true", "last-word").returncode == 0
+    )
+    # The tag is in the admin chain, too. The command is only in the records of n3, behind the tag.
     wait_for(
-        lambda: all(b"rack" in stored_chains(fleet, each) for each in (holder, other)), "both have the record"
+        lambda: all(b"last-word" in stored_chains(fleet, each) for each in (holder, other)),
+        "both have its records",
     )
     gone.stop()
     holder.wait("node.evicted", node="n3")
