@@ -36,6 +36,7 @@ from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import FleetSpec
 from agent.engine.build_support import BuildSupport
 from agent.engine.commit_checks import CommitChecks
+from agent.engine.copies.member_fitness import NonHosts
 from agent.engine.copies.user_chains import APPEND, UserChains
 from agent.engine.engine import Engine
 from agent.engine.restore import OperatorStateRestore, SpecBackup
@@ -108,7 +109,7 @@ class NodeChains:
             call=connections.call_queued,
             journal=self.journal,
         )
-        self.replicas.is_host = lambda node: swim.present.get(node, swim.local).record.is_host
+        self.replicas.non_hosts = NonHosts(swim).ids
         self.users = UserChains(
             self.replicas,
             me=me.id,

@@ -122,7 +122,7 @@ class AuditMethods:
         unheld = chain_rows.unheld_rows(self._chains.users.unheld(), mesh)
         rows += [row for row in unheld if row["name"] not in known_chains]
         rows += chain_rows.mesh_rows(
-            kept, mesh, self._name_of, set(filter(self._chains.replicas.is_host, kept))
+            kept, mesh, self._name_of, kept.keys() - self._chains.replicas.non_hosts()
         )
         return Listing([CHAINS.complete(row) for row in rows], answers.missing)
 

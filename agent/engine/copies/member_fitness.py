@@ -11,6 +11,7 @@ from agent.engine.copies.holder_score import HolderCandidate
 from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.member import Member
+from discovery.swim import Swim
 
 ZONE_TAG = "zone"
 CONSOLE = "console"
@@ -40,6 +41,25 @@ def is_draining(member: Member) -> bool:
 def copy_keepers(members: Mapping[int, Member]) -> dict[int, Member]:
     """Returns the live members that keep copies of other nodes' state, logs and snapshots, by id."""
     return {node: member for node, member in members.items() if member.present and member.record.is_host}
+
+
+class NonHosts:
+    """Keeps track of the consoles and workstations of a mesh, at a cost that doesn't grow with its size."""
+
+    def __init__(self, swim: Swim) -> None:
+        self._swim = swim
+        self._changed = swim.watch_changes()
+        self._ids = set() if swim.local.record.is_host else {swim.local.id}
+
+    def ids(self) -> set[int]:
+        while self._changed:
+            node = self._changed.pop()
+            member = self._swim.local if node == self._swim.local.id else self._swim.members.get(node)
+            if member is None or member.record.is_host:
+                self._ids.discard(node)
+            else:
+                self._ids.add(node)
+        return self._ids
 
 
 class PlacementCandidates(Mapping[int, HolderCandidate]):

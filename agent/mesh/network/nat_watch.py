@@ -41,8 +41,8 @@ class NatWatch:
             self._connections.push_pull(node)  # its answer says where it sees this node
 
     def take(self, effect: Effect) -> None:
-        """Chooses again at once when a public host has joined."""
-        if isinstance(effect, Joined) and public_hosts([effect.member]):
+        """Chooses again at once when a public host has joined and links are lacking. Each choice looks at all members."""
+        if isinstance(effect, Joined) and len(self._kept) < OUTSIDE_LINKS and public_hosts([effect.member]):
             self.keep_links()
 
     def moved(self, addrs: list[Addr]) -> None:

@@ -6,7 +6,7 @@ Frames are limited in size. A longer answer is cut, and the caller asks for the 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from typing import Any, Protocol, TypedDict
 
 import msgspec
@@ -120,8 +120,8 @@ class FeedServer:
         self.holders_of: Callable[[str], Collection[int]] | None = None
         """Returns the nodes that hold a user chain, if that is known. Without it every member is asked, and one
         that does not keep the chain refuses."""
-        self.is_host: Callable[[int], bool] = lambda node: True
-        """Returns True for a present node that keeps the chains of other nodes."""
+        self.non_hosts: Callable[[], Set[int]] = frozenset
+        """Returns the nodes that keep no chains of other nodes."""
         self._me = me
         self._members = members
         self._present_peers = there or self._present_members
@@ -258,7 +258,7 @@ class FeedServer:
         return list(members.values())
 
     def _hosts(self) -> set[int]:
-        return set(filter(self.is_host, (self._me, *self._present_peers())))
+        return {self._me, *self._present_peers()} - self.non_hosts()
 
     def _present_members(self) -> Mapping[int, Peer]:
         return {m.id: m for m in self._members().values() if m.present and m.id != self._me}
