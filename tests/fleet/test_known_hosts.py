@@ -152,8 +152,9 @@ def test_ssh_login_carries_the_connection_and_gives_no_role(
         assert KnownHosts(Home.open(laptop.home)).of("alpha")[0].through_ssh
 
         hosts = site.agents["a"].fleet
-        hosts.converged([site.agents["a"], lost := hosts.agent("lost").start()])
-        wait_for(lambda: hosts.rows("a")["lost"]["rtt_ms"] is not None, "it has answered")
+        hosts.converged([site.agents["a"], site.agents["b"], lost := hosts.agent("lost").start()])
+        for witness in "ab":
+            wait_for(lambda by=witness: hosts.rows(by)["lost"]["rtt_ms"] is not None, "it has answered")
         # An agent greets behind its login, as that of a host which is only cut off.
         remember(laptop, replace(closed, name="lost", id=hosts.entry(lost).id))
         lost.signal(signal.SIGKILL)

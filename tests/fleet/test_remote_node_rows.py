@@ -57,6 +57,7 @@ def test_problems_events_and_daemons_of_a_node_are_shown_before_and_after_its_de
         following.send_signal(signal.SIGTERM)
     assert len({json.dumps(event) for event in reported}) == len(reported)
 
+    wait_for(lambda: fleet.rows(one).get("two", {}).get("rtt_ms") is not None, "the new process has met two")
     two.signal(signal.SIGKILL)
     wait_for(lambda: fleet.rows(one)["two"]["state"] == "dead", "two is dead")
 
