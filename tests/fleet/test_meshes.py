@@ -170,6 +170,18 @@ def test_publisher_that_ends_is_replaced_and_no_view_goes_blank(settled: Meshes,
             elif how != "update":
                 holder.wait_exit()
                 holder.start().wait("node.ready")
+        if (
+            how == "update"
+        ):  # the next test needs a new process that knows the lease, or it would claim an old epoch
+            began_ms = holder.wait("node.state_changed", node=holder.name, to="joining")["at_ms"]
+            wait_for(
+                lambda: [
+                    e
+                    for e in holder.of("lease.changed", mesh="beta", to=other.name)
+                    if e["at_ms"] >= began_ms
+                ],
+                "the new process has heard of the lease",
+            )
         if how == "stop":  # its lease expired while it was stopped, and it must not take the lease back
             holder.wait("lease.changed", mesh="beta", to=other.name)
             assert other.of("lease.changed", mesh="beta")[-1]["to"] == other.name
