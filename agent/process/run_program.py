@@ -161,8 +161,9 @@ async def run_to_end(
     given: bytes = b"",
     errors_only: bool = False,
     end_group: bool = False,
+    keep_bytes: int = OUTPUT_MAX_BYTES,
 ) -> tuple[ProcessEnd, str]:
-    """Runs a program with the input `given`. Returns its end, and its output with its errors.
+    """Runs a program with the input `given`. Returns its end, and the last `keep_bytes` of its output with its errors.
 
     Raises one of START_ERRORS, or TimeoutError. After a timeout or a cancellation its whole process group is
     killed; with `end_group` also after its normal end."""
@@ -181,7 +182,7 @@ async def run_to_end(
             child = await start_program(program, stdin=stdin, stdout=stdout, stderr=stderr)
         ended = asyncio.Event()
         loop.add_reader(child.pidfd, ended.set)
-        loop.add_reader(reading, _read_output, loop, reading, output)
+        loop.add_reader(reading, _read_output, loop, reading, output, keep_bytes)
         try:
             async with asyncio.timeout(timeout_s):
                 await ended.wait()
@@ -192,7 +193,7 @@ async def run_to_end(
             signal_group(child.pidfd, child.pid, "", signal.SIGKILL)
         end = release_process(loop, child.pidfd)
         assert end is not None
-        _read_output(loop, reading, output)
+        _read_output(loop, reading, output, keep_bytes)
     return end, host_text(bytes(output))
 
 
@@ -242,7 +243,7 @@ def _close(loop: asyncio.AbstractEventLoop, fd: int) -> None:
     os.close(fd)
 
 
-def _read_output(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:
+def _read_output(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray, keep_bytes: int) -> None:
     """Reads a pipe and keeps its last bytes. Reads 1 MiB at most, so that it doesn't block the event loop."""
     for _ in range(16):
         try:
@@ -253,4 +254,4 @@ def _read_output(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) ->
             loop.remove_reader(fd)
             return
         output += data
-        del output[:-OUTPUT_MAX_BYTES]
+        del output[:-keep_bytes]

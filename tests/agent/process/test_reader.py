@@ -1,0 +1,52 @@
+"""Readers in processes of their own."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from agent.process.reader import Reader, ReaderFailed
+
+
+def act(what: str) -> list[str]:
+    if what == "raise":
+        raise ValueError("two\nlines")
+    if what == "die":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if what == "hang":
+        time.sleep(60)
+    subprocess.run(["echo", "noise"], check=True)
+    return [str(os.nice(0)), psutil.Process().ionice().ioclass.name, "é\n" * 100_000]
+
+
+@pytest.fixture
+def reader(monkeypatch, tmp_path):
+    source = Path(__file__).read_text().partition("@pytest.fixture")[0].splitlines()
+    light = [line for line in source if not line.startswith(("import pytest", "from agent"))]
+    (tmp_path / "some_reader.py").write_text("\n".join(light))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    return Reader("some_reader:act", str, list[str])
+
+
+async def test_reader_at_idle_priority_returns_a_long_answer_whole(reader):
+    assert await reader.run("answer", 120) == ["19", "IOPRIO_CLASS_IDLE", "é\n" * 100_000]
+
+
+@pytest.mark.parametrize(
+    ("what", "limit_s", "cause", "text"),
+    [
+        ("raise", 120, "error", "ValueError: two lines"),
+        ("die", 120, "killed", "the reader was killed by signal 9"),
+        ("hang", 0.05, "timeout", "no answer within 0.05 s"),
+    ],
+)
+async def test_reader_without_an_answer_gives_the_cause(reader, what, limit_s, cause, text):
+    with pytest.raises(ReaderFailed) as failed:
+        await reader.run(what, limit_s)
+    assert (failed.value.cause, str(failed.value)) == (cause, text)
