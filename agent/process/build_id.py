@@ -29,6 +29,7 @@ DEPENDENCIES = (
     "asyncssh",
     "bcrypt",
     "click",
+    "cronsim",
     "cryptography",
     "dbus-fast",
     "msgspec",
@@ -38,6 +39,7 @@ DEPENDENCIES = (
     "psutil",
     "requests",
     "textual",
+    "tzdata",
     "zeroconf",
 )
 """The direct dependencies, for a bare checkout without the metadata of the distribution."""
