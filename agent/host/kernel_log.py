@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections import deque
 from pathlib import Path
@@ -25,6 +26,8 @@ LINE_MAX_CHARS = 240
 RECORD_MAX_BYTES = 8192
 """Maximum size of a record, by the kernel's own limit."""
 RECORDS_A_CALL = 2000
+_ESCAPED = re.compile(rb"\\x([0-9a-f]{2})")
+"""The kernel writes each byte that is not printable ASCII in this way, and the backslash, too."""
 
 
 class KernelLine(NamedTuple):
@@ -108,5 +111,6 @@ def _whole_line(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
     fields = head.split(b",")
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
-    text = plain(host_text(rest.partition(b"\n")[0]))
+    line = _ESCAPED.sub(lambda found: bytes([int(found[1], 16)]), rest.partition(b"\n")[0])
+    text = plain(host_text(line.replace(b"\n", b" ").replace(b"\t", b" ")))
     return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import stat
 from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
@@ -15,8 +16,9 @@ SINGLE_MAX = 20
 UNIT_FOLDERS = re.compile(r"(.*/systemd/(?:system|user))(?:/(.+))?")
 UNIT = re.compile(r"[^/]+\.(?:service|socket|timer|mount|automount|swap|target|path|slice)")
 _PASSING = re.compile(
-    r".*(?:~|\.(?:sw[a-z]|tmp|lock|bak|dpkg-(?:new|tmp|old)|apk-new))|[.#].*#|\.#.*|\.?4913|sed.{6}"
+    r".*(?:~|\.(?:sw[a-z]|tmp|lock|bak|dpkg-(?:new|tmp|old)|(?:apk|ucf)-new|tmp\.\d+))|.*;[0-9a-f]{8}|[.#].*#|\.#.*|\.?4913|sed.{6}"
     r"|(?:passwd|shadow|group|gshadow|subuid|subgid)[-+]|\.pwd\.lock|ld\.so\.cache|mtab|adjtime|quarterdeck-trial\.service|\.nfs.*"
+    r"|lrm_status|manager_status|\.(?:rrd|clusterlog|version|members|vmlist)"  # Proxmox's /etc/pve
 )
 """Names of files that programs write for a moment, or by themselves again and again."""
 
@@ -29,6 +31,8 @@ class FileState(msgspec.Struct, frozen=True, array_like=True):
     mode: int
     uid: int
     gid: int
+    ctime_ns: int = 0
+    """Tells of an edit that kept size and time. 0 in states that versions up to 0.3.0 stored."""
 
 
 FolderState = Mapping[str, FileState]
@@ -50,7 +54,9 @@ def compare_folder(
 ) -> Iterator[Change]:
     """Yields the changes in one folder. `changed_ms`: when each file changed; `gone_ms`: when the folder did, for files that
     are gone. `owner(uid, gid)` names an owner. More than SINGLE_MAX changes are one change of the folder."""
-    names = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
+    names = sorted(
+        name for name in before.keys() | after.keys() if _differ(before.get(name), after.get(name))
+    )
     if len(names) > SINGLE_MAX:
         last = max(changed_ms.get(name, gone_ms) for name in names)
         yield Change(
@@ -73,6 +79,13 @@ def compare_folder(
             None if old is None else _words(prefix, old, owner, full),
             None if new is None else _words(prefix, new, owner, full),
         )
+
+
+def _differ(old: FileState | None, new: FileState | None) -> bool:
+    if old is None or new is None or old.ctime_ns:
+        return old != new
+    is_now_followed = stat.S_ISLNK(old.mode) and not stat.S_ISLNK(new.mode)
+    return not is_now_followed and old != msgspec.structs.replace(new, ctime_ns=0)
 
 
 def _subject(folder: str, name: str) -> tuple[str, str, str]:

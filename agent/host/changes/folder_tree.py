@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from agent.host.changes.change import Change
 from agent.host.changes.files import FileState, compare_folder, is_listed
+from agent.host.changes.links import Links, is_inside
 from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
@@ -24,6 +25,8 @@ from agent.process.system.mounts import read_mounts
 from agent.process.system.path_calls import visit
 
 FOLDERS_MAX = 5_000
+LINKED_DEPTH = 2
+"""Levels of folders that are watched below a link to a folder."""
 UNWATCHED_EVERY_S = 60.0
 """Interval at which all folders are listed where the kernel can't watch them."""
 SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
@@ -45,6 +48,8 @@ class Listing(NamedTuple):
     folders: list[str]
     folder_changed_ms: int
     exists: bool = True
+    linked_files: tuple[str, ...] = ()
+    """Files elsewhere whose state stands for a link in this folder."""
 
     def known_before(self, since_ms: int) -> dict[str, FileState]:
         """Returns the files as they may have been at an earlier time. One that changed later counts as new if its folder
@@ -78,45 +83,55 @@ class FolderTree:
             else found | {root for root in self._missing if os.path.isdir(_visited(root))}  # noqa: PTH112
         )
 
-    def update(self, known: Folders, changed: set[str] | None, since_ms: int | None) -> Iterator[Change]:
+    def update(
+        self, known: Folders, changed: set[str] | None, since_ms: int | None, seen_ms: int
+    ) -> Iterator[Change]:
         """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
-        only what changed after that time is a change."""
+        only what changed after that time is a change. `seen_ms`: the time of the last look; the older files of a newly
+        linked folder are no change."""
         waiting = sorted(
             changed if changed is not None else {*self._roots, *map(restored_path, known)}, reverse=True
         )
         if changed is None:
             self._listed_at, self._is_watched = time.monotonic(), True
         seen, shares = set[str](), self._shares()
+        links = Links(self._roots, shares)
         while waiting:
             folder = waiting.pop()
             key = stored_path(folder)
             if folder in seen or (key not in known and len(known) >= FOLDERS_MAX):
                 continue
             seen.add(folder)
-            if any(f"{folder}/".startswith(f"{share}/") for share in shares):
+            real = links.resolve(folder)
+            depth = None if real == folder else links.depth_behind(folder)
+            if real is None or (depth is not None and links.target(folder) is None):
                 known.pop(key, None)
                 continue
             visit(folder)
             watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
-            listing = _list_folder(folder, shares)
+            listing = _list_folder(folder, real, shares, links, depth)
+            watched = self._watcher.watch(listing.linked_files, folder) and watched
             if changed is not None:
                 waiting += [each for each in _folders_in(folder, known) if each not in listing.folders]
             if not listing.exists:
                 yield from _compare(folder, known.pop(key, b""), listing)
                 continue
             self._is_watched = self._is_watched and watched
-            waiting += [each for each in listing.folders if stored_path(each) not in known]
-            before = known.get(key, b"") if since_ms is None else _encode(listing.known_before(since_ms))
+            inner = [each for each in listing.folders if stored_path(each) not in known]
+            # Folders behind links come last, so that they can't crowd out the others.
+            waiting = waiting + inner if depth is None else inner + waiting
+            new_ms = seen_ms if since_ms is None and depth is not None and key not in known else since_ms
+            before = known.get(key, b"") if new_ms is None else _encode(listing.known_before(new_ms))
             known[key] = _encode(listing.files)
             if before != known[key]:
                 yield from _compare(folder, before, listing)
         self._missing = [root for root in self._roots if stored_path(root) not in known]
 
     def _shares(self) -> set[str]:
-        """Returns the network and FUSE mounts below the roots. They are left out, because one that hangs would hold up all
-        other changes."""
-        inside = tuple(f"{root}/" for root in self._roots)
-        return {mount.path for mount in read_mounts() if mount.has_server and mount.path.startswith(inside)}
+        """Returns the network and FUSE mounts, except those that hold a root. They are left out, because one that hangs
+        would hold up all other changes."""
+        served = {mount.path for mount in read_mounts() if mount.has_server}
+        return {path for path in served if not any(is_inside(root, (path,)) for root in self._roots)}
 
 
 def _visited(folder: str) -> str:
@@ -149,33 +164,44 @@ def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
     )
 
 
-def _list_folder(folder: str, left_out: Container[str]) -> Listing:
-    """Returns the content of a folder, without the paths `left_out`. It doesn't exist if it can't be read."""
+def _list_folder(folder: str, real: str, shares: Container[str], links: Links, depth: int | None) -> Listing:
+    """Returns the content of a folder, whose path without links is `real`, and which is `depth` levels below a link. It
+    doesn't exist if it can't be read."""
     files: dict[str, FileState] = {}
     changed: dict[str, int] = {}
-    folders = []
+    folders, linked = [], []
     try:
         changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
     for entry in entries:
-        if entry.path in left_out:
+        if f"{real}/{entry.name}" in shares or entry.name in SKIPPED:
             continue
         with contextlib.suppress(OSError):
             status = entry.stat(follow_symlinks=False)
             if stat.S_ISDIR(status.st_mode):
-                if entry.name not in SKIPPED:
-                    folders.append(entry.path)
-            elif is_listed(entry.name):
-                mtime_ns = (
-                    status.st_mtime_ns if status.st_mtime_ns in _STORED_NS else status.st_mtime_ns % 2**64
-                )
-                files[entry.name] = FileState(
-                    mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid
-                )
-                changed[entry.name] = host_time_ms(status.st_ctime_ns, 10**9) or changed_ms
-    return Listing(files, changed, folders, changed_ms)
+                folders += [entry.path] if depth != LINKED_DEPTH else []
+                continue
+            if not is_listed(entry.name):
+                continue
+            changed_ns = status.st_ctime_ns
+            if stat.S_ISLNK(status.st_mode) and (target := links.target(entry.path)) is not None:
+                with contextlib.suppress(OSError):
+                    behind = os.stat(target)  # noqa: PTH116
+                    if stat.S_ISREG(behind.st_mode):
+                        status, changed_ns = behind, max(changed_ns, behind.st_ctime_ns)
+                        linked += [target] if os.access(target, os.R_OK) else []
+                    elif stat.S_ISDIR(behind.st_mode) and depth is None:
+                        folders.append(entry.path)
+            mtime_ns, ctime_ns = (
+                at if at in _STORED_NS else at % 2**64 for at in (status.st_mtime_ns, changed_ns)
+            )
+            files[entry.name] = FileState(
+                mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid, ctime_ns
+            )
+            changed[entry.name] = host_time_ms(changed_ns, 10**9) or changed_ms
+    return Listing(files, changed, folders, changed_ms, linked_files=tuple(linked))
 
 
 def _folder_changed_ms(status: os.stat_result) -> int:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,7 +22,7 @@ from agent.host.changes.change import Change
 from agent.host.changes.folder_tree import Folders, FolderTree
 from agent.host.changes.host_parts import HostSigns, addresses, boot, disks
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
-from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes
+from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
 from agent.host.changes.rotated_log import Position, read_new
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
@@ -35,6 +36,8 @@ PACKAGE_LOGS: Mapping[str, Parser] = {
     "/var/log/dpkg.log": dpkg_changes,
     "/var/log/pacman.log": pacman_changes,
 }
+DPKG_STEPS = "/var/lib/dpkg/updates"
+"""Has files while dpkg runs, and after it was interrupted."""
 APK = "/lib/apk/db/installed"
 RPM_FILES = tuple(
     f"{folder}/{name}"
@@ -62,6 +65,8 @@ class LastState(msgspec.Struct):
     """Installed packages of a manager without a log."""
     seen_ms: int = 0
     """Time of the last look."""
+    open_lines: list[str] = msgspec.field(default_factory=list)
+    """Lines of dpkg.log that were read, about the package that dpkg was working on."""
 
 
 class News(NamedTuple):
@@ -105,7 +110,7 @@ class HostWatch:
     @staticmethod
     def _stamp_packages() -> list[tuple[int, int] | None]:
         found: list[tuple[int, int] | None] = []
-        for path in (*PACKAGE_LOGS, APK, *RPM_FILES):
+        for path in (*PACKAGE_LOGS, DPKG_STEPS, APK, *RPM_FILES):
             try:
                 status = os.stat(path)  # noqa: PTH116 - at each look
                 found.append((status.st_mtime_ns, status.st_size))
@@ -132,7 +137,7 @@ class HostWatch:
             found += self._package_changes(last, now_ms)
         if news.folders != set():
             since_ms = self._started_ms if is_first else None
-            found += self._tree.update(last.folders, news.folders, since_ms)
+            found += self._tree.update(last.folders, news.folders, since_ms, last.seen_ms)
         if news.parts:
             found += self._part_changes(last, now_ms, is_first)
         for name, image in images.items():
@@ -162,12 +167,18 @@ class HostWatch:
         since_ms = last.seen_ms or now_ms - HISTORY_MS
         for log, parse in PACKAGE_LOGS.items():
             before = last.logs.get(log)
+            was_running = _dpkg_runs()
             lines, position = read_new(Path(log), before, since_ms)
+            if parse is dpkg_changes:
+                lines, last.open_lines = chain(last.open_lines, lines), []
+                if was_running or _dpkg_runs():
+                    lines = without_last_package(lines, last.open_lines)
             if position is not None:
                 last.logs[log] = position
             is_continued = before is not None and position is not None and before.inode == position.inode
             yield from (c for c in parse(lines, None) if is_continued or c.at_ms >= since_ms)
-        for manager, read in (("apk", _read_apk), ("rpm", _read_rpm)):
+        last.packages.pop("rpm", None)  # up to 0.3.0: one version of each name, which can't be compared
+        for manager, read in (("apk", _read_apk), ("rpm by version", _read_rpm)):
             if (packages := read()) is not None:
                 if manager in last.packages:
                     yield from compare_packages(last.packages[manager], packages, now_ms)
@@ -190,6 +201,13 @@ class HostWatch:
                 old, new = before.get(subject), after.get(subject)
                 if old != new:
                     yield Change(now_ms, kind, subject, old, new)
+
+
+def _dpkg_runs() -> bool:
+    try:
+        return any(name.isdecimal() for name in os.listdir(DPKG_STEPS))  # noqa: PTH208
+    except OSError:
+        return False
 
 
 def _read_apk() -> dict[str, tuple[str, int]] | None:

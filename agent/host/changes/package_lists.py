@@ -7,11 +7,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from agent.host.changes.change import Change
 from agent.process.host_time import host_time_ms
 
-RPM_FORMAT = r"%{NAME}\t%{VERSION}-%{RELEASE}\t%{INSTALLTIME}\n"
+RPM_FORMAT = r"%{NAME}\t%{VERSION}-%{RELEASE}\t%{INSTALLTIME}\t%{ARCH}\n"
 """Format for `rpm -qa --queryformat`."""
 
 Packages = dict[str, tuple[str, int]]
-"""Version of each package, with the Unix time in seconds at which it was installed; 0 if that is unknown."""
+"""Version of each package, with the Unix time in seconds at which it was installed; 0 if that is unknown. A key is the
+package's name; those of rpm go on with architecture and version, behind tabs."""
 
 
 def apk_packages(lines: Iterable[str]) -> Packages:
@@ -28,22 +29,44 @@ def apk_packages(lines: Iterable[str]) -> Packages:
 
 
 def rpm_packages(lines: Iterable[str]) -> Packages:
-    """Returns the packages in an answer of rpm in RPM_FORMAT. Of several versions of one, such as kernels, the newest
-    counts."""
+    """Returns the packages in an answer of rpm in RPM_FORMAT."""
     found: Packages = {}
     for line in lines:
-        name, _, rest = line.strip().partition("\t")
-        version, _, at = rest.partition("\t")
+        name, version, at, architecture, *_ = (*line.strip().split("\t"), "", "", "")
         if name and version and name != "gpg-pubkey" and at.isdecimal():
-            at_s = (host_time_ms(at, 1) or 0) // 1000
-            found[name] = max(found.get(name, ("", -1)), (version, at_s), key=lambda each: each[1])
+            found[f"{name}\t{architecture}\t{version}"] = version, (host_time_ms(at, 1) or 0) // 1000
     return found
 
 
-def compare_packages(before: Mapping[str, tuple[str, int]], after: Packages, now_ms: int) -> Iterator[Change]:
-    """Yields what was installed, upgraded and removed between two lists."""
-    for name in sorted(before.keys() | after.keys()):
-        old, new = before.get(name), after.get(name)
-        if old is None or new is None or old[0] != new[0]:
-            at_ms = new[1] * 1000 if new is not None and new[1] else now_ms
-            yield Change(min(at_ms, now_ms), "package", name, old and old[0], new and new[0])
+def compare_packages(before: Packages, after: Packages, now_ms: int) -> Iterator[Change]:
+    """Yields what was installed, upgraded and removed between two lists. A change of all architectures of a package is
+    listed once; any other names its architecture: `glibc.i686`."""
+    olds, news = _by_name(before), _by_name(after)
+    for name in sorted(olds.keys() | news.keys()):
+        old, new = olds.get(name, {}), news.get(name, {})
+        steps = {
+            each: _steps(old.get(each, {}), new.get(each, {})) for each in sorted(old.keys() | new.keys())
+        }
+        are_alike = len({tuple(step[:2] for step in some) for some in steps.values()}) == 1
+        for architecture in list(steps)[: 1 if are_alike else None]:
+            subject = name if are_alike else f"{name}.{architecture}"
+            for gone, came, at_s in steps[architecture]:
+                yield Change(min(at_s * 1000 or now_ms, now_ms), "package", subject, gone, came)
+
+
+def _by_name(packages: Packages) -> dict[str, dict[str, dict[str, int]]]:
+    """Returns the time of each installation by name, architecture and version."""
+    found: dict[str, dict[str, dict[str, int]]] = {}
+    for key, (version, at_s) in packages.items():
+        name, architecture, *_ = (*key.split("\t"), "")
+        found.setdefault(name, {}).setdefault(architecture, {})[version] = at_s
+    return found
+
+
+def _steps(old: Mapping[str, int], new: Mapping[str, int]) -> list[tuple[str | None, str | None, int]]:
+    """Returns version before, version after and time of each change. Versions that are installed side by side, as those
+    of kernels, come and go one by one."""
+    gone, came = sorted(old.keys() - new.keys()), sorted(new.keys() - old.keys())
+    if gone and came and len(old) == len(new) == 1:
+        return [(gone[0], came[0], new[came[0]])]
+    return [*((None, version, new[version]) for version in came), *((version, None, 0) for version in gone)]

@@ -31,15 +31,17 @@ class FileWatcher:
     def __init__(self, mask: int = MASK) -> None:
         self._fd = -1
         self._mask = mask
-        self._folders: dict[int, str] = {}
+        self._folders: dict[int, tuple[str, ...]] = {}
+        """Names of each watch; links give a folder several."""
 
     def __del__(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
 
-    def watch(self, folders: Iterable[str]) -> bool:
+    def watch(self, folders: Iterable[str], name: str = "") -> bool:
         """Watches these folders from now on, but not the folders in them. Returns False if the kernel can't watch all of
-        them: then the caller has to check the files."""
+        them: then the caller has to check the files. With `name`, their changes are reported as those of that folder;
+        they may be files then."""
         try:
             libc = _libc()
             if self._fd < 0:
@@ -50,7 +52,8 @@ class FileWatcher:
                 number = libc.inotify_add_watch(self._fd, os.fsencode(folder), self._mask)
                 if number < 0:
                     return False
-                self._folders[number] = folder
+                if (named := name or folder) not in (names := self._folders.get(number, ())):
+                    self._folders[number] = (*names, named)
             return True
         except (AttributeError, OSError):
             return False
@@ -71,7 +74,7 @@ class FileWatcher:
                 number, _, _, name_bytes = _HEAD.unpack_from(events, at)
                 numbers.add(number)
                 at += _HEAD.size + name_bytes
-        return None if _OVERFLOW in numbers else {self._folders[n] for n in numbers if n in self._folders}
+        return None if _OVERFLOW in numbers else {name for n in numbers for name in self._folders.get(n, ())}
 
     def _read(self) -> bytes:
         with contextlib.suppress(OSError):

@@ -17,6 +17,10 @@ KILLED = b"3,1204,90000000,-;Out of memory: Killed process 812 (java) total-vm:9
     [
         (KILLED, KernelLine(1_090_000, "Out of memory: Killed process 812 (java) total-vm:9kB")),
         (b"0,1,2000,c;panic\x1b[31m\n", KernelLine(1_000_002, "panic[31m")),
+        (
+            b"3,1,2000,-;caf\\xc3\\xa9\\x0a\\xe9 a\\x5cx2db\\x1b\n",
+            KernelLine(1_000_002, "café \\xe9 a\\x2db"),
+        ),
         (b"4,7,90000000,-;java invoked oom-killer\n", None),
         (b"6,7,90000000,-;eth0: link is up\n", None),
         (b"27,7,90000000,-;a program wrote this to /dev/kmsg\n", None),

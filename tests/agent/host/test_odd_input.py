@@ -142,7 +142,7 @@ def test_package_lists_can_be_stored(name: bytes, at: bytes) -> None:
     rpm = rpm_packages(host_text(b"%b\t%b\t%b\nlast\t1\t5" % (name, name, at)).split("\n"))
     apk = apk_packages(host_text(b"P:%b\nV:%b" % (name, name)).split("\n"))
     found: list[Change] = list(compare_packages({}, apk | rpm, 10_000))
-    assert rpm["last"] == ("1", 5) and all(0 < change.at_ms <= 10_000 for change in found)
+    assert rpm["last\t\t1"] == ("1", 5) and all(0 < change.at_ms <= 10_000 for change in found)
     assert_sendable([rpm, apk, found])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -28,14 +29,16 @@ def act(what: str) -> list[str]:
 @pytest.fixture
 def reader(monkeypatch, tmp_path):
     source = Path(__file__).read_text().partition("@pytest.fixture")[0].splitlines()
-    light = [line for line in source if not line.startswith(("import pytest", "from agent"))]
+    light = [
+        line for line in source if not line.startswith(("import asyncio", "import pytest", "from agent"))
+    ]
     (tmp_path / "some_reader.py").write_text("\n".join(light))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     return Reader("some_reader:act", str, list[str])
 
 
-async def test_reader_at_idle_priority_returns_a_long_answer_whole(reader):
-    assert await reader.run("answer", 120) == ["19", "IOPRIO_CLASS_IDLE", "é\n" * 100_000]
+def test_reader_at_idle_priority_returns_a_long_answer_whole(reader):
+    assert asyncio.run(reader.run("answer", 120)) == ["19", "IOPRIO_CLASS_IDLE", "é\n" * 100_000]
 
 
 @pytest.mark.parametrize(
@@ -46,7 +49,7 @@ async def test_reader_at_idle_priority_returns_a_long_answer_whole(reader):
         ("hang", 0.05, "timeout", "no answer within 0.05 s"),
     ],
 )
-async def test_reader_without_an_answer_gives_the_cause(reader, what, limit_s, cause, text):
+def test_reader_without_an_answer_gives_the_cause(reader, what, limit_s, cause, text):
     with pytest.raises(ReaderFailed) as failed:
-        await reader.run(what, limit_s)
+        asyncio.run(reader.run(what, limit_s))
     assert (failed.value.cause, str(failed.value)) == (cause, text)

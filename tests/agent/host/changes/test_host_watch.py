@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -103,3 +104,32 @@ def test_state_that_cant_be_read_is_as_none(host: Host) -> None:
     host.look(ALL)
     (host.etc.parent / "host.state").write_bytes(b"\xff")
     assert host.look(ALL) == []
+
+
+def test_edit_that_keeps_size_and_time_is_found(host: Host) -> None:
+    (file := host.etc / "kept.conf").write_text("a")
+    host.look(ALL)
+    before = file.stat()
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
+        file.write_text("b")
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert host.look() == [("file", "kept.conf")]
+
+
+def test_edits_behind_links_are_found_under_the_links_name_and_once(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.host.changes.links.NOT_SETTINGS", ())  # the test's folder may be in one
+    (srv := host.etc.parent / "srv" / "d").mkdir(parents=True)
+    files = (srv / "x", srv.parent / "t", host.etc / "own.conf")
+    for file in files:
+        file.write_text("a")
+    targets = {"dir": srv, "file": files[1], "inner": "own.conf", "up": "..", "loop": "loop"}
+    for name, target in targets.items():
+        (host.etc / name).symlink_to(target)
+    assert host.look(ALL) == []
+    for text in ("bb", "ccc"):
+        for file in files:
+            file.with_suffix(".tmp").write_text(text)
+            file.with_suffix(".tmp").rename(file)
+        assert host.look() == [("file", "dir/x"), ("file", "file"), ("file", "own.conf")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,15 +20,31 @@ def test_apk_database_gives_each_package_with_its_version() -> None:
     assert apk_packages(lines) == {"musl": ("1.2.4-r2", 0), "busybox": ("1.36.1-r5", 0)}
 
 
-def test_newest_of_several_kernels_counts() -> None:
-    lines = [
-        "kernel-core\t6.8-1\t100",
-        "kernel-core\t6.9-1\t300",
-        "kernel-core\t6.7-1\t50",
-        "gpg-pubkey\t1-1\t9",
-        "x",
-    ]
-    assert rpm_packages(lines) == {"kernel-core": ("6.9-1", 300)}
+BASE = [
+    "glibc\t2.34\t100\tx86_64",
+    "kernel\t1\t100\tx86_64",
+    "kernel\t2\t200\tx86_64",
+    "gpg-pubkey\t1-1\t9",
+    "x",
+]
+BOTH = [*BASE, "glibc\t2.34\t900\ti686"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "changes"),
+    [
+        (BASE, BOTH, [("glibc.i686", None, "2.34")]),
+        (BOTH, [line.replace("2.34", "2.35") for line in BOTH], [("glibc", "2.34", "2.35")]),
+        (BASE, [BASE[0], BASE[2]], [("kernel", "1", None)]),
+        (BASE, BASE[:2], [("kernel", "2", None)]),
+        (BASE, [BASE[0], BASE[2], "kernel\t3\t300\tx86_64"], [("kernel", None, "3"), ("kernel", "1", None)]),
+    ],
+)
+def test_rpm_packages_of_one_name_are_told_apart(
+    before: list[str], after: list[str], changes: list[object]
+) -> None:
+    found = compare_packages(rpm_packages(before), rpm_packages(after), NOW_MS)
+    assert [(change.subject, change.before, change.after) for change in found] == changes
 
 
 def test_time_of_an_installation_is_that_of_the_database() -> None:

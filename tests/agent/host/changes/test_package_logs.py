@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.host.changes.change import Change
-from agent.host.changes.package_logs import dpkg_changes, pacman_changes
+from agent.host.changes.package_logs import dpkg_changes, pacman_changes, without_last_package
 
 DPKG = """\
 2026-03-01 09:00:00 startup archives unpack
@@ -67,3 +68,42 @@ def test_any_text_among_the_lines_neither_fails_nor_hides_a_change(lines: list[s
     assert list(dpkg_changes(lines, UTC)) == list(dpkg_changes(known, UTC))
     assert len(list(dpkg_changes((line[:cut] for line in lines), UTC))) <= len(known)
     list(pacman_changes(lines, UTC))
+
+
+UNPACKED = "upgrade db:amd64 1 2; status half-installed db:amd64 1; status unpacked db:amd64 2"
+CONFIGURING = "startup packages configure; configure db:amd64 2 <none>; status half-configured db:amd64 2"
+
+
+def log(steps: str) -> list[str]:
+    return [f"2026-03-01 09:00:00 {step}" for step in steps.split("; ")]
+
+
+@pytest.mark.parametrize(
+    ("steps", "versions"),
+    [
+        (f"{UNPACKED}; {CONFIGURING}; status installed db:amd64 2", [("1", "2")]),
+        (f"{UNPACKED}; {UNPACKED.replace('amd64', 'i386')}", [("1", "2")]),
+        (f"{UNPACKED}; {CONFIGURING}", [("1", "2 (half-configured)")]),
+        (CONFIGURING, [("2", "2 (half-configured)")]),
+        ("upgrade db:amd64 1 2; status half-installed db:amd64 1; status installed db:amd64 1", []),
+        (
+            "upgrade db:amd64 1 2; status half-installed db:amd64 1; startup x y",
+            [("1", "1 (half-installed)")],
+        ),
+        ("install db:all <none> 2; status half-installed db:all 2; status not-installed db:all <none>", []),
+        ("remove db:all 1 <none>; status half-configured db:all 1; status installed db:all 1", []),
+        (
+            "remove db:all 1 <none>; status half-installed db:all 1; status config-files db:all 1",
+            [("1", None)],
+        ),
+    ],
+)
+def test_dpkg_step_is_listed_by_its_outcome_and_once(steps: str, versions: list[object]) -> None:
+    assert [(change.before, change.after) for change in dpkg_changes(log(steps), UTC)] == versions
+
+
+def test_lines_of_the_package_that_dpkg_works_on_are_held() -> None:
+    held: list[str] = []
+    done = log("startup archives unpack; install jq:all <none> 1")
+    assert list(without_last_package(done + log(UNPACKED), held)) == done
+    assert held == log(UNPACKED)
