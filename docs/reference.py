@@ -60,16 +60,11 @@ def commands() -> Iterator[str]:
     yield from table(
         ("option", "does"), ((written(client[name]), with_default(client[name])) for name in ACTING)
     )
-    for title, names in program.SECTIONS.items():
+    for title, names in program.all_sections().items():
         yield ""
         yield f"### {title}"
         yield ""
         yield from table(("command", "does", "options"), (row for name in names for row in rows_of(name)))
-    rest = sorted(set(program.COMMANDS) - {name for names in program.SECTIONS.values() for name in names})
-    yield ""
-    yield f"### {program.OTHER}"
-    yield ""
-    yield from table(("command", "does", "options"), (row for name in rest for row in rows_of(name)))
 
 
 def rows_of(name: str) -> Iterator[tuple[str, str, str]]:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from agent.core.lists import LISTS
 from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
@@ -103,10 +104,6 @@ def test_artifact_of_the_released_build_has_its_bytes(opened: OpenedHome, tmp_pa
     assert (tmp_path / "motd").read_bytes() == b"be kind\n" * 400
 
 
-ELSEWHERE = {"orders", "contacts", "secrets"}
-"""Answers whose keys follow from their list, and which need a host that is away or a value that no release stored."""
-
-
 @pytest.fixture(scope="module")
 def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Returns the keys of each answer that the stored home's node gives today."""
@@ -131,6 +128,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             "history": ("history", "n1"),
             "services": ("services",),
             "top": ("top",),
+            "status": ("status",),
             "init": ("init", "--mesh", "other"),
             "run": ("run", "--json", "--rolling", "n1", "--", "true"),
             "copy": (
@@ -166,7 +164,8 @@ def test_answers_have_every_key_of_the_released_build(opened: OpenedHome, answer
 
 def test_manual_tells_every_key_of_real_answers_and_no_other(answers: dict[str, Any]) -> None:
     wrong = {}
-    for name in ANSWERS.keys() - ELSEWHERE:
+    # The keys of a list follow from its declaration, so those that have no rows here are left out.
+    for name in ANSWERS.keys() - (LISTS.keys() - answers.keys()):
         reported, given = keys_of(name).keys(), key_paths(answers[name])
         held = {(path, key) for path in given for key in reported if f"{path}.".startswith(f"{key}.")}
         if wrongs := (given - {path for path, _ in held}) | (reported - {key for _, key in held}):

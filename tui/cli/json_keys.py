@@ -253,6 +253,17 @@ ANSWERS: dict[str, Answer] = {
             "verified": "true if the signature is valid",
         },
     ),
+    "status": Answer(
+        "`qd status`",
+        ONE,
+        {
+            "well": "true if `trouble` is empty",
+            "hosts": "number of hosts, also the dead ones",
+            "trouble": "what is wrong, the worst first: `node` and `mesh` (null: it concerns no single one), `subject`, "
+            "`text`, `since_ms` (how long it has lasted; null: unknown)",
+            "notes": "likewise what is worth knowing, though nothing is broken: a busy host, a silence, a wrong clock",
+        },
+    ),
     "doctor": Answer(
         "`qd doctor`",
         ONE,

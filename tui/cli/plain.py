@@ -17,9 +17,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
-from agent.core.lists.alerts import ALERTS
-from agent.core.lists.chains import CHAINS
-from agent.core.lists.listing import Query
 from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, is_terminal, out, say
 from tui.cli.program import COMMANDS, is_locator
@@ -40,8 +37,6 @@ Or type a command of qd: node NAME, logs NODE/NAME, logs for all programs, searc
 Press Enter alone for a summary. Type more for the rest of a long answer, help for this text, quit to leave."""
 PAGE = 30
 """Rows that are said at once."""
-SENTENCE = 500
-"""Characters for the sentence about what is wrong; the terminal breaks the line."""
 Command = Callable[[list[str]], int]
 """Runs one command of `qd` and returns its exit status."""
 
@@ -202,40 +197,12 @@ def _has_arguments(words: list[str]) -> bool:
 
 async def _print_state(scope: Scope) -> None:
     """Prints how many nodes there are and everything that is wrong, worst first."""
-    from agent.core.views.alerts import Alerts
-    from agent.core.views.chains import Chains
-    from agent.core.views.daemons import Daemons
-    from agent.core.views.fleet import Fleet
-    from agent.core.views.plain_text import describe_meshes, without_signs
-    from agent.core.views.spans import line_text
-    from tui.cli.lists import daemons_and_trouble
-    from tui.client.all_nodes import all_nodes, watch
-    from tui.model.overview import overview
-    from tui.model.status_lines import ranked_notices
-    from tui.model.trouble_text import trouble_sentence
+    from agent.core.views.plain_text import describe_meshes
+    from tui.cli.status import read_status, sentence
 
-    fleet, daemons, chains, alerts = Fleet(), list[Any](), list[Any](), list[Any]()
-    async with await scope.attach() as client:
-        async with contextlib.aclosing(watch(client, scope.mesh)) as frames:
-            first = await anext(frames)
-        rows = (await all_nodes(client, scope.mesh))["rows"]
-        fleet.fold({**first, "rows": rows}, 0.0)
-        with contextlib.suppress(QuarterdeckError):
-            daemons = (await daemons_and_trouble(client, scope.mesh)).rows
-            chains = (await client.fetch(CHAINS, Query(mesh=scope.mesh))).rows
-            alerts = (await client.fetch(ALERTS, Query(mesh=scope.mesh))).rows if fleet.firing else []
-    troubles = overview(
-        [*fleet.rows.values(), *fleet.away.values()],
-        0.0,
-        meshes=fleet.directory.rows,
-        daemons=Daemons.read(daemons),
-        chains=Chains.read(chains),
-        alerts=Alerts.read(alerts),
-        notes=ranked_notices(fleet, time.time() * 1000, "`update NODE`"),
-    )
-    wrong = [without_signs(line_text(trouble_sentence(trouble, SENTENCE))) for trouble in troubles]
-    if fleet.firing:
-        wrong.insert(
-            0, f"{fleet.firing} alert{'s fire' if fleet.firing != 1 else ' fires'}; type alerts to see them"
-        )
-    out("\n".join([*describe_meshes(rows), *(wrong or ["nothing is wrong"])]))
+    status = await read_status(scope)
+    wrong = list(map(sentence, status.troubles))
+    if firing := status.fleet.firing:
+        wrong.insert(0, f"{firing} alert{'s fire' if firing != 1 else ' fires'}; type alerts to see them")
+    meshes = describe_meshes(row.data for row in status.fleet.rows.values())
+    out("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))

@@ -44,6 +44,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
     "forget": ("tui.cli.forget:forget", "Remove nodes that are gone for good."),
     "get": ("tui.cli.artifacts:get", "Download a file that `qd put` stored."),
+    "help": ("tui.cli.program:help_", "List all commands, or explain one."),
     "history": ("tui.cli.history:history", "Show CPU, memory and disk use of a node over time."),
     "incident": ("tui.cli.incident:incident", "Save what happened in the fleet to a file, and open one."),
     "init": ("tui.cli.home_commands:init", "Create a mesh on this machine."),
@@ -80,6 +81,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "specs": ("tui.cli.specs:specs", "List the specs that were applied, and compare them."),
     "ssh": ("tui.cli.ssh:ssh", "Open a shell on a host, also behind NAT."),
     "start": ("tui.cli.service_ops:start", "Start a service, a container or a daemon."),
+    "status": ("tui.cli.status:status", "Say whether all is well, and if not, what is wrong."),
     "stop": ("tui.cli.service_ops:stop", "Stop a service, a container or a daemon."),
     "tag": ("tui.cli.tag:tag", "Add, change and remove tags of nodes."),
     "tail": ("tui.cli.records:tail", "Show the records of a chain."),
@@ -92,8 +94,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
 """Name → location of the click command, and its line in `qd --help`, which imports none of them."""
 
 SECTIONS: dict[str, tuple[str, ...]] = {
-    "Get started": ("deploy", "undeploy", "console", "demo", "doctor"),
+    "Get started": ("deploy", "undeploy", "console", "demo", "doctor", "help"),
     "See what is going on": (
+        "status",
         *("nodes", "node", "services", "daemons", "top", "logs", "changes", "events", "failures", "history"),
         *("alerts", "meshes", "chains", "audit", "search", "view", "incident"),
     ),
@@ -119,9 +122,43 @@ SECTIONS: dict[str, tuple[str, ...]] = {
     "Keys and rights": ("operators", "rotate-key", "rekey"),
     "Set up by hand": ("init", "invite", "join", "agent", "spawn"),
 }
-"""Groups of commands in `qd --help`. Commands of no group come last."""
+"""Groups of commands in `qd help --all`. Commands of no group come last."""
 
 OTHER = "Other"
+
+EVERYDAY: dict[str, tuple[str, ...]] = {
+    "Get started": ("deploy", "contacts", "doctor"),
+    "See what is going on": (
+        "status",
+        "nodes",
+        "services",
+        "logs",
+        "disks",
+        "checks",
+        "patches",
+        "changes",
+        "alerts",
+    ),
+    "Act": ("restart", "ssh", "run", "copy", "patch", "reboot", "apply"),
+}
+"""The commands in `qd --help`, which has to fit on 45 lines."""
+
+TRIED_WORDS = {
+    **dict.fromkeys(("notify", "notifications", "notification"), "`qd contacts` says who is notified"),
+    **dict.fromkeys(
+        ("updates", "upgrade", "upgrades"),
+        "`qd patches` lists the packages that hosts need, and `qd patch` installs them",
+    ),
+    "df": "`qd disks` lists the file systems of all hosts",
+    "uptime": "`qd nodes` has the uptime of hosts, and `qd checks` that of web sites",
+    "smart": "`qd hardware` lists drives, RAID and temperatures",
+    "ping": "`qd reach` tries an address from all hosts, and `qd checks` lists those that are watched",
+    "ps": "`qd top` lists processes",
+    "exec": "`qd run` runs a command on hosts",
+    "install": "`qd deploy` installs Quarterdeck on hosts",
+    "uninstall": "`qd undeploy` removes Quarterdeck from hosts",
+}
+"""Words that people know from other tools, with the command to use."""
 
 LOCATOR_MARKS = ":><="
 LEADING_OPTIONS = {
@@ -166,18 +203,10 @@ class Program(click.Group):
             return None, None, args[1:]
         if is_locator(word):
             return "console", self.get_command(ctx, "console"), args
-        near = nearest(word, {*COMMANDS, *view_names()})
-        hint = f"did you mean `qd {near}`?" if near else "`qd --help` lists all commands"
-        raise Fail(USAGE, f"{word}: no such command or view; {hint}")
+        raise _unknown(word)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        named = {name for names in SECTIONS.values() for name in names}
-        rest = tuple(sorted(set(COMMANDS) - named))
-        wide = max(map(len, COMMANDS))
-        for title, names in {**SECTIONS, OTHER: rest}.items():
-            with formatter.section(title):
-                rows = [(name.ljust(wide), COMMANDS[name][1]) for name in names if name in COMMANDS]
-                formatter.write_dl(rows)
+        _write_commands(formatter, EVERYDAY)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         from click.shell_completion import CompletionItem
@@ -188,6 +217,48 @@ class Program(click.Group):
             CompletionItem(w, help=text) for w, text in sorted(words.items()) if w.startswith(incomplete)
         ]
         return found + click.Command.shell_complete(self, ctx, incomplete)
+
+
+def _unknown(word: str) -> Fail:
+    near = nearest(word, {*COMMANDS, *view_names()})
+    hint = f"did you mean `qd {near}`?" if near else "`qd help --all` lists all commands"
+    return Fail(USAGE, f"{word}: no such command or view; {TRIED_WORDS.get(word.lower(), hint)}")
+
+
+def all_sections() -> dict[str, tuple[str, ...]]:
+    """Returns all commands by their groups."""
+    named = {name for names in SECTIONS.values() for name in names}
+    return {**SECTIONS, OTHER: tuple(sorted(set(COMMANDS) - named))}
+
+
+def _write_commands(formatter: click.HelpFormatter, sections: dict[str, tuple[str, ...]]) -> None:
+    wide = max(len(name) for names in sections.values() for name in names)
+    for title, names in sections.items():
+        with formatter.section(title):
+            formatter.write_dl([(name.ljust(wide), COMMANDS[name][1]) for name in names if name in COMMANDS])
+
+
+@click.command("help")
+@click.argument("word", metavar="[COMMAND]", required=False)
+@click.option("--all", "every", is_flag=True, help="List every command, not only the everyday ones.")
+def help_(word: str | None, every: bool) -> None:
+    """List the commands, or explain COMMAND.
+
+    \b
+    Example:
+      qd help --all
+    """
+    root = click.get_current_context().find_root()
+    if word is not None:
+        if (command := program.get_command(root, word)) is None:
+            raise _unknown(word)
+        click.echo(command.get_help(click.Context(command, root, word)))
+    elif every:
+        formatter = root.make_formatter()
+        _write_commands(formatter, all_sections())
+        click.echo(formatter.getvalue(), nl=False)
+    else:
+        click.echo(program.get_help(root))
 
 
 def is_locator(word: str) -> bool:
@@ -248,7 +319,8 @@ def version_line() -> str:
 program = Program(
     name="qd",
     help="See and control all your Linux machines. `qd` alone opens the console, `qd VIEW` opens it on that view. "
-    "`qd COMMAND --help` explains a command.\n\n\b\nExample:\n  qd nodes",
+    "`qd COMMAND --help` explains a command.",
+    epilog="`qd help --all` lists all commands.",
     subcommand_metavar="COMMAND | VIEW [ARGS]...",
     params=[
         click.Option(

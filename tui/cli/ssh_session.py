@@ -42,6 +42,7 @@ NAMES = ("qd", "quarterdeck")
 ASKING = frozenset(
     {
         *(spec.command_name for spec in LISTS.values() if spec.command_name),
+        "status",
         *("nodes", "node", "meshes", "logs", "events", "audit", "view", "history", "tail", "search"),
     }
 )

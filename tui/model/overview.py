@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from agent.core.views.alerts import AlertRow
 from agent.core.views.chains import ChainRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.events import EventRow
 from agent.core.views.fleet import NodeRow
+from agent.core.views.fleet_answers import ReportedRow
 from agent.core.views.fleet_columns import node_detail
 from agent.core.views.glyphs import RANK, UNSEEN
 from agent.core.views.meshes import MeshRow
@@ -29,6 +31,19 @@ AWAY, BUSY, NOTED, RECOVERED = range(11, 15)
 """Ranks of troubles, the worst first."""
 
 
+class Case(NamedTuple):
+    """One of the nodes, services or other things that share a trouble."""
+
+    id: str
+    """Id of its row in the trouble's view."""
+    subject: str
+    node: str
+    mesh: str
+    reason: str
+    since_ms: float | None
+    """Duration of its trouble; None if nobody saw it begin."""
+
+
 @dataclass(frozen=True)
 class Trouble:
     """Describes one trouble, of one or several nodes or services."""
@@ -44,14 +59,24 @@ class Trouble:
     reason: str = ""
     view: str = ""
     """View that shows more."""
-    ids: tuple[str, ...] = ()
-    """Ids of the rows in that view."""
-    since_ms: tuple[float | None, ...] = field(default=(), compare=False)
-    """Duration of each trouble; None if nobody saw it begin."""
+    cases: tuple[Case, ...] = field(default=(), compare=False)
     wait: str = ""
     """Time until it is tried again, shown where there is room for it."""
     brief: str = ""
     """A few words in place of a whole sentence in `what`."""
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        return tuple(case.id for case in self.cases)
+
+    @property
+    def since_ms(self) -> tuple[float | None, ...]:
+        return tuple(case.since_ms for case in self.cases)
+
+    @property
+    def is_note(self) -> bool:
+        """True if nothing is broken: a node is busy or has left, an alert is silenced, and the like."""
+        return self.rank >= AWAY and self.role != "dead"
 
     def count_new(self, looked_ms: float | None) -> int:
         """Returns the number of troubles that began after the user last looked, `looked_ms` ago."""
@@ -107,9 +132,11 @@ def _nodes(
         why = node_detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
         if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
             why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
-        since = tuple(_began(row, now, seen_ms) for row in of)
-        names, ids = tuple(row.name for row in of), tuple(row.id for row in of)
-        found.append(Trouble(rank, role, names, what, "nodes", why, "fleet", ids, since))
+        cases = tuple(
+            Case(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
+            for row in of
+        )
+        found.append(Trouble(rank, role, tuple(row.name for row in of), what, "nodes", why, "fleet", cases))
     return found
 
 
@@ -214,9 +241,17 @@ def _service(rank: int, role: str, word: str, of: list[DaemonRow], now: float) -
         shown_names = (f"{first.name} on {on}",)
         wait = first.restart_text(now)
         retry = f"retry {wait}" if wait and len(of) == 1 else ""
-    since = tuple(None if daemon.last_error else daemon.age_ms(now) for daemon in of)
-    ids = tuple(daemon.id for daemon in of)
-    return Trouble(rank, role, shown_names, word, "services", why, "daemons", ids, since, retry)
+    cases = tuple(
+        Case(one.id, one.name, one.node, one.mesh, one.last_error, None)
+        if one.last_error
+        else _case(one, one.name, now)
+        for one in of
+    )
+    return Trouble(rank, role, shown_names, word, "services", why, "daemons", cases, retry)
+
+
+def _case(row: ReportedRow, subject: str, now: float) -> Case:
+    return Case(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
 
 
 def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
@@ -233,8 +268,12 @@ def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
     found = []
     for (rank, role, word), of in kinds.items():
         why = of[0].repair_text(now) if len(of) == 1 else ""
-        names, ids = tuple(chain.name for chain in of), tuple(chain.id for chain in of)
-        found.append(Trouble(rank, role, names, word, "files", why, "chains", ids))
+        cases = tuple(
+            Case(chain.id, chain.name, "", chain.mesh, chain.repair_text(now), None) for chain in of
+        )
+        found.append(
+            Trouble(rank, role, tuple(chain.name for chain in of), word, "files", why, "chains", cases)
+        )
     return found
 
 
@@ -249,8 +288,8 @@ def _alerts(alerts: Iterable[AlertRow], listed_names: str, now: float) -> list[T
         word, why = "fires", of[0].reason
         if len(of) > 1:
             word, why = f"fires {len(of)} times", name_list([alert.subject for alert in of], NAMES_MAX)
-        since, ids = tuple(alert.age_ms(now) for alert in of), tuple(alert.id for alert in of)
-        found.append(Trouble(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", ids, since))
+        cases = tuple(_case(alert, f"alert {name}", now) for alert in of)
+        found.append(Trouble(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", cases))
     return found
 
 

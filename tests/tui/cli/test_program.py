@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import socket
 import stat
@@ -85,7 +86,29 @@ def test_first_word_that_is_neither_command_nor_view_is_usage_and_suggests_only_
 ) -> None:
     assert main([word]) == 2
     wording = one_line(capfd.readouterr().err)
-    assert (f"did you mean `qd {near}`?" if near else "`qd --help` lists all commands") in wording
+    assert (f"did you mean `qd {near}`?" if near else "`qd help --all` lists all commands") in wording
+
+
+@pytest.mark.parametrize(
+    ("word", "right"),
+    [("hosts", "nodes"), ("notify", "contacts"), ("updates", "patch"), ("df", "disks"), ("uptime", "checks")],
+)
+def test_word_from_another_tool_gets_the_right_command(
+    word: str, right: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert main([word]) == 2
+    assert f"`qd {right}`" in one_line(capfd.readouterr().err)
+
+
+def test_help_fits_a_screen_and_help_all_has_every_command(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    short = capfd.readouterr().out
+    assert len(short.splitlines()) < 45 and "qd help --all" in short
+    assert main(["help"]) == 0 and capfd.readouterr().out == short
+    assert main(["help", "--all"]) == 0
+    assert set(re.findall(r"^  (\S+)", capfd.readouterr().out, re.MULTILINE)) == set(COMMANDS)
+    assert main(["help", "drain"]) == 0 and capfd.readouterr().out.startswith("Usage: qd drain")
+    assert main(["help", "drian"]) == 2 and "`qd drain`" in capfd.readouterr().err
 
 
 def test_misspelt_command_is_told_the_right_one(capfd: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,51 @@
+"""Tests of `qd status` with real agents."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.fleet.harness import Fleet, wait_for
+
+pytestmark = pytest.mark.fleet
+
+CRASHING = """
+[[daemon]]
+name = "broken"
+command = ["/bin/sh", "-c", "echo no such table >&2; exit 3"]
+on = "node=a"
+"""
+
+
+def test_status_is_well_until_a_daemon_crashes_and_hosts_die(fleet: Fleet, tmp_path: Path) -> None:
+    a, b, c = fleet.boot("a", "b", "c")
+
+    def trouble() -> dict[str, dict[str, Any]]:
+        done = fleet.qd("status", "--json", "--via", "a")
+        status = json.loads(done.stdout)
+        assert (status["hosts"], status["well"]) == (3, not status["trouble"])
+        assert done.returncode == (1 if status["trouble"] else 0)
+        return {each["subject"]: each for each in status["trouble"]}
+
+    wait_for(lambda: not trouble(), "a status without trouble")
+    assert fleet.qd("status").stdout.splitlines()[0] == "3 hosts: all is well"
+
+    (tmp_path / "spec.toml").write_text(CRASHING)
+    assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+    crashed = wait_for(lambda: trouble().get("broken"), "the daemon's trouble")
+    assert (crashed["node"], crashed["mesh"]) == ("a", "alpha") and "broken on a" in crashed["text"]
+
+    b.signal(signal.SIGKILL)
+    c.signal(signal.SIGKILL)
+    wait_for(lambda: {fleet.rows(a)[name]["state"] for name in "bc"} == {"dead"}, "both deaths")
+    found = trouble()
+    assert [(found[name]["node"], found[name]["text"].split()[:2]) for name in "bc"] == [
+        ("b", ["b", "dead"]),
+        ("c", ["c", "dead"]),
+    ]
+    done = fleet.qd("status", "--via", "a")
+    assert done.returncode == 1 and done.stdout.splitlines()[1].startswith("  2 nodes dead: ")
