@@ -23,6 +23,7 @@ from agent.core.views.formatting import mappings, number
 from agent.core.views.safe_text import clean, shorten
 from agent.host.changes.hint import nearest
 from agent.process.event_log import wall_ms
+from agent.process.system.textfiles import strip_colours
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 
@@ -82,7 +83,7 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     lines: list[str] = []
     for task in filter(done.__contains__, asking):
         with contextlib.suppress(QuarterdeckError):
-            lines += [shorten(clean(line), LINE_CHARS) for line in task.result()]
+            lines += [shorten(clean(strip_colours(line)), LINE_CHARS) for line in task.result()]
     return msgspec.structs.replace(alert, details=list(dict.fromkeys([*lines, *alert.details]))[:DETAILS_MAX])
 
 

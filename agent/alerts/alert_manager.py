@@ -26,6 +26,7 @@ from agent.alerts.receivers import Receivers
 from agent.core.chain.admin.admin_state import Acked, AdminState
 from agent.core.chain.admin.secrets import Contact
 from agent.core.chain.hlc import Position, parse_stamp
+from agent.core.chain.replication import feed_server
 from agent.core.chain.replication.feed_server import ALERTS, Peer
 from agent.core.node_context import NodeContext
 from agent.core.reconciler.inputs import LocalFailure
@@ -149,7 +150,7 @@ class AlertManager:
 
     def members_changed(self) -> None:
         """Elects again if a member's capabilities changed: the notifier may have left."""
-        if (self.spec or self._pinged) and self._candidacy.update_members():
+        if (self.spec or self._pinged) and (self._note_disk() | self._candidacy.update_members()):
             self._update_role()
         if self._loop is not None:
             self._loop.wake()
@@ -165,7 +166,14 @@ class AlertManager:
         """Elects again, because this node may have got or lost a contact or a program."""
         needs = self.capabilities.needs if self.spec or self._pinged else {}
         self._candidacy.offer([way for way in needs if not self.contacts.missing(needs[way])], self._stored)
+        self._note_disk()
         self._update_role()
+
+    def _note_disk(self) -> bool:
+        """Returns True if this node has fallen behind the others, or has caught up with them."""
+        return self._candidacy.set_behind(
+            not self._chains.store.unwritable.isdisjoint((feed_server.ADMIN, ALERTS))
+        )
 
     # --- election
 
@@ -211,7 +219,11 @@ class AlertManager:
         elif is_elected and self._loop is None:
             self._loop = self._make_loop(self)
             self._tasks.keep_running(self._loop.run)
-        elif not is_elected and self._loop is not None:
+        elif not is_elected:
+            self._end_loop()
+
+    def _end_loop(self) -> None:
+        if self._loop is not None:
             loop, self._loop = self._loop, None
             self._tasks.spawn(loop.close())
 
@@ -262,8 +274,8 @@ class AlertManager:
         self.known_alerts.prune(wall_ms())
 
     async def commit(self, alerts: Iterable[Alert]) -> None:
-        """Writes alerts to the chain as they are now. If the disk refuses, an event says so and notifications
-        go out all the same."""
+        """Writes alerts to the chain as they are now. If the disk refuses, an event says so. Another host then takes
+        over; if there is none, notifications go out all the same."""
         if not (changed := list(alerts)):
             return
         async with self._committing:
@@ -278,9 +290,20 @@ class AlertManager:
                     await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)
                 except Refused as why:
                     self._context.events.emit("journal.refused", reason=f"alerts: {why.sentence}")
-                    for alert in some:
-                        self.known_alerts.put(alert)
+                    self._keep_unwritten(some)
                 self.read_chain()
+
+    def _keep_unwritten(self, alerts: list[Alert]) -> None:
+        """Keeps alerts in memory, except new ones that the next notifier begins under its own ids."""
+        has_changed = self._note_disk()
+        for alert in alerts:
+            if alert.id in self.known_alerts.alerts or self.is_notifier(alert.name):
+                self.known_alerts.put(alert)
+            else:
+                has_changed = True
+                self._end_loop()  # it takes that alert for begun
+        if has_changed:
+            self._update_role()
 
     async def catch_up(self) -> None:
         """Fetches the latest alert records from other nodes, before this node notifies in another's place.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -40,7 +40,15 @@ MEMBERS_ASKED = 2
 UNSENDABLE_S = 1.0
 
 
-def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now_ms: int) -> Row:
+def _notified(alert: Alert, to: Iterable[str], state: AdminState) -> list[str]:
+    """Returns the receivers that have the last message of an alert. Version 0.3.0 has stored only those that don't."""
+    if alert.notified or alert.told_ms is None:
+        return alert.ended or sorted(alert.notified or ())
+    later = [name for name, contact in state.contacts.items() if contact.at_ms > alert.told_ms]
+    return [name for name in to if name not in (*later, *alert.left, *alert.covered)]
+
+
+def alert_row(alert: Alert, mesh: str, to: Sequence[str], state: AdminState, now_ms: int) -> Row:
     """Returns one alert as a row of `qd alerts`."""
     acked = state.acks.get(alert.id)
     word = (
@@ -68,9 +76,7 @@ def alert_row(alert: Alert, mesh: str, to: Iterable[str], state: AdminState, now
         "by": alert.by,
         "node_id": alert.node_id,
         "to": list(to),
-        "notified": None
-        if alert.told_ms and not alert.notified
-        else alert.ended or sorted(alert.notified or ()),
+        "notified": _notified(alert, to, state),
         "count": alert.count,
         "reason": f"acked by {acked.by}" if acked is not None and alert.is_firing else withheld,
     }

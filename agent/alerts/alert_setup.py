@@ -43,8 +43,8 @@ def make_alerts(
     `AlertManager`.
     """
 
-    back_within_s = me.settings.back_within_s or BACK_WITHIN_S
-    settled_at = time.monotonic() + back_within_s
+    started_s = time.monotonic()
+    settled_at = started_s + (me.settings.back_within_s or BACK_WITHIN_S)
 
     @functools.cache
     def rows() -> LocalRows:
@@ -60,7 +60,7 @@ def make_alerts(
         from agent.alerts.gossip_peers import GossipPeers
 
         seat = Seat(me.mesh, me.id, me.name, pool.swim.local.record.is_host, settled_at)
-        return AlertLoop(alerts, seat, GossipPeers(pool, inventory), rows(), others())
+        return AlertLoop(alerts, seat, GossipPeers(pool, inventory, me, started_s), rows(), others())
 
     return AlertManager(
         me, Candidacy(pool, life, inventory, me.start_ms), engine, chains, make_loop, daemons_by_spec

@@ -17,7 +17,7 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 from urllib.parse import quote, urlencode
@@ -43,6 +43,12 @@ CONNECT_S, ANSWER_S = 10.0, 30.0
 PING_S = 8.0
 NTFY_BYTES = 3900
 """ntfy takes 4,096 bytes. Beyond that it refuses a message, or makes an attachment of it."""
+NTFY_LOOKS = {
+    "failure": {"priority": "high", "tags": "rotating_light"},
+    "success": {"priority": "default", "tags": "white_check_mark"},
+    "info": {"priority": "default", "tags": "information_source"},
+}
+"""Priority and emoji of each type of notification. A high priority vibrates longer, and pops up."""
 CUT = "… (cut)"
 MARKUP_CHARS = 16
 """Room for what Apprise puts between title and text."""
@@ -120,7 +126,8 @@ def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
             service = make(with_incident(asked.url, service, key, asked.id)) or service
             kind = "failure" if kind == "info" else kind  # a test has to open an incident, too
         else:  # the name of the sender is a part of the key of some incidents, so there it stays
-            service = make(asked.url, app_id=SENDER, app_desc=SENDER)
+            url = with_defaults(asked.url, NTFY_LOOKS[kind]) if schema.startswith("ntfy") else asked.url
+            service = make(url, app_id=SENDER, app_desc=SENDER)
             if schema.startswith(MARKDOWN_CHATS) and "format=" not in asked.url:
                 escape = escaped
         title = escape(title)
@@ -187,10 +194,14 @@ def incident_key(service: Any) -> str:
 def with_incident(url: str, service: Any, key: str, alert: str) -> str:
     """Returns the URL with a key for this alert's incident, and the action that opens or closes it."""
     shared = getattr(service, key, None)
-    more = {key: f"{shared}/{alert}" if shared else alert}
-    if "action=" not in url:
-        more["action"] = "map"
-    return f"{url}{'&' if '?' in url else '?'}{urlencode(more)}"
+    own = urlencode({key: f"{shared}/{alert}" if shared else alert})
+    return with_defaults(f"{url}{'&' if '?' in url else '?'}{own}", {"action": "map"})
+
+
+def with_defaults(url: str, parameters: Mapping[str, str]) -> str:
+    """Returns the URL with those of the parameters that it doesn't have."""
+    more = {key: value for key, value in parameters.items() if f"{key}=" not in url.partition("?")[2].lower()}
+    return f"{url}{'&' if '?' in url else '?'}{urlencode(more)}" if more else url
 
 
 def close_by_alias(service: Any, schema: str, note: str) -> bool:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Container, Iterator
 from itertools import chain
 
-from agent.alerts.notifier_election import STOPPED, Candidate, Capabilities, rank_notifiers
+from agent.alerts.notifier_election import BEHIND_MS, STOPPED, Candidate, Capabilities, rank_notifiers
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
@@ -31,6 +31,7 @@ class Candidacy:
         self._capabilities = Capabilities()
         self._able: Collection[str] = ()
         self._stored: Container[str] = ()
+        self._is_behind = False
         self._published = b""
         self._published_s = self._stepped_back_s = -math.inf
         self._changed_members: set[int] | None = None
@@ -42,6 +43,20 @@ class Candidacy:
     def set_capabilities(self, capabilities: Capabilities) -> None:
         """Takes the capabilities that the rules in force need. Call `offer` next."""
         self._capabilities, self._able = capabilities, ()
+        self._read_all_members()
+
+    def set_behind(self, is_behind: bool) -> bool:
+        """Ranks this node after the other hosts while its disk refuses records. Returns True if that has changed."""
+        if is_behind == self._is_behind:
+            return False
+        self._is_behind = is_behind
+        if self._since_ms != STOPPED:  # whoever took over goes on afterwards
+            self._since_ms = wall_ms()
+        self._read_all_members()
+        self._publish()
+        return True
+
+    def _read_all_members(self) -> None:
         self._candidates.clear()
         self._rankings.clear()
         if self._changed_members is None:
@@ -77,6 +92,8 @@ class Candidacy:
     def _candidate(self, member: Member) -> Candidate | None:
         if not member.present or member.record.state is State.UPDATING:
             return None
+        if self._is_behind and member.record.is_host:
+            return self._capabilities.presume(member.id, member.record.tells, self._stored)
         return self._capabilities.parse(member.id, member.record.kind, member.record.tells)
 
     def _publish(self) -> bool:
@@ -84,7 +101,8 @@ class Candidacy:
         swim, able = self._pool.swim, self._able
         if not (on_host := swim.local.record.is_host):
             able = self._capabilities.lacked_by_hosts(able, self._tells_of_hosts(), self._stored)
-        tells = self._capabilities.pack(self._since_ms, able, is_host=on_host)
+        since_ms = min(STOPPED, self._since_ms + BEHIND_MS * self._is_behind)
+        tells = self._capabilities.pack(since_ms, able, is_host=on_host)
         if tells == self._published:
             return False
         self._published, self._published_s = tells, time.monotonic()

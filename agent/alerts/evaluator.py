@@ -28,7 +28,7 @@ from agent.alerts.evaluation import NEVER, Evaluation, Now, Rule, described_by
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows, has_current_state, is_passing
 from agent.alerts.muting import Muting, RowsBehind
-from agent.alerts.partition import MeshSight, Peers, is_host
+from agent.alerts.partition import MeshSight, Peers
 from agent.alerts.recent_starts import RecentStarts
 from agent.alerts.row_matches import make_match
 from agent.core.chain.admin.admin_state import AdminState
@@ -51,6 +51,8 @@ GREET_BEFORE_S = 3.0
 """Seconds before an alert about a missing node fires in which that node is greeted: the network may be back."""
 FIRST_CONTACT_MS = 120_000
 """Milliseconds after the first contact was added in which a first look at a view shows what was wrong before."""
+OUTAGE_KNOWN_S = 15.0
+"""Seconds after the wait for the last host by which the outage of all hosts has become an alert."""
 TITLE_NAMES_CHARS = 70
 """Length of a title with the names of missing nodes, which leaves room for `over: `."""
 
@@ -340,7 +342,7 @@ class Evaluator:
 
     def _blamed_on_deaths(self, pause: Match) -> Match:
         """Returns the match of a paused job with the dead hosts as its causes, if built-in alerts are in force."""
-        dead = [row.id for row in self._fleet.values() if row.state == "dead" and is_host(row)]
+        dead = [row.id for row in self._fleet.values() if row.state == "dead" and row.is_host]
         if not dead or not any(rule.builtin for rule in self.rules.values()):
             return pause
         return pause._replace(causes=tuple(map(death, dead[:DAEMONS_MAX])))
@@ -471,6 +473,12 @@ class Evaluator:
         if not alert.doubtful or alert.cause != DEAD or alert.process_ms is None:
             return not alert.doubtful
         return self._peers.started_ms(alert.node_id or "") not in (None, alert.process_ms)
+
+    def may_be_outage(self, alert: Alert, now: Now) -> bool:
+        """Returns True for a death from before this node's start, while the message about an outage of all hosts, which
+        would cover it, may still come."""
+        is_earlier = alert.cause == DEAD and alert.began_ms < (self._peers.started_ms(self._node_id) or 0)
+        return is_earlier and self.sight.is_after_outage(now.s - OUTAGE_KNOWN_S)
 
     def may_end(self, alert: Alert, now: Now) -> bool:
         """Returns False while nodes that this one has lost sight of, or did until a moment ago, may send this end."""

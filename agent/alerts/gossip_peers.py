@@ -8,10 +8,14 @@ import time
 from collections.abc import Collection
 from itertools import count, islice
 
+from agent.core.node_context import NodeContext
 from agent.mesh.inventory.inventory import Inventory
+from agent.process.system.os_info import uptime_ms
 from discovery.gossip_pool import GossipPool
 from discovery.lifecycle import State
 
+BOOT_S = 120.0
+"""Seconds that a host may take from its boot to the start of its agent."""
 GREETED_MAX = 16
 GREET_EVERY_S = 0.25
 SSH_EVERY = 20
@@ -21,7 +25,10 @@ SSH_EVERY = 20
 class GossipPeers:
     """Implements `Peers` for a running node."""
 
-    def __init__(self, pool: GossipPool, inventory: Inventory) -> None:
+    def __init__(self, pool: GossipPool, inventory: Inventory, me: NodeContext, started_s: float) -> None:
+        """`started_s`: the start of this process by the monotonic clock."""
+        self._me = me
+        self._started_s = started_s
         self._pool = pool
         self._swim = pool.swim
         self._inventory = inventory
@@ -41,8 +48,17 @@ class GossipPeers:
         return max((member.since for member in members if member.state is State.DEAD), default=0.0)
 
     def started_ms(self, node_id: str) -> int | None:
+        if int(node_id, 16) == self._me.id:
+            return self._me.start_ms
         entry = self._inventory.entry(int(node_id, 16))
         return None if entry is None or entry.card is None else entry.card.start_ms
+
+    def has_met(self, node_id: str) -> bool:
+        return self._inventory.has_met(int(node_id, 16))
+
+    def have_all_booted(self) -> bool:
+        longest_ms = max([uptime_ms(), *self._inventory.uptimes_ms()])
+        return longest_ms / 1000 < time.monotonic() - self._started_s + BOOT_S
 
     def ask_all(self, since: float) -> None:
         """Asks the present nodes that haven't answered since then."""

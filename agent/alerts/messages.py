@@ -8,6 +8,7 @@ from agent.alerts.alert_record import CUT_OFF, DEAD, Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
 from agent.core.views.safe_text import clean, elide, shorten
+from agent.process.system.textfiles import strip_colours
 from discovery.wording import counted, span_text
 
 TITLE_CHARS = 80
@@ -44,10 +45,10 @@ def _sentence(alert: Alert, word: str) -> str:
     """Returns the first line of a message."""
     lasted = span_text((alert.over_ms or alert.began_ms) - alert.began_ms)
     if word == OVER:
-        return alert.end or f"{alert.title or alert.subject}: over after {lasted}"
+        return strip_colours(alert.end) or f"{alert.title or alert.subject}: over after {lasted}"
     if alert.is_firing or alert.is_event:
-        return alert.text
-    return f"Over by now, after {lasted}; this message comes late: {alert.text}"
+        return strip_colours(alert.text)
+    return f"Over by now, after {lasted}; this message comes late: {strip_colours(alert.text)}"
 
 
 def _fits(text: str) -> bool:
@@ -57,7 +58,7 @@ def _fits(text: str) -> bool:
 def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notification:
     """Returns the notification for an alert that fires or is over."""
     over = word == OVER
-    lines = [_sentence(alert, word), *(() if over else alert.details)]
+    lines = [_sentence(alert, word), *(() if over else map(strip_colours, alert.details))]
     foot = [*([f"More: {alert.more}"] if alert.more and not over else []), f"(mesh {mesh}, alert {alert.id})"]
     while not _fits("\n".join([*lines, *foot])):
         lines = lines[:-1] or [shorten(lines[0][: len(lines[0]) * 3 // 4] + "…", len(lines[0]))]

@@ -186,6 +186,9 @@ class Round:
         last = self._known.latest(alert.key)
         if name in alert.covered or (last is not None and last.id != alert.id and last.owed):
             return _NOTHING
+        if self._evaluator.may_be_outage(alert, self._now):
+            self._has_come(self._now.ms + DOUBT_WAIT_MS)
+            return _WAITS
         if self._evaluator.has_happened(alert):
             return self._beginning(alert, receiver)
         if alert.cause != DEAD or self._has_come((alert.over_ms or 0) + DOUBT_WAIT_MS):

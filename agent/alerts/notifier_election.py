@@ -3,6 +3,9 @@
 A capability is what a host needs to notify an alert's receivers: contacts, a program. Alerts with equal needs share one
 capability, which is one bit in the member record. Among the nodes that have it, the one that has run longest notifies and
 the next stands by. So the task moves only when a node ends. Consoles and workstations offer only what no host has.
+
+A host that is *behind* can't store what the others agree on, because its disk is full: it would miss new contacts and
+silences, and nobody would learn what it has sent. It ranks after the other hosts.
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ STOPPED = 2 ** (8 * START_BYTES) - 1
 HOST_LEAD_MS = 2**40
 """Hosts publish their start as so much earlier, and so rank before workstations and before nodes of 0.3.0, in the eyes of
 those too. A notifier of 0.3.0 would close the built-in alerts, whose rules it doesn't know."""
+BEHIND_MS = HOST_LEAD_MS // 2
+"""A host that is behind publishes its start as so much later than other hosts do."""
 CAPABILITIES_MAX, FURTHER_MAX = 256, 16
 """Number of capabilities that fit into a member record, for the spec and for the mesh's contacts. Further alerts go to the
 first node, able or not."""
@@ -50,7 +55,7 @@ class Capabilities:
         self.needs: dict[str, ReceiverNeeds] = {DEFAULT: ReceiverNeeds()}
         self.by_alert = {rule.name: self._add(rule, CAPABILITIES_MAX) for rule in rules if not rule.builtin}
         """Capability by alert name."""
-        of_spec = set(self.needs)
+        of_spec = self._of_spec = set(self.needs)
         most = len(of_spec) + FURTHER_MAX
         self.of_pings = self._add(AlertRule(name="", when="", to=list(pinged)), most)
         self.by_alert |= {rule.name: self._add(rule, most) for rule in rules if rule.builtin}
@@ -83,6 +88,21 @@ class Capabilities:
         """Returns a candidate from another node's record; None if it is ending, or has no capability for these rules."""
         ways, start_ms = self.offered(tells), int.from_bytes(tells[:START_BYTES], "big")
         return Candidate(kind == "console", start_ms, node, ways) if ways and start_ms != STOPPED else None
+
+    def presume(self, node: int, tells: bytes, stored: Container[str]) -> Candidate | None:
+        """Returns a host as one that is behind has to see it. Its record may be for newer rules, and can't be decoded here.
+        It has the mesh's contacts all the same."""
+        start_ms = int.from_bytes(tells[:START_BYTES], "big")
+        if not tells or start_ms == STOPPED:
+            return None
+        ways = set(self.offered(tells) or ())
+        for bits, part, of in (
+            (self._bits, tells[START_BYTES : self._further_at], self._of_spec),
+            (self._further_bits, tells[self._further_at :], self.needs.keys() - self._of_spec),
+        ):
+            if bits.decode(part) is None:
+                ways |= {way for way in of if not _is_local(self.needs[way], stored)}
+        return Candidate(False, start_ms, node, frozenset(ways))
 
     def lacked_by_hosts(
         self, able: Iterable[str], hosts: Iterable[bytes], stored: Container[str]

@@ -40,6 +40,12 @@ class Peers(Protocol):
     def started_ms(self, node_id: str) -> int | None:
         """Returns the start of a node's last known process, by its own clock."""
 
+    def has_met(self, node_id: str) -> bool:
+        """Returns True if a host has been present at some time since this process started."""
+
+    def have_all_booted(self) -> bool:
+        """Returns True if no present host has been up for much longer than this process."""
+
 
 class Verdict(NamedTuple):
     """Ids of missing nodes that are not known to be dead."""
@@ -47,7 +53,7 @@ class Verdict(NamedTuple):
     out_of_sight: frozenset[str] = frozenset()
     """This node sees less than half of the nodes that were there before it lost these."""
     unsure: frozenset[str] = frozenset()
-    """This node has not heard from half of the others since it lost these."""
+    """This node has not heard from half of the others since it lost these, or they may still be starting."""
 
 
 def judge_losses(lost: Mapping[str, float], present: int, heard: int, *, final: bool = False) -> Verdict:
@@ -120,8 +126,8 @@ class MeshSight:
     def update(self, rows: Collection[NodeRow], now: float) -> bool:
         """Judges all dead nodes among the rows of the fleet. Returns True if the verdict changed."""
         before = self.verdict
-        dead = [row for row in rows if row.state == "dead" and is_host(row) and row.evidence[0] != "left"]
-        self._present = present = [row for row in rows if row.present and is_host(row)]
+        dead = [row for row in rows if row.state == "dead" and row.is_host and row.evidence[0] != "left"]
+        self._present = present = [row for row in rows if row.present and row.is_host]
         if not dead and not self.is_cut_off:
             self.verdict, self._unsure_since = Verdict(), None
             return before != self.verdict
@@ -151,8 +157,17 @@ class MeshSight:
             if now < self._rejoined_at + REJOIN_S:
                 self._rejoining = self._rejoining.intersection(absent)
                 verdict = Verdict(unsure=verdict.unsure | self._rejoining.intersection(lost))
+        if self.is_after_outage(
+            now
+        ):  # hosts never lose power in the same instant, so one has seen another die
+            unmet = {node for node in lost if not self._peers.has_met(node)} - verdict.out_of_sight
+            verdict = verdict._replace(unsure=verdict.unsure | unmet)
         self.verdict = verdict
         return before != verdict
+
+    def is_after_outage(self, now: float) -> bool:
+        """Returns True while all hosts may have been off, and the last of them may still be starting."""
+        return self._is_host and now < self._settled_at and self._peers.have_all_booted()
 
     def _judge(self, lost: Mapping[str, float], heard: int, now: float) -> Verdict:
         present = len(self._present)
@@ -187,8 +202,3 @@ class MeshSight:
     def _heard_since(self, since: float, present: Iterable[NodeRow]) -> set[str]:
         """Returns the ids of the present nodes that have answered since then. Includes this node."""
         return {row.id for row in present if self._peers.answered_at(row.id) > since}
-
-
-def is_host(row: NodeRow) -> bool:
-    """Returns True for a node that others expect to be there. People close consoles and switch off workstations."""
-    return row.kind != "console" and not row.flag("workstation")

@@ -17,7 +17,7 @@ from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.safe_text import clean, shorten
 from agent.host.memory_kills import MemoryKill
 from discovery.lifecycle import CauseCode
-from discovery.wording import some_names, span_text
+from discovery.wording import counted, some_names, span_text
 
 COMMAND_CHARS = 120
 FAILED = "failed"
@@ -92,15 +92,18 @@ def _of_node(row: NodeRow, now: float) -> Match:
     return match
 
 
+def _restarts(row: DaemonRow) -> int:
+    return int(row.figure("restarts") or 0)
+
+
 def _daemon_trouble(row: DaemonRow) -> str:
     """Returns the words that follow the name of a service."""
     if row.wanted is not None:
         return f" runs on only {row.word} nodes" if row.figure("placed") else " runs nowhere"
     if row.is_unhealthy and not (row.is_failing and row.health != "unhealthy"):
         return f" is {row.health}"
-    if row.state in ("crash_looping", "backing_off") or (
-        row.is_failing and row.state in ("running", "starting")
-    ):
+    is_again = row.state in ("running", "starting") or (row.state == "restarting" and _restarts(row) > 1)
+    if row.state in ("crash_looping", "backing_off") or (row.is_failing and is_again):
         return " has crashed" if row.state == "backing_off" else " is in a crash loop"
     return {"failed": " has failed", "restarting": " has ended"}.get(row.state) or (
         f" {row.word}" if row.is_lost else f" is {row.word}"
@@ -114,9 +117,12 @@ def _of_daemon(row: DaemonRow, now: float) -> Match:
     nowhere = (same_row("daemons", f"{row.mesh}/{row.name}"),)
     if row.missing_nodes or not row.node_id:
         return match._replace(missing=row.missing_nodes, causes=nowhere, more="qd daemons")
+    if row.is_failing and _restarts(row) and row.health != "unhealthy":
+        match = match._replace(details=(f"It was restarted {counted(_restarts(row), 'time')}",))
     if row.is_failing and row.kind != "daemon":
         setting = f'ignore_services = ["{row.name.removesuffix(".service")}"]'
-        match = match._replace(details=(f"If it doesn't matter: {setting} in config.toml on {row.node}",))
+        advice = f"If it doesn't matter: {setting} in config.toml on {row.node}"
+        match = match._replace(details=(*match.details, advice))
     return match._replace(
         cause=DAEMON,
         daemons=(_failing(row.name, row.is_unhealthy and row.kind == "daemon"),),

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import random
+import resource
 import signal
 import statistics
 from collections import Counter
@@ -260,3 +261,27 @@ def test_agent_of_0_3_0_and_a_new_one_agree_on_the_sender(fleet: Fleet, tmp_path
         gone.start()
         assert receiver.wait("gone is back", "over")["id"] == began["id"]
         assert len(receiver.of("gone is dead")) == 1 and receiver.duplicates() == []
+
+
+@pytest.mark.parametrize("gets_contact", [False, True])
+def test_sender_whose_disk_is_full_hands_over(fleet: Fleet, gets_contact: bool) -> None:
+    with AlertReceiver() as first, AlertReceiver() as second:
+        agents = fleet.boot("a", "b", "c")
+        add_contact(fleet, "first", first.url, "--no-test")
+        spec = fleet.home / "alerts.toml"
+        spec.write_text('daemon = []\n[[alert]]\nname = "host down"\nfor = 0\n')
+        assert fleet.qd("apply", str(spec), "--json").returncode == 0
+        full = notifying_node(fleet, first)
+        other, victim = (agent for agent in agents if agent is not full)
+        resource.prlimit(full.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        if gets_contact:
+            add_contact(fleet, "second", second.url, "--no-test", "--via", other.name)
+        victim.signal(signal.SIGKILL)
+        first.wait(f"{victim.name} is dead")
+        resource.prlimit(full.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
+        victim.start()
+        for receiver in (first, second)[: 1 + gets_contact]:
+            receiver.wait(f"{victim.name} is back after ", "over")
+            assert len(receiver.of(f"{victim.name} is dead")) == 1
+        rows = [row for row in alerts(fleet, "--via", full.name) if row["name"] == "host down"]
+        assert [row["by"] for row in rows] == [other.name]

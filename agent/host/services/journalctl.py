@@ -20,6 +20,7 @@ from agent.process.host_time import host_time_ms
 from agent.process.run_program import open_output
 from agent.process.system.log_levels import level_of
 from agent.process.system.path_calls import call_on_path
+from agent.process.system.textfiles import strip_colours
 from discovery.errors import Refused
 
 ENTRY_MAX_BYTES = 1 << 20
@@ -250,6 +251,7 @@ def failure_line(lines: list[JournalLine]) -> str:
         shorten,  # imported here because an agent needs it only after a failure
     )
 
+    messages = [strip_colours(line) for line in messages]
     messages = [line for line in messages if not line[:1].isspace()] or messages  # without continued lines
     chosen = next((line for line in messages if level_of(line) == "error"), messages[-1] if messages else "")
     return shorten(chosen, MESSAGE_MAX_CELLS)

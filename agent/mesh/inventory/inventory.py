@@ -82,6 +82,7 @@ class Inventory:
         self._last_run_ms = last[0].emitted_at_ms if last else 0
         """Time of the last record of the previous process."""
         self._present: set[int] = set()
+        self._met: set[int] = set()
         self._news = swim.watch_changes()
         self._expected: set[int] = set()
         self._settled_at = time.monotonic() + SETTLE_S
@@ -129,6 +130,8 @@ class Inventory:
                 if self._add_arrival(member) or node not in self._present:
                     came.append(node)
                 self._present.add(node)
+                if member.record.is_host:
+                    self._met.add(node)
             elif node in self._present:
                 self._present.discard(node)
                 self._member_gone(node)
@@ -316,12 +319,21 @@ class Inventory:
         """Returns the uptime of each other host that is present."""
         me = self._swim.local.record
         records = (member.record for member in self._swim.members.values() if member.present)
-        hosts = (r for r in records if r.kind != UNTRACKED_KIND and not r.workstation and r.host != me.host)
+        hosts = (r for r in records if r.is_host and r.host != me.host)
         return [facts.up_ms for r in hosts if (facts := self.machine(r.id)) and facts.up_ms is not None]
 
     def is_everybody_here(self) -> bool:
-        """Returns True if no node is dead, and all are present that were so before this one started."""
-        return not any(entry.dead for entry in self.away()) and self._expected <= self._present_ids()
+        """Returns True if no host is dead or has gone without a goodbye, also before this node started."""
+        missed = (
+            entry.dead
+            or (entry.record.is_host and entry.known.gone and entry.known.gone.evidence is not Evidence.LEFT)
+            for entry in self.away()
+        )
+        return not any(missed) and self._expected <= self._present_ids()
+
+    def has_met(self, node: int) -> bool:
+        """Returns True if a host has been present at some time since this process started."""
+        return node in self._met
 
     def machine(self, node: int) -> HostFacts | None:
         """Returns the current facts about a node's host. For an absent node the uptime is left out."""

@@ -66,6 +66,9 @@ class Mesh:
         self._answered_s = self.now_s
         self._changed = set(self.states)
         self._is_host = is_host
+        self._booted_s: float | None = None
+        self.unmet: set[int] = set()
+        self.has_everybody = True
         self.rules = rules_in_force(
             read_spec(spec or "daemon = []").alert, dict.fromkeys(contacts, self.now.ms)
         )
@@ -73,10 +76,20 @@ class Mesh:
 
     def restart(self) -> None:
         """Replaces the sender by one that knows only the records."""
-        seat = Seat("alpha", ME, "n1", self._is_host)
+        seat = Seat("alpha", ME, "n1", self._is_host, 0.0 if self._booted_s is None else self._booted_s + 180)
         self.evaluator = Evaluator(seat, self.known_alerts, self, self.start_timeouts_s)
         self.evaluator.set_rules(self.rules, self.now)
         self.delivery = Delivery(self.evaluator, receivers_for, "n1")
+
+    def boot_after_outage(self, down_s: float) -> None:
+        """Lets time pass in which all hosts are off, and starts the sender. It remembers whom it saw die."""
+        self.now_s += down_s
+        self._booted_s, self.unmet = (
+            self.now_s,
+            {node for node, state in self.states.items() if state == "dead"},
+        )
+        self.starts[ME] = self.now.ms
+        self.restart()
 
     @property
     def now(self) -> Now:
@@ -133,6 +146,12 @@ class Mesh:
     def started_ms(self, node_id: str) -> int | None:
         return self.starts.get(int(node_id, 16), 0)
 
+    def has_met(self, node_id: str) -> bool:
+        return int(node_id, 16) not in self.unmet
+
+    def have_all_booted(self) -> bool:
+        return self._booted_s is not None
+
     # --- time
 
     def run(self, seconds: int) -> None:
@@ -160,7 +179,7 @@ class Mesh:
             if name in evaluator.views:
                 found = VIEWS[name].items(rows, now.s)
                 if name == "failures":
-                    found = failures_for_alerts(found, now.s, everybody_here=True)
+                    found = failures_for_alerts(found, now.s, everybody_here=self.has_everybody)
                 evaluator.put_rows(evaluator.views[name], found, (), now)
 
     def _row(self, node: int) -> dict[str, Any]:

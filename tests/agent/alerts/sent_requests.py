@@ -1,7 +1,7 @@
 """Prints the requests that Apprise would send for notifications (`python -m tests.agent.alerts.sent_requests`).
 
 Reads a JSON list of notifications from stdin, as `agent.alerts.apprising` takes them. Prints a list of
-`[url, parameters, body]` for each. This process can't open any connection.
+`[url, parameters, body, headers]` for each. This process can't open any connection.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ sent: list[list[Any]] = []
 
 
 def request(
-    session: requests.Session, method: str, url: str, params: Any = None, data: Any = None, **_: Any
+    session: requests.Session, method: str, url: str, params: Any = None, data: Any = None, **more: Any
 ) -> requests.Response:
     """Stands for `Session.request`, by which all functions of requests send."""
-    sent.append([url, params, data.decode() if isinstance(data, bytes) else data])
+    sent.append([url, params, data.decode() if isinstance(data, bytes) else data, more.get("headers")])
     answer = requests.Response()
     answer.status_code, answer._content = 200, b"ok" if "slack" in url else b'{"ok": true, "requestId": "r1"}'
     return answer
@@ -36,7 +36,7 @@ class Mail:
     def __init__(self, *_: Any, **__: Any) -> None: ...
 
     def sendmail(self, *words: Any) -> dict[str, Any]:
-        sent.append(["mail", None, words[2]])
+        sent.append(["mail", None, words[2], None])
         return {}
 
     def __getattr__(self, name: str) -> Any:

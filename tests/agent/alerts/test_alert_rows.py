@@ -10,7 +10,9 @@ from agent.alerts.alert_methods import alert_row, with_operator
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import alert_locator, silences_by_alert
 from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.core.views.alerts import AlertRow
+from agent.core.chain.admin.secrets import Contact
+from agent.core.views.alerts import VIEW, AlertRow
+from agent.core.views.table import CellContext, layout
 
 OWN = alert_locator("k3f9a2", "host down", "web-1")
 RACK = "fleet tag.rack=3"
@@ -50,3 +52,18 @@ def test_row_names_only_receivers_that_have_the_message(notified: dict[str, int]
         alert_row(alert, "lab", ["phone", "prog"], AdminState(), 9) | {"not_sent": "phone: 500"}, 0.0
     )
     assert row.notified_text().startswith(f"{shown} ") and row.detail(0.0) == "not sent to phone: 500"
+
+
+@pytest.mark.parametrize("notified", [{"phone": 5}, None])
+def test_row_names_no_contact_that_was_added_later(notified: dict[str, int] | None) -> None:
+    alert = Alert(id="k3f9a2", name="x", row="r", subject="s", began_ms=1, told_ms=5, notified=notified)
+    state = AdminState(contacts={"p2": Contact("", "ops1", 7, (), "ntfy", True)})
+    assert alert_row(alert, "lab", ["p2", "phone"], state, 9)["notified"] == ["phone"]
+
+
+@pytest.mark.parametrize(("cells", "keys"), [(80, {"text"}), (160, {"text", "subject", "id", "told"})])
+def test_long_text_leaves_room_for_the_name_of_an_alert(cells: int, keys: set[str]) -> None:
+    row = AlertRow({**ROW, "name": "certificate expires", "subject": "web-1", "text": "long " * 60}, 0.0)
+    placed = layout(VIEW.new_table().columns, cells, CellContext(), [row])
+    widths = {each.column.key: each.width for each in placed}
+    assert widths["name"] == len(row.name) and keys <= widths.keys()

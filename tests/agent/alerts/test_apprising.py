@@ -55,13 +55,23 @@ def test_opsgenie_alert_is_closed_by_its_alias() -> None:
         (f"opsgenie://{UUID}?region=eu", "https://api.eu.opsgenie.com/v2/alerts"),
         (f"jira://{UUID}", "https://api.atlassian.com/jsm/ops/integration/v2/alerts"),
     ):
-        ((opened, _, body),), ((closed, params, _),) = requests_for((url, "failure"), (url, "success"))
+        ((opened, _, body, _),), ((closed, params, *_),) = requests_for((url, "failure"), (url, "success"))
         assert (opened, json.loads(body)["alias"]) == (api, "k3f9a2")
         assert (closed, params) == (f"{api}/k3f9a2/close", {"identifierType": "alias"})
 
 
 def test_plain_text_stays_plain_at_every_service() -> None:
     found = requests_for(*((url, "failure") for url in SHOWN))
-    for (url, shown), ((_, _, body),) in zip(SHOWN.items(), found, strict=True):
+    for (url, shown), ((_, _, body, _),) in zip(SHOWN.items(), found, strict=True):
         text = body if url.startswith("mailto") else json.dumps(json.loads(body), ensure_ascii=False)
         assert shown.replace("\\", "\\\\") in text.replace("=\n", ""), (url, text)
+
+
+def test_ntfy_rings_louder_for_trouble_unless_the_url_says_otherwise() -> None:
+    url = "ntfy://127.0.0.1:8090/topic"
+    found = requests_for((url, "failure"), (url, "success"), (f"{url}?priority=min&tags=house", "failure"))
+    assert [(headers.get("X-Priority"), headers["X-Tags"]) for ((*_, headers),) in found] == [
+        ("high", "rotating_light"),
+        (None, "white_check_mark"),
+        ("min", "house"),
+    ]

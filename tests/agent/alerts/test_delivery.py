@@ -274,3 +274,34 @@ def test_boot_of_a_node_that_is_out_of_sight_does_not_happen_again() -> None:
     mesh.run(40)
     mesh.change("dead", 3)
     assert mesh.titles(10) == []
+
+
+def boot(mesh: Mesh, node: int) -> None:
+    row = {"at_ms": mesh.now.ms, "source": "boot", "reason": "started again", "down_ms": 300_000}
+    mesh.failures.append({**row, "first_up": node == 1, **about(node)})
+    mesh.starts[node] = mesh.now.ms
+    mesh.change("alive", node)
+
+
+@pytest.mark.parametrize("outlived_s", [1, 60])
+def test_power_cut_is_one_message_although_one_host_saw_another_die(outlived_s: int) -> None:
+    mesh = Mesh(size=2, contacts="a")
+    mesh.failing["a"] = NO_ROUTE  # the router has no UPS
+    mesh.change("dead", 2)
+    mesh.run(outlived_s)
+    mesh.boot_after_outage(300)
+    mesh.failing.clear()
+    mesh.has_everybody = False
+    boot(mesh, 1)
+    assert mesh.titles(60) == []
+    boot(mesh, 2)
+    mesh.has_everybody = True
+    ((_, _, text),) = mesh.messages(300)
+    assert text.startswith("All hosts were down for about 5 min. n1, n2 started again")
+
+
+def test_host_that_stays_off_after_a_power_cut_is_reported() -> None:
+    mesh = Mesh(size=2, contacts="a")
+    mesh.change("dead", 2)
+    mesh.boot_after_outage(300)
+    assert mesh.titles(170) == [] and mesh.titles(20) == [DOWN]

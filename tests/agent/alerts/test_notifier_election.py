@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
-from agent.alerts.notifier_election import DEFAULT, START_BYTES, STOPPED, Capabilities, rank_notifiers
+from agent.alerts.notifier_election import (
+    BEHIND_MS,
+    DEFAULT,
+    START_BYTES,
+    STOPPED,
+    Capabilities,
+    rank_notifiers,
+)
 from agent.core.spec.alert_rules import AlertRule
 from agent.core.spec.assignment_bits import AssignmentBits
 from agent.core.spec.builtin_alerts import BUILTIN
@@ -55,3 +63,30 @@ def test_workstation_offers_only_what_no_host_has(hosts: list[bytes], left: set[
 
 def test_node_that_ends_is_no_candidate() -> None:
     assert BOTH.parse(1, "compute", BOTH.pack(STOPPED, BOTH.needs)) is None
+
+
+@pytest.mark.parametrize(
+    "newer",
+    [
+        BOTH,
+        Capabilities([OWN, replace(STORED, to=["p2", "phone"])], ["watchdog"]),
+        Capabilities([OWN, STORED], ["second", "watchdog"]),
+        Capabilities(
+            [OWN, *(replace(OWN, name=f"a{n}", to=[f"c{n}"]) for n in range(9)), STORED], ["watchdog"]
+        ),
+    ],
+)
+def test_host_that_is_behind_and_the_others_elect_the_same_sender(newer: Capabilities) -> None:
+    tells = {1: BOTH.pack(NOW_MS - 10**9 + BEHIND_MS, BOTH.needs), 2: newer.pack(NOW_MS, newer.needs)}
+    for_1 = [each for node in tells if (each := BOTH.presume(node, tells[node], {"phone", "watchdog"}))]
+    for_2 = [each for node in tells if (each := newer.parse(node, "compute", tells[node]))]
+    for rules, seen in ((BOTH, for_1), (newer, for_2)):
+        assert [rank_notifiers(way, seen)[0] for way in (rules.by_alert["host down"], rules.of_pings)] == [
+            2,
+            2,
+        ]
+
+
+def test_host_that_is_behind_goes_on_with_a_contact_that_only_it_has() -> None:
+    other = BOTH.presume(2, BOTH.pack(NOW_MS, [DEFAULT, OF_MESH]), {"phone"})
+    assert other is not None and other.capabilities == {DEFAULT, OF_MESH}

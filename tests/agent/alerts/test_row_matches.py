@@ -87,6 +87,16 @@ def test_service_failed_says_what_is_wrong(fields: dict[str, Any], text: str | N
     assert (match and match.text) == text
 
 
+@pytest.mark.parametrize("state", ["running", "restarting"])
+def test_message_about_a_unit_that_systemd_restarts_has_the_count_and_no_colours(state: str) -> None:
+    row = {**UNIT, "state": state, "failing": True, "restarts": 7, "reason": r"\x1b[31mERROR\x1b[0m no queue"}
+    alert = alert_of("service failed", match_of("service failed", DaemonRow(row, 0.0)))
+    assert make_notification(alert, "firing", "lab", 0).text.splitlines()[:2] == [
+        "shop.service on web-1 is in a crash loop: ERROR no queue",
+        "It was restarted 7 times",
+    ]
+
+
 def test_daemon_that_is_held_back_on_all_hosts_is_one_cause() -> None:
     held = {**WEB, "name": "api", "state": "stopped", "intent": "run", "held_back": "no secret db"}
 

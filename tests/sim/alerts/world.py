@@ -21,6 +21,7 @@ from agent.alerts.delivery import Delivery, Message
 from agent.alerts.evaluation import Now
 from agent.alerts.evaluator import Evaluator, Seat
 from agent.alerts.event_rows import failures_for_alerts
+from agent.alerts.gossip_peers import BOOT_S
 from agent.alerts.notifier_election import Candidate, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
@@ -172,6 +173,7 @@ class Agent:
         )
         self.verdicts: dict[int, tuple[float, str]] = {}
         """Time and evidence of the verdict on each missing node. One that is in neither hasn't been met since the start."""
+        self.unmet = {each.id for each in world.hosts} - self.present.keys()
         self.heard_s: dict[int, float] = {}
         self.candidates = {each.id: world.candidate(each) for each in world.hosts}
         self.starts = {each.id: each.started_s for each in world.hosts}
@@ -224,6 +226,7 @@ class Agent:
                 self.present[host.id], self.starts[host.id], self.leads = None, host.started_s, None
                 self.candidates[host.id] = self.world.candidate(host)
                 self.verdicts.pop(host.id, None)
+                self.unmet.discard(host.id)
                 self.heard_s.pop(host.id, None)
                 self.wake()
 
@@ -242,6 +245,12 @@ class Agent:
 
     def started_ms(self, node_id: str) -> int | None:
         return START_MS + round(self.starts[int(node_id, 16)] * 1000)
+
+    def has_met(self, node_id: str) -> bool:
+        return int(node_id, 16) not in self.unmet
+
+    def have_all_booted(self) -> bool:
+        return all(self.starts[node] > self.born_s - BOOT_S for node in self.present)
 
     def greet(self, node_ids: frozenset[str] | set[str]) -> bool:
         """Returns True if one of these missing nodes answers."""

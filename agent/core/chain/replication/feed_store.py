@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -122,6 +122,8 @@ class FeedStore(FeedReader):
         self.problems: list[str] = []
         self.unsupported: dict[tuple[str, bytes], str] = {}
         """Messages about feeds that continue in a format which this build does not read, by chain and writer."""
+        self.unwritable: set[str] = set()
+        """Chains whose newest records the disk has refused, so that this node knows less of them than others."""
         self.changed: Topic[[str]] = Topic()
         """Called on the event loop when a chain has new records."""
         self._identity = identity
@@ -169,7 +171,10 @@ class FeedStore(FeedReader):
 
     async def append_all(self, chain: str, drafts: Sequence[Draft], *, durable: bool = True) -> list[Link]:
         """Appends records in one transaction: all of them or none."""
-        return await self._jobs.run(lambda: self._append(chain, drafts), durable)
+        with self._noting_refusal(chain):
+            links = await self._jobs.run(lambda: self._append(chain, drafts), durable)
+        self.unwritable.discard(chain)
+        return links
 
     async def take(self, chain: str, parcels: Sequence[RecordRun], *, durable: bool) -> TakeResult:
         """Verifies runs from another node and stores the valid records. Problems are counted and listed in the
@@ -177,7 +182,20 @@ class FeedStore(FeedReader):
 
         Refused `journal_full` (nothing changed), `too_many` (feeds or chains) or `bad_chain`.
         """
-        return await self._jobs.run(lambda: self._take(chain, parcels), durable)
+        with self._noting_refusal(chain):
+            taken = await self._jobs.run(lambda: self._take(chain, parcels), durable)
+        if taken.added:
+            self.unwritable.discard(chain)
+        return taken
+
+    @contextlib.contextmanager
+    def _noting_refusal(self, chain: str) -> Iterator[None]:
+        try:
+            yield
+        except Refused as why:
+            if why.code == "journal_full":
+                self.unwritable.add(chain)
+            raise
 
     async def confirm_own_head(self, chain: str) -> None:
         """Allows this node's own feed to continue, after other members were asked for its head or because there
