@@ -20,6 +20,8 @@ from discovery.lifecycle import CauseCode
 from discovery.wording import counted, some_names, span_text
 
 COMMAND_CHARS = 120
+OUTPUT_LINES, OUTPUT_CHARS = 6, 140
+"""Output of a failed job that fits into a message beside its text."""
 FAILED = "failed"
 """`Alert.state` of a unit or container among the failures."""
 
@@ -181,8 +183,12 @@ def _of_job(row: JobRow, now: float) -> Match:
     waiting = [clean(host.get("node")) for host in row.hosts if host.get("stage") != "done"]
     names = some_names(failed or waiting or (clean(host.get("node")) for host in row.hosts), 3)
     where = f"paused before {names}" if row.state == "paused" and not failed else f"on {names}"
-    text = row.paragraph(now).replace(row.command, shorten(row.command, COMMAND_CHARS), 1)
+    text = row.paragraph(now, last_line=False).replace(row.command, shorten(row.command, COMMAND_CHARS), 1)
+    details: list[str] = []
+    for node, lines in row.failed_output[:1]:
+        details = [f"Last lines on {node}:", *(shorten(line, OUTPUT_CHARS) for line in lines[-OUTPUT_LINES:])]
     return _match(row, row.name or row.id, text, now)._replace(
+        details=tuple(details),
         title=f"{row.text('op')} {where}",
         cause=PAUSED if row.data.get("no_majority") is True else "",
         causes=(same_row("jobs", row.id, row.state),),

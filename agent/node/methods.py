@@ -171,7 +171,7 @@ class NodeMethods:
             authority=workload.chains.authority,
             invitations=self._network.invitations,
         )
-        self._job_methods = JobMethods(workload.jobs, forwarder, self._name_of)
+        self._job_methods = JobMethods(workload.jobs, forwarder)
         self._sshd_methods = SshdMethods(context, forwarder, ops, self._name_of, context.settings.ssh_port)
         self.exec_sessions = ExecSessions(
             context,
@@ -216,7 +216,7 @@ class NodeMethods:
             chains=chains,
             data=workload.data,
             name_of=name_of,
-            jobs=lambda: workload.jobs.rows(name_of),
+            jobs=workload.jobs.rows,
         )
         self._service_methods = ServiceMethods(
             context,

@@ -122,7 +122,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
-    jobs = JobManager(context, swim, router, fanout, engine, chains, host_services)
+    jobs = JobManager(context, swim, router, fanout, engine, chains, host_services, name_of)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
     secrets = SecretSync(context, fanout)

@@ -82,10 +82,10 @@ def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> Non
         "--drain",
         "--reboot",
         "always",
-        "a",
         "b",
+        "a",
         "--via",
-        "c",
+        "b",
         "--",
         "echo",
         "hi",
@@ -94,11 +94,11 @@ def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> Non
     assert done.returncode == 0, (done.stdout, done.stderr)
     rows = json.loads(done.stdout)
     assert [(row["node"], row["result"], row["status"], row["stdout"]) for row in rows] == [
-        ("a", "done", 0, "hi\n"),
         ("b", "done", 0, "hi\n"),
+        ("a", "done", 0, "hi\n"),
     ]
     assert all(row["drained"] and row["rebooted"] for row in rows)
-    assert hosts.rebooted == ["a", "b"]
+    assert hosts.rebooted == ["b", "a"], "the typed order, though the client uses b"
     assert not c.of("node.changed", to="dead"), "nobody misses a host that a job reboots"
     job = hosts.job("c")
     assert (job["op"], job["state"], job["done"], job["total"], job["failed"]) == ("run", "done", 2, 2, 0)
@@ -107,22 +107,24 @@ def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> Non
     assert [row["subject"] for row in changes if row["kind"] == "command"] == steps
 
 
-def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: Hosts) -> None:
+def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host_or_with_it(hosts: Hosts) -> None:
     a, b, _ = hosts.boot("a", "b", "c")
-    done = hosts.start(
-        "run", "--rolling", "a", "b", "c", "--via", "a", "--", "sh", "-c", "test $QD_NODE != b"
-    ).result()
+    cure = hosts.notes / "cure"
+    script = f"test $QD_NODE != b || cat {cure}"
+    words = ("--rolling", "--settle", "0", "b", "c", "a", "--via", "a")
+    done = hosts.start("run", *words, "--", "sh", "-c", script).result()
     assert done.returncode == 1, done.stderr
     results = {row["node"]: (row["result"], row["status"]) for row in json.loads(done.stdout)}
     assert results == {"a": ("not_tried", None), "b": ("done", 1), "c": ("not_tried", None)}
     job = hosts.job("b")
     assert (job["state"], job["failed"], job["reason"]) == ("failed", 1, "b: exit 1")
+    assert str(cure) in job["hosts"][0]["output"]
     audit = hosts.fleet.qd_json("audit", "--via", "a")
     assert [(row["op"], row["target"], row["result"], row["status"], row["reason"]) for row in audit] == [
         ("job", "a", "failed", None, "b: exit 1"),
-        ("run", "b", "done", 1, "sh -c 'test $QD_NODE != b': exit 1"),
+        ("run", "b", "done", 1, f"sh -c '{script}': exit 1"),
     ]
-    assert audit[0]["subject"] == "sh -c 'test $QD_NODE != b', on 3 hosts"
+    assert audit[0]["subject"] == f"sh -c '{script}', on 3 hosts"
     hits = hosts.fleet.qd_json("search", "QD_NODE", "--via", "a")
     assert {("audit", "b"), ("change", "b")} <= {(hit["where"], hit["node"]) for hit in hits}
 
@@ -133,6 +135,12 @@ def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host(hosts: 
     assert len(b.of("job.run")) == 1 and len(a.of("job.done")) == 1
     assert not a.of("job.drain") and not a.of("job.reboot"), "only what was asked for is reported"
     assert hosts.fleet.qd("jobs", "cancel", job["id"], "--via", "a").returncode == 1, "it is over"
+
+    assert hosts.job("c")["reason"] == "failed and left out: b"
+    cure.write_text("cured\n")
+    assert hosts.fleet.qd("jobs", "resume", job["id"], "--retry", "--via", "a").returncode == 0
+    job = wait_for(lambda: (job := hosts.job("b"))["done"] == 3 and job, "b has tried again")
+    assert (job["state"], job["failed"], job["hosts"][0]["output"]) == ("done", 0, "cured")
 
 
 @pytest.mark.soak

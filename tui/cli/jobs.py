@@ -5,6 +5,9 @@ from __future__ import annotations
 import click
 
 from agent.core.lists.jobs import JOBS
+from discovery.errors import Refused
+from discovery.levels import SETTLING, supports, too_old
+from discovery.wording import some_names
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_in_mesh
@@ -33,7 +36,7 @@ def jobs(ctx: click.Context, scope: Scope) -> None:
 @job_argument
 @scoped()
 def show(scope: Scope, job: str) -> None:
-    """Show each host of a job: what it does, or how it ended.
+    """Show each host of a job: what it does or how it ended, and the last lines of those that failed.
 
     ID: as `qd jobs` shows it, or its beginning or end.
 
@@ -45,8 +48,10 @@ def show(scope: Scope, job: str) -> None:
 
 
 async def _show(scope: Scope, text: str) -> None:
-    from agent.core.views.jobs import hosts_lines
+    from agent.core.views.jobs import hosts_lines, hosts_of, output_lines
+    from agent.core.views.safe_text import clean
     from tui.cli.text_table import table
+    from tui.model.job_plan import summary
     from tui.ops.job_client import find_job, list_jobs
 
     async with await attach_in_mesh(scope) as client:
@@ -56,6 +61,11 @@ async def _show(scope: Scope, text: str) -> None:
         return
     titles, *lines = hosts_lines(job)
     out(table(titles, lines))
+    for host in hosts_of(job):
+        if host.get("failed") and (printed := output_lines(host)):
+            out("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
+    if job["state"] != "running":
+        say("\n".join(summary(job, failures=False)))
 
 
 @jobs.command("pause")
@@ -75,17 +85,19 @@ def pause(scope: Scope, job: str) -> int:
 
 @jobs.command("resume")
 @job_argument
+@click.option("--retry", is_flag=True, help="Try the hosts that failed again.")
 @scoped("yes", "timeout")
-def resume(scope: Scope, job: str) -> int:
-    """Continue a job that is paused or has failed, without the hosts that failed.
+def resume(scope: Scope, job: str, retry: bool) -> int:
+    """Continue a job that is paused or has failed: without the hosts that failed, or with --retry beginning with them.
 
     ID: as `qd jobs` shows it, or its beginning or end.
 
     \b
-    Example:
+    Examples:
       qd jobs resume 01K5RZ2M
+      qd jobs resume 01K5RZ2M --retry
     """
-    return run(_change(scope, "job_resume", job))
+    return run(_change(scope, "job_resume", job, retry))
 
 
 @jobs.command("cancel")
@@ -103,7 +115,7 @@ def cancel(scope: Scope, job: str) -> int:
     return run(_change(scope, "job_cancel", job))
 
 
-async def _change(scope: Scope, verb: str, text: str) -> int:
+async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
     from tui.ops.job_client import change_fields, find_job, list_jobs
     from tui.ops.sender import Target
 
@@ -113,7 +125,12 @@ async def _change(scope: Scope, verb: str, text: str) -> int:
             verb.removeprefix("job_"),
             f"job {job['id']}, {job['done']} of {job['total']} hosts done",
         )
-        ops = [(Target.agent(client, job["id"]), change_fields(verb, job))]
+        fields = change_fields(verb, job, retry=retry)
+        if "retry" in fields and not supports(client.hello, SETTLING):
+            raise Refused("old_build", too_old(client.name, to="take --retry"))
+        if verb == "job_resume" and (failed := [host["node"] for host in job["hosts"] if host["failed"]]):
+            about += f", {'beginning with' if retry else 'without'} {some_names(failed)}"
+        ops = [(Target.agent(client, job["id"]), fields)]
         (result,) = await send_op(scope, verb, ops, f"{word} {about}?")
     if scope.json:
         document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])

@@ -10,8 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from agent.core.ops.job_args import SETTLE_MAX_MS, SETTLE_MS
+from agent.core.quantities import duration_ms
 from agent.core.rights import ADMIN, require_max_role
-from discovery.wording import counted
+from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import SETTLING, supports, too_old
+from discovery.wording import counted, some_names
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.send_op import send_op
 from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
@@ -40,6 +44,23 @@ class Rolling(msgspec.Struct, frozen=True):
     apart: str | None = None
     drain: bool = False
     reboot: str = "never"
+    settle_ms: int | None = None
+
+
+def _settle_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+    try:
+        return None if value is None else duration_ms(value, SETTLE_MAX_MS)
+    except ValueError as why:
+        raise Fail(USAGE, f"--settle {value}: {why}") from why
+
+
+settle_option = click.option(
+    "--settle",
+    callback=_settle_ms,
+    metavar="DURATION",
+    help="How long each service that was started on a host has to run before the next host begins. Default: 20s. "
+    "With 0 services only have to run, and ports, checks and earlier hosts are not looked at.",
+)
 
 
 def batch_options(command: Command) -> Command:
@@ -60,11 +81,15 @@ def batch_options(command: Command) -> Command:
 @click.command()
 @click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
 @batch_options
+@settle_option
 @scoped("yes")
-def reboot(scope: Scope, selectors: tuple[str, ...], batch: str | None, apart: str | None) -> int:
+def reboot(
+    scope: Scope, selectors: tuple[str, ...], batch: str | None, apart: str | None, settle: int | None
+) -> int:
     """Drain, reboot and resume hosts, one after the other.
 
-    When a host and its services are as healthy as before, the next host follows. After a failure no further host begins.
+    A host waits for package managers and shutdown inhibitors before it reboots. When it and its services are as healthy
+    as before, the next host follows; named hosts go in the order that you type. After a failure no further host begins.
     The mesh continues this even if you close your laptop; `qd jobs` shows the progress. Your key needs role admin.
 
     To run a command on each host, too, use `qd run --rolling`.
@@ -75,7 +100,7 @@ def reboot(scope: Scope, selectors: tuple[str, ...], batch: str | None, apart: s
     Example:
       qd reboot kind:compute
     """
-    return run(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always")))
+    return run(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
 
 
 async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, Any], options: Rolling) -> int:
@@ -99,9 +124,14 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
                 UNREACHABLE,
                 f"{verb}: {', '.join(gone)}: not running; leave such hosts out, with !state:dead in a filter",
             )
-        targets.sort(key=lambda target: target.is_agent)
-        batches = _plan(verb, targets, options)
+        is_typed = not all(map(is_term, words))
+        typed = [target.id for target in selection.targets]
+        targets.sort(key=lambda target: typed.index(target.id) if is_typed else target.is_agent)
+        batches = _plan(verb, targets, options, is_typed)
         names = {target.id: target.name for target in targets}
+        settling = _settle_fields(verb, options.settle_ms, targets)
+        if options.reboot != "never":
+            await _name_started_by_hand(targets)
         ask_confirmation(scope, verb, _plan_text(fields, options, batches, names), selection)
         others = [
             row["id"] for row in await client.nodes(client.mesh) if _counts(row) and row["id"] not in names
@@ -109,6 +139,7 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         wall_ms = (await client.challenge(client.id))["wall_ms"]
         job = {
             **fields,
+            **settling,
             "batches": batches,
             "others": others,
             "drain": options.drain,
@@ -128,6 +159,42 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         except asyncio.CancelledError:
             say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` ends it")
             raise
+
+
+def _settle_fields(verb: str, settle_ms: int | None, targets: Sequence[Target]) -> dict[str, int]:
+    """Returns `--settle` as an argument of the job, where it changes something: 0.3.0 can't read it, and always judges as
+    with 0. Raises Refused `old_build` if such a node would have to read it."""
+    client = targets[0].client
+    old = [target.name for target in targets if not supports(target.row or client.hello, SETTLING)]
+    if settle_ms is None and old:
+        say(f"{some_names(old)}: an older version, which only waits until the services run again")
+    if (
+        settle_ms is None
+        or (settle_ms == 0 and len(old) == len(targets))
+        or (settle_ms == SETTLE_MS and not old)
+    ):
+        return {}
+    if old := [client.name] if not supports(client.hello, SETTLING) else old:
+        raise Refused("old_build", f"{verb}: {too_old(*old, to='take --settle')}")
+    return {"settle_ms": settle_ms}
+
+
+async def _name_started_by_hand(targets: Sequence[Target]) -> None:
+    """Names the services that a reboot would end for good."""
+    from agent.core.lists.listing import Query
+    from agent.core.lists.services import SERVICES
+    from agent.core.views.safe_text import clean
+
+    query = Query(nodes=tuple(target.id for target in targets), all=True)
+    try:
+        rows = SERVICES.parse((await targets[0].client.fetch(SERVICES, query)).rows)
+    except QuarterdeckError as why:
+        say(f"can't tell which services are not enabled: {why}")
+        return
+    for target in targets:
+        lost = (row for row in rows if row.node_id == target.id and row.by_hand and not row.wanted_as)
+        if names := some_names(clean(row.name) for row in lost):
+            say(f"{target.name}: running but not enabled, so gone after a reboot: {names}")
 
 
 async def _without_limited(verb: str, targets: Sequence[Target], words: Sequence[str]) -> list[Target]:
@@ -160,9 +227,9 @@ def _counts(row: Mapping[str, Any]) -> bool:
     )
 
 
-def _plan(verb: str, targets: Sequence[Target], options: Rolling) -> list[list[str]]:
-    """Returns the batches of host ids."""
-    from tui.model.job_plan import batch_size, plan_batches
+def _plan(verb: str, targets: Sequence[Target], options: Rolling, is_typed: bool) -> list[list[str]]:
+    """Returns the batches of host ids. If the order `is_typed`, no host goes before one that stands before it."""
+    from tui.model.job_plan import batch_size, plan_batches, plan_in_order
 
     try:
         size = batch_size(options.batch, len(targets))
@@ -179,7 +246,8 @@ def _plan(verb: str, targets: Sequence[Target], options: Rolling) -> list[list[s
         raise Fail(USAGE, f"{verb}: --apart {options.apart}: none of these hosts has this tag")
     if lacking:
         say(f"without {options.apart}, so never two of them at a time: {', '.join(lacking)}")
-    return plan_batches([target.id for target in targets], size, lambda host: values[host] or "")
+    plan = plan_in_order if is_typed else plan_batches
+    return plan([target.id for target in targets], size, lambda host: values[host] or "")
 
 
 def _tag(target: Target, key: str) -> str | None:
@@ -217,7 +285,7 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
     writing = None if scope.json else asyncio.create_task(printed.write())
     try:
         async for row in follower.rows():
-            if row["state"] == "paused" != job.get("state"):
+            if row["state"] in ("running", "paused") and row["reason"] not in (None, job.get("reason")):
                 say(f"job {state_text(row)}")
             job = row
             for host in hosts_of(job):
@@ -253,7 +321,7 @@ def _result(target: Target, job_id: str, job: Mapping[str, Any]) -> dict[str, ob
     host = next(host for host in hosts_of(job) if host["node_id"] == target.id)
     facts = {key: host[key] for key in ("status", "took_ms", "drained", "rebooted", "reason")}
     if host["stage"] is None:
-        facts["reason"] = f"job {job_id} {job['state']} before its turn"
+        facts["reason"] = host["reason"] or f"job {job_id} {job['state']} before its turn"
     row = dict.fromkeys(KEYS) | {"node": target.name, "id": target.id, "mesh": target.mesh, "job": job_id}
     return row | {"result": host["result"] or "not_tried"} | facts
 

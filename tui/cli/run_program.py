@@ -13,7 +13,7 @@ import click
 from agent.core.quantities import duration_ms
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
-from tui.cli.rolling_run import Rolling, batch_options, run_rolling
+from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
 from tui.cli.send_op import Missed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import require_text
@@ -102,6 +102,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
     "--rolling", is_flag=True, help="Run CMD on one host after the other, and stop at the first failure."
 )
 @batch_options
+@settle_option
 @click.option(
     "--drain", is_flag=True, help="With --rolling: drain each host first, and resume it at the end."
 )
@@ -135,6 +136,7 @@ def run_(
     rolling: bool,
     batch: str | None,
     apart: str | None,
+    settle: int | None,
     drain: bool,
     reboot: str | None,
 ) -> int:
@@ -170,10 +172,12 @@ def run_(
         if scope.more["wait"] is not None:
             raise Fail(USAGE, "run --rolling: waits for each host by itself; leave out --wait")
         return run(
-            run_rolling(scope, selectors, fields, Rolling(batch or "1", apart, drain, reboot or "never"))
+            run_rolling(
+                scope, selectors, fields, Rolling(batch or "1", apart, drain, reboot or "never", settle)
+            )
         )
-    if batch or apart or drain or reboot:
-        raise Fail(USAGE, "run: --batch, --apart, --drain and --reboot go with --rolling")
+    if batch or apart or drain or reboot or settle is not None:
+        raise Fail(USAGE, "run: --batch, --apart, --settle, --drain and --reboot go with --rolling")
     if undo is not None:
         fields["undo"] = undo
     return run(_run(scope, selectors, fields, parallel, condition))

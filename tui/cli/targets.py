@@ -102,7 +102,7 @@ async def select_targets(
     kept = targets
     if terms:
         kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
-        kept.sort(key=_name)
+        kept.sort(key=targets.index if names else _name)
     if not kept and not missed:
         hint = (
             left_out

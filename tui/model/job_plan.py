@@ -42,6 +42,16 @@ def plan_batches(
     return batches
 
 
+def plan_in_order(hosts: Sequence[str], size: int, group_of: Callable[[str], str]) -> list[list[str]]:
+    """Returns the hosts in batches of at most `size`, with no two of a group in one batch. No host overtakes another."""
+    batches: list[list[str]] = []
+    for host in hosts:
+        if not batches or len(batches[-1]) == size or group_of(host) in map(group_of, batches[-1]):
+            batches.append([])
+        batches[-1].append(host)
+    return batches
+
+
 def has_ended(job: Row) -> bool:
     """Returns True if no host of the job is at work, and none will begin."""
     return job.get("state") in ENDED and not any(map(is_busy, hosts_of(job)))
@@ -65,22 +75,23 @@ def state_text(job: Row) -> str:
     return state if not reason else reason if by_operator else f"{state}: {reason}"
 
 
-def summary(job: Row) -> list[str]:
-    """Returns lines that say how a job ended, and how to go on from there."""
+def summary(job: Row, *, failures: bool = True) -> list[str]:
+    """Returns lines that say how a job ended, with `failures` why each host failed, and how to go on from there."""
     hosts, job_id = hosts_of(job), clean(job.get("id"))
     done = _names(host for host in hosts if host.get("stage") == "done")
     failed = [host for host in hosts if host.get("stage") == "failed"]
     left = _names(host for host in hosts if host.get("stage") is None)
     state = clean(job.get("state"))
-    lines = [f"job {job_id} {state if failed else state_text(job)}"]
-    lines += [f"  {clean(host.get('node'))} {host_text(host)}" for host in failed]
+    lines = [f"job {job_id} {state if failed and state != 'done' else state_text(job)}"]
+    lines += [f"  {clean(host.get('node'))} {host_text(host)}" for host in failed if failures]
     if done and (failed or left):
         lines.append(f"  done: {done}")
     if left:
         lines.append(f"  not started: {left}")
+    if failed and state != "cancelled":
+        lines.append(f"  `qd jobs resume {job_id} --retry` tries {_names(failed)} again")
     if left and state == "failed" and failed:
-        without = _names(failed)
-        lines.append(f"  `qd jobs resume {job_id}` continues without {without}")
+        lines.append(f"  `qd jobs resume {job_id}` continues without {_names(failed)}")
     return lines
 
 

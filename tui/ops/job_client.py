@@ -36,10 +36,11 @@ def find_job(text: str, rows: Sequence[Row]) -> Row:
     return jobs[find_id(text, jobs, "job", "qd jobs")]
 
 
-def change_fields(verb: str, job: Mapping[str, Any]) -> dict[str, object]:
-    """Returns the arguments of an op that changes a job. When resumed, it goes on without the hosts that failed."""
-    failed = [host["node_id"] for host in job["hosts"] if host["failed"]]
-    return {"job": job["id"], "skip": failed if verb == "job_resume" else []}
+def change_fields(verb: str, job: Mapping[str, Any], *, retry: bool = False) -> dict[str, object]:
+    """Returns the arguments of an op that changes a job. When resumed, it goes on without the hosts that failed, or with
+    `retry` they begin again."""
+    failed = [host["node_id"] for host in job["hosts"] if host["failed"]] if verb == "job_resume" else []
+    return {"job": job["id"], "retry" if retry and failed else "skip": failed}
 
 
 class JobFollower:

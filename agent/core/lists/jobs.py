@@ -10,7 +10,7 @@ STATES = ("running", "paused", "failed", "done", "cancelled")
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
-    "`began_at_ms`, `took_ms`"
+    "`began_at_ms`, `took_ms`, `output` (the last lines of its command, as one text; null below the role `admin`)"
 )
 
 
@@ -27,8 +27,10 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     until_ms: Annotated[int | None, Doc("after this it starts no further host", kind="time")] = None
     no_majority: Annotated[bool, Doc("true if it is paused because too few nodes can be reached")] = False
     command: Annotated[str | None, Doc("what each host runs; null: nothing", "operate")] = None
-    reason: Annotated[str | None, Doc("why it is paused or has failed")] = None
-    hosts: Annotated[list[Row], Doc(HOSTS)]
+    reason: Annotated[
+        str | None, Doc("why it is paused, waits or has failed; when it is done, the hosts that it left out")
+    ] = None
+    hosts: Annotated[list[Row], Doc(HOSTS, for_admins=("output",))]
 
 
 JOBS = ListSpec(

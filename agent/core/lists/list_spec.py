@@ -28,6 +28,8 @@ class Doc(NamedTuple):
     """By default it follows from the field's type and the end of its name: `at_ms`, `_ms`, `_bytes`."""
     words: tuple[str, ...] = ()
     """All values that it can have in this version."""
+    for_admins: tuple[str, ...] = ()
+    """In a list of rows: their keys that are null below the role `admin`."""
 
 
 Node = Annotated[str | None, Doc("the node that reports it")]
@@ -56,6 +58,7 @@ class ListField(NamedTuple):
     only: Callable[[Row], bool] | None
     kind: FieldKind
     words: tuple[str, ...]
+    for_admins: tuple[str, ...] = ()
 
     def described(self, unit: str = "") -> str:
         """Returns what it means, with its unit or its values, and the role that it needs."""
@@ -125,6 +128,9 @@ class ListSpec(Generic[R]):
         for key, field in self.fields.items():
             if not role_suffices(role, field.role):
                 rows = [row if field.only and not field.only(row) else row | {key: None} for row in rows]
+            if field.for_admins and not role_suffices(role, "admin"):
+                hidden = dict.fromkeys(field.for_admins)
+                rows = [row | {key: row.get(key) and [each | hidden for each in row[key]]} for row in rows]
         return rows
 
     def unique(self, rows: Iterable[Row]) -> list[Row]:
@@ -140,7 +146,9 @@ class ListSpec(Generic[R]):
 
 def _field(key: str, annotation: object) -> ListField:
     declared, doc = get_args(annotation)
-    return ListField(key, doc.about, doc.role, doc.only, doc.kind or _kind(key, declared, doc), doc.words)
+    return ListField(
+        key, doc.about, doc.role, doc.only, doc.kind or _kind(key, declared, doc), doc.words, doc.for_admins
+    )
 
 
 def _kind(key: str, declared: object, doc: Doc) -> FieldKind:

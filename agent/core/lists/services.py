@@ -42,6 +42,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
         bool | None, Doc("true if it has failed, is unhealthy or crashes again and again, and isn't ignored")
     ] = None
     aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
+    by_hand: Annotated[bool, Doc("true if it runs, and nothing starts it again after a reboot")] = False
 
 
 SERVICES = ListSpec(

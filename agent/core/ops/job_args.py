@@ -12,12 +12,15 @@ import msgspec
 from msgspec import Meta
 
 from agent.core.ops.exec_args import LONGEST_MS, SHOWN_CHARS, Word
+from discovery import levels
 
 HOSTS_MAX = 500
 """Most hosts in one job. Its signed message has room for them and for the other nodes of the mesh."""
 HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
 Reboot = Literal["never", "needed", "always"]
+SETTLE_MS, SETTLE_MAX_MS = 20_000, 3_600_000
+"""Time for which a service has to run after its start: the default, and the limit."""
 
 
 class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -38,6 +41,17 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     reboot: Reboot = "never"
     until_ms: Annotated[int, Meta(ge=0, le=2**53)]
     """Time from which no host begins any more, in Unix milliseconds."""
+    settle_ms: Annotated[int, Meta(ge=0, le=SETTLE_MAX_MS)] | None = None
+    """None: SETTLE_MS, and 0 on hosts of 0.3.0. That version can't read a job that has this key."""
+
+    @property
+    def level(self) -> int:
+        """The level that a node needs to read this job."""
+        return levels.JOBS if self.settle_ms is None else levels.SETTLING
+
+    @property
+    def settling_ms(self) -> int:
+        return SETTLE_MS if self.settle_ms is None else self.settle_ms
 
     @property
     def hosts(self) -> list[str]:
@@ -58,3 +72,5 @@ class JobRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     job: JobId
     skip: Annotated[list[HostId], Meta(max_length=HOSTS_MAX)] = []
     """For a resume: hosts that failed. The job goes on without them."""
+    retry: Annotated[list[HostId], Meta(max_length=HOSTS_MAX)] = []
+    """For a resume: hosts that failed, and begin again. 0.3.0 can't read an op that has this key."""

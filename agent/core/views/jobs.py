@@ -42,6 +42,12 @@ def stage_text(host: Row) -> str:
     return STAGES.get(stage, stage) or "waits for its turn"
 
 
+def output_lines(host: Row) -> list[str]:
+    """Returns the last lines of a host's command; none below the role admin, and from agents of 0.3.0."""
+    output = host.get("output")
+    return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
+
+
 def is_busy(host: Row) -> bool:
     """Returns True for a host that is at work."""
     return host.get("stage") not in (None, "done", "failed")
@@ -76,9 +82,13 @@ class JobRow(ReportedRow):
 
     @property
     def at_work(self) -> str:
-        """Returns what the hosts at work do, as `web-2 rebooting`."""
+        """Returns what the hosts at work do, as `web-2 rebooting`, and what they wait for."""
         return ", ".join(
-            f"{clean(host.get('node'))} {stage_text(host)}" for host in self.hosts if is_busy(host)
+            ": ".join(
+                filter(None, (f"{clean(host.get('node'))} {stage_text(host)}", clean(host.get("reason"))))
+            )
+            for host in self.hosts
+            if is_busy(host)
         )
 
     @property
@@ -91,13 +101,20 @@ class JobRow(ReportedRow):
         names = (clean(host.get("node")) for host in self.hosts)
         return Locator("fleet", (Term("compare", "\0".join(names), "name"),))
 
-    def paragraph(self, now: float) -> str:
-        """Returns the whole job as one paragraph."""
+    @property
+    def failed_output(self) -> list[tuple[str, list[str]]]:
+        """Returns the hosts that failed and have printed something, each with its last lines."""
+        failed = (host for host in self.hosts if host.get("failed"))
+        return [(clean(host.get("node")), lines) for host in failed if (lines := output_lines(host))]
+
+    def paragraph(self, now: float, *, last_line: bool = True) -> str:
+        """Returns the whole job as one paragraph. `last_line` is False for readers who may not be admins."""
         left = [clean(host.get("node")) for host in self.hosts if host.get("stage") is None]
         parts = [
             f"{self.command}: {self.state}, {self.progress} hosts done",
             self.reason,
             self.at_work,
+            *(f"last line on {node}: {lines[-1]}" for node, lines in self.failed_output if last_line),
             f"not started: {', '.join(left)}" if left else "",
             f"started by {self.by} at {formatting.date(self.figure('started_at_ms'))}",
             f"job {self.id}",

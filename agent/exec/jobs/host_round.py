@@ -8,104 +8,77 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
 from agent.core.chain.admin.admin_state import Job
 from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
+from agent.core.ops.job_args import SETTLE_MS
 from agent.core.reconciler.inputs import AdminOp
 from agent.core.reconciler.node_lifecycle import refusal
+from agent.daemons.daemon_log import escaped
 from agent.engine.engine import Engine
+from agent.exec.jobs.as_before import NAMES_MAX, Lack, lacks_text
 from agent.exec.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
-from agent.exec.jobs.job_state import HostStep, Stage
-from agent.exec.remote_command import CommandRecord, RemoteCommand
+from agent.exec.jobs.job_health import JobHealth
+from agent.exec.jobs.job_state import OUTPUT_CHARS, REASON_CHARS, HostStep, Progress, Stage, done_hosts
+from agent.exec.jobs.reboot_blockers import reboot_blockers
+from agent.exec.jobs.round_state import COMMAND_FOLDER, STATE_FILE, Result, RoundFailed, RoundState
+from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output
 from agent.exec.running_commands import describe, keep_last_lines, node_variables
-from agent.host.services.host_services import HostServices
 from agent.process.event_log import wall_ms
+from agent.process.host_text import host_text
 from agent.process.process_id import boot_id
 from agent.process.system.small_files import sync_folder, write_file
 from discovery.errors import Refused
 from discovery.identity import id_text
-from discovery.wording import some_names
+from discovery.wording import some_names, span_text
 
-POLL_S = 0.25
+POLL_S, SLOW_POLL_S = 0.25, 1.0
+"""Time between two looks: in the first QUIET_S of a wait, and later."""
 DRAIN_S = 300.0
 """Time for the daemons to end or to move."""
+BLOCKED_S = 3600.0
+"""Time for package managers and inhibitors to end before a reboot."""
 DOWN_S = 300.0
 """Time for the host to go down after the reboot command."""
 CHECK_S = 300.0
-"""Time for the services to be as well as before."""
+"""Time for the services to be as well as before. What `--settle` has beyond its default is added."""
 PLACEMENT_S = 3.0
 """Time after a resume in which other nodes may still decide to give daemons back to this one."""
 QUIET_S = 10.0
-"""Time after which a host that waits says for what."""
-NAMES_MAX = 4
-WELL = (None, "healthy")
-"""Health of a daemon that reports no trouble, or nothing."""
-STATE_FILE = "round.json"
-Result = Literal["done", "timed_out", "refused", "unreachable"]
-
-
-class RoundState(msgspec.Struct, kw_only=True):
-    """Progress of this host in one job, as it is stored."""
-
-    job: str
-    began_ms: int
-    stage: Stage = "begin"
-    services: list[str] | None = None
-    """Units and containers that ran before, as `KIND:NAME`."""
-    daemons: dict[str, int] = {}
-    """Daemons that ran here before, with the number of nodes beside this one and its batch that ran each well."""
-    drained: bool = False
-    """True if this job drained the host, and so has to resume it."""
-    status: int | None = None
-    rebooted: bool = False
-    boot: str = ""
-    """Boot in which the reboot was asked for."""
-    went_down: bool = False
-    """True once the agent was stopped for the reboot."""
-    result: Result | None = None
-    reason: str | None = None
-
-
-class RoundFailed(Exception):
-    """Raised when the host fails; the job then stops."""
-
-    def __init__(self, result: Result, reason: str) -> None:
-        super().__init__(reason)
-        self.result = result
+"""Time after which a host that waits says for what, and between two such reports."""
+OUTPUT_LINES, LINE_CHARS = 20, 300
 
 
 class HostRound:
     """One round of this host.
 
-    `report(step)` tells the other nodes about each stage. `count_daemons(hosts)` returns by name how many nodes run each
-    daemon well, without these hosts.
+    `report(step)` tells the other nodes about each stage. `latest()` returns the job as it is wanted now, and its
+    progress; None if it is no longer listed.
     """
 
     def __init__(
         self,
         context: NodeContext,
         engine: Engine,
-        services: HostServices,
+        health: JobHealth,
         folder: Path,
         state: RoundState,
         report: Callable[[HostStep], Awaitable[None]],
-        count_daemons: Callable[[Collection[str]], Awaitable[Mapping[str, int]]],
+        latest: Callable[[], tuple[Job, Progress] | None],
     ) -> None:
         self._context = context
         self._engine = engine
-        self._services = services
+        self._health = health
         self._folder = folder
         self.state = state
         self._report = report
-        self._count_daemons = count_daemons
+        self._latest = latest
 
     @property
     def ended(self) -> bool:
@@ -126,7 +99,9 @@ class HostRound:
             stage=state.stage,
             result=state.result,
             status=state.status,
-            reason=state.reason[:500] if state.reason else None,
+            reason=state.reason[:REASON_CHARS] if state.reason else None,
+            output=state.output if self.ended else None,
+            attempt=state.attempt,
             drained=state.drained,
             rebooted=state.rebooted,
             began_ms=state.began_ms,
@@ -157,21 +132,30 @@ class HostRound:
         await self._report(self.step)
         while not self.ended:
             try:
-                stage, result, reason = (
-                    await stages[self.state.stage](job),
-                    self.state.result,
-                    self.state.reason,
-                )
+                self.state.stage = await stages[self.state.stage](job)
             except RoundFailed as why:
-                stage, result, reason = "failed", why.result, str(why)
+                self._fail(why.result, str(why))
             except (Refused, OSError) as why:
-                text = why.sentence if isinstance(why, Refused) else str(why)
-                stage, result, reason = "failed", "refused", text
-            if stage == "failed" and self.state.drained:
-                reason = f"{reason}; it stays drained until `qd resume {self._context.name}`"
-            self.state.stage, self.state.result, self.state.reason = stage, result, reason
+                self._fail("refused", why.sentence if isinstance(why, Refused) else str(why))
             self.save()
             await self._report(self.step)
+
+    def _fail(self, result: Result, reason: str) -> None:
+        end = f"; it stays drained until `qd resume {self._context.name}`" if self._is_drained else ""
+        self.state.stage, self.state.result = "failed", result
+        self.state.reason = reason[: REASON_CHARS - len(end)] + end
+
+    async def _say(self, text: str | None) -> None:
+        """Tells the other nodes what this host does or waits for within its stage."""
+        if text != self.state.reason:
+            self.state.reason = text
+            await self._report(self.step)
+
+    @property
+    def _is_drained(self) -> bool:
+        """True while the drain of this job is in force."""
+        drain = self._engine.loop.life.drain
+        return drain is not None and drain.op_id == self.state.job
 
     # --- stages; each returns the next one
 
@@ -181,14 +165,19 @@ class HostRound:
         if args.reboot == "always":
             await find_reboot_command(self._context.settings.reboot_command)
         if not args.argv and args.reboot == "needed" and await reboot_reason() is None:
-            return self._end("no reboot is needed")
+            return self._skip("no reboot is needed")
+        try:
+            await self._wait(self._lacks_of_done, self._check_s(job))
+        except RoundFailed as why:
+            raise RoundFailed("refused", f"not begun, because an earlier host is worse now: {why}") from None
         if self.state.services is None:
-            self.state.services = sorted(await self._running())
-            here = await self._own_daemons()
-            elsewhere = await self._count_daemons(self._batch(job))
-            self.state.daemons = {name: elsewhere.get(name, 0) for name in here}
+            await self._health.note_before(self.state, self._batch(job))
             self.save()
         return "drain" if args.drain else self._stage_after_drain(job)
+
+    def _skip(self, reason: str) -> Stage:
+        """Ends the round of a host that has nothing to do, unless an earlier attempt has changed it."""
+        return self._end(reason) if self.state.services is None else "check"
 
     @staticmethod
     def _stage_after_drain(job: Job) -> Stage:
@@ -205,16 +194,27 @@ class HostRound:
             order = AdminOp("drain", self._context.id, round(DRAIN_S * 1000), job.by, self.state.job)
             await engine.apply_admin_op(order)
             self._record(job, "drain", "done")
-        await self._wait(self._still_running, DRAIN_S, "still running")
+        await self._wait(self._still_running, DRAIN_S)
         return self._stage_after_drain(job)
 
-    async def _still_running(self) -> list[str]:
-        return sorted(self._engine.daemons.names())
+    async def _still_running(self) -> list[Lack]:
+        return [Lack(name, "still running") for name in sorted(self._engine.daemons.names())]
 
     async def _run(self, job: Job) -> Stage:
-        command = RemoteCommand.find(self._command_folder) or await self._start_command(job)
+        await self._run_command(job, job.args.argv)
+        wanted = job.args.reboot
+        is_due = wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
+        return "reboot" if is_due else "check"
+
+    async def _run_command(self, job: Job, argv: Sequence[str]) -> None:
+        """Starts a command, or finds the one that the last agent started, and waits for its end. Raises RoundFailed."""
+        command = RemoteCommand.find(self._command_folder) or await self._start_command(job, argv)
         ending = await command.wait()
         self.state.status = ending.status
+        with contextlib.suppress(OSError):
+            self.state.output = last_lines(
+                await asyncio.to_thread(last_output, command.folder, 8 * OUTPUT_CHARS)
+            )
         result, reason, code = describe(ending, abandoned=False)
         self._record(job, "run", result, reason, code=code, status=None if code else ending.status)
         if ending.status != 0 or ending.timed_out:
@@ -227,17 +227,14 @@ class HostRound:
             raise RoundFailed("timed_out", "the command was stopped at its time limit")
         if ending.status != 0:
             raise RoundFailed("done", f"exit {ending.status}")
-        wanted = job.args.reboot
-        is_due = wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
-        return "reboot" if is_due else "check"
 
-    async def _start_command(self, job: Job) -> RemoteCommand:
+    async def _start_command(self, job: Job, argv: Sequence[str]) -> RemoteCommand:
         args, variables = job.args, node_variables(self._context)
         record = CommandRecord(self.state.job, job.by, "", "", wall_ms())
         limit_s = None if args.timeout_ms is None else args.timeout_ms / 1000
         self._record(job, "run", None)
         try:
-            return await RemoteCommand.start(self._command_folder, record, args.argv, variables, limit_s)
+            return await RemoteCommand.start(self._command_folder, record, argv, variables, limit_s)
         except Refused as why:
             self._record(job, "run", "refused", why.sentence)
             raise
@@ -250,7 +247,7 @@ class HostRound:
 
     @property
     def _command_folder(self) -> Path:
-        return self._folder / "command"
+        return self._folder / COMMAND_FOLDER
 
     async def _reboot(self, job: Job) -> Stage:
         state = self.state
@@ -259,6 +256,7 @@ class HostRound:
             self._record(job, "reboot", "done")
             return "check"
         words = await find_reboot_command(self._context.settings.reboot_command)
+        await self._wait_for_blockers()
         state.boot = boot_id()
         self.save()
         self._record(job, "reboot", None)
@@ -274,102 +272,94 @@ class HostRound:
         self._record(job, "reboot", "refused", str(failure))
         raise failure
 
+    async def _wait_for_blockers(self) -> None:
+        """Waits until no package manager runs and no inhibitor blocks. Raises RoundFailed after BLOCKED_S, and when the job
+        is cancelled meanwhile."""
+        until = time.monotonic() + BLOCKED_S
+        while blockers := await reboot_blockers():
+            names, latest = some_names(blockers, NAMES_MAX), self._latest()
+            if latest is not None and latest[0].wanted == "cancelled":
+                raise RoundFailed(
+                    "refused", f"not rebooted: the job was cancelled while it waited for {names}"
+                )
+            if time.monotonic() >= until:
+                raise RoundFailed(
+                    "timed_out", f"not rebooted: waited {span_text(BLOCKED_S * 1000)} for {names}"
+                )
+            await self._say(f"waits for {names}")
+            await asyncio.sleep(2 * SLOW_POLL_S)
+        await self._say(None)
+
     async def _check(self, job: Job) -> Stage:
-        await self._wait(self._missing_mesh, CHECK_S, "not found yet")
-        await self._wait(self._missing_services, CHECK_S, "not running")
-        life = self._engine.loop.life
-        if self.state.drained and life.drain is not None and life.drain.op_id == self.state.job:
-            await self._engine.apply_admin_op(
-                AdminOp("resume", self._context.id, None, job.by, self.state.job)
-            )
+        """Waits until all is as well as before. The host gets its daemons back only when its other services are well."""
+        state, health, settle_ms = self.state, self._health, job.args.settling_ms
+        limit_s = self._check_s(job)
+        await self._wait(self._missing_mesh, CHECK_S)
+        await self._wait(lambda: health.lacks_here(state, settle_ms), limit_s)
+        if self._is_drained:
+            await self._engine.apply_admin_op(AdminOp("resume", self._context.id, None, job.by, state.job))
             self._record(job, "resume", "done")
-        if self.state.daemons:
+        if state.daemons:
             await asyncio.sleep(PLACEMENT_S)
-            await self._wait(lambda: self._missing_daemons(job), CHECK_S, "not running as before")
-        return self._end(None)
+        await self._wait(lambda: self._lacks(job), limit_s)
+        gone = await health.gone_by_hand(state) if state.rebooted else []
+        return self._end(
+            f"not enabled, so not started again: {some_names(gone, NAMES_MAX)}" if gone else None
+        )
 
     def _end(self, reason: str | None) -> Stage:
         self.state.result, self.state.reason = "done", reason
         return "done"
 
-    # --- services
+    # --- as well as before
 
-    async def _running(self) -> set[str]:
-        """Returns the units and containers that have a process now and that a start of the host brings back. Those that a
-        spec adopts are daemons."""
-        return {
-            f"{row['kind']}:{row['name']}"
-            for row in (await self._services.services(True)).rows
-            if row["state"] == "running"
-            and row["enabled"]
-            and row["kind"] != "daemon"
-            and (row["pid"] is not None or row["kind"] == "container")
-            and not row.get("wanted_as")
-        }
+    @staticmethod
+    def _check_s(job: Job) -> float:
+        return CHECK_S + max(0, job.args.settling_ms - SETTLE_MS) / 1000
 
-    async def _missing_mesh(self) -> list[str]:
-        return [] if self._engine.loop.life.joined else ["the mesh"]
-
-    async def _missing_services(self) -> list[str]:
-        running = await self._running()
-        return [name for name in self.state.services or () if name not in running]
-
-    def _batch(self, job: Job) -> list[str]:
+    def _batch(self, job: Job) -> Collection[str]:
         """Returns the hosts that work at the same time as this one, with its own id."""
         me = id_text(self._context.id)
         return next(batch for batch in job.args.batches if me in batch)
 
-    async def _own_daemons(self) -> set[str]:
-        """Returns the daemons that run well on this node."""
-        rows = (await self._services.services(True)).rows
-        return {
-            row["name"]
-            for row in rows
-            if row["kind"] == "daemon"
-            and row["state"] == "running"
-            and row["enabled"]
-            and row["health"] in WELL
-        }
+    async def _missing_mesh(self) -> list[Lack]:
+        return [] if self._engine.loop.life.joined else [Lack("the mesh", "not found yet")]
 
-    async def _missing_daemons(self, job: Job) -> list[str]:
-        """Returns the daemons that fewer nodes run well than before. A daemon may have moved to another node."""
-        here, elsewhere = await self._own_daemons(), await self._count_daemons(self._batch(job))
-        return [
-            name
-            for name, before in self.state.daemons.items()
-            if (name in here) + elsewhere.get(name, 0) < 1 + before
-        ]
+    async def _lacks(self, job: Job) -> list[Lack]:
+        """Returns what lacks here. Other hosts are asked only when that is nothing."""
+        here = await self._health.lacks(self.state, job.args.settling_ms, self._batch(job))
+        return here or await self._lacks_of_done()
 
-    async def _wait(self, left: Callable[[], Awaitable[list[str]]], limit_s: float, what: str) -> None:
-        """Waits until nothing is left. Raises RoundFailed with the names after `limit_s`."""
-        began = time.monotonic()
-        while names := await left():
-            reason = f"{some_names((name.partition(':')[2] or name for name in names), NAMES_MAX)} {what}"
-            if time.monotonic() - began >= limit_s:
-                raise RoundFailed("timed_out", f"{reason} after {limit_s:g} s")
-            if reason != self.state.reason and time.monotonic() - began >= QUIET_S:
-                self.state.reason = reason
-                await self._report(self.step)
-            await asyncio.sleep(POLL_S)
+    async def _lacks_of_done(self) -> list[Lack]:
+        latest = self._latest()
+        hosts = done_hosts(*latest) if latest is not None and latest[0].args.settling_ms else []
+        return await self._health.lacks_of_done(self.state.job, hosts) if hosts else []
+
+    async def _wait(self, find_lacks: Callable[[], Awaitable[list[Lack]]], limit_s: float) -> None:
+        """Waits until nothing lacks. Raises RoundFailed with what still does after `limit_s`."""
+        began = said_at = time.monotonic()
+        while lacks := await find_lacks():
+            now = time.monotonic()
+            if now - began >= limit_s:
+                raise RoundFailed("timed_out", f"{lacks_text(lacks)} after {limit_s:g} s")
+            if now - said_at >= QUIET_S:
+                said_at = now
+                await self._say(lacks_text(lacks))
+            await asyncio.sleep(POLL_S if now - began < QUIET_S else SLOW_POLL_S)
         self.state.reason = None
+
+
+def last_lines(output: bytes) -> str | None:
+    """Returns the last lines with text, without control characters; None if there are none."""
+    lines = [line for line in output.splitlines() if line.strip()][-OUTPUT_LINES:]
+    texts = [escaped(host_text(line.rstrip())) for line in lines]
+    texts = [text if len(text) <= LINE_CHARS else f"{text[: LINE_CHARS - 1]}…" for text in texts]
+    while len("\n".join(texts)) > OUTPUT_CHARS:
+        del texts[0]
+    return "\n".join(texts) or None
 
 
 def last_line(text: str) -> str:
     """Returns the last line with text, without control characters."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return "".join(char if char.isprintable() else "?" for char in lines[-1])[:200] if lines else ""
-
-
-def stored_rounds(folder: Path) -> list[RoundState]:
-    """Returns the rounds of this host that are on disk, oldest first."""
-    found = []
-    for path in sorted(folder.glob(f"*/{STATE_FILE}")):
-        with contextlib.suppress(OSError, msgspec.MsgspecError):
-            found.append(msgspec.json.decode(path.read_bytes(), type=RoundState))
-    return found
-
-
-def delete_old_rounds(folder: Path, keep: int) -> None:
-    """Deletes all but the last rounds, with the output of their commands. Ids sort by time."""
-    for old in sorted(path for path in folder.glob("*") if path.is_dir())[:-keep]:
-        shutil.rmtree(old, ignore_errors=True)

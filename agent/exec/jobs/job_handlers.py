@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from agent.core.chain.admin.admin_state import Job
 from agent.core.ops.exec_args import LONGEST_MS
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import Op
 from agent.engine.handlers.op_handlers import Handler
 from agent.exec.jobs.job_manager import JobManager
-from agent.exec.jobs.job_state import sight_of, state_of
+from agent.exec.jobs.job_state import Progress, sight_of, state_of
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
-from discovery.levels import JOBS, supports, too_old
+from discovery.identity import id_text
+from discovery.levels import SETTLING, supports, too_old
+from discovery.member import Member
 from discovery.swim import Swim
 from discovery.wording import some_names
 
@@ -33,30 +38,51 @@ class JobHandlers:
             raise Refused("malformed", "a job can't have the same host twice")
         if args.until_ms > wall_ms() + LONGEST_MS:
             raise Refused("too_long_lived", f"a job may last for {LONGEST_MS // 86_400_000} days at most")
-        known = {**self._swim.members, self._swim.local.id: self._swim.local}
-        members = {host: known.get(int(host, 16)) for host in hosts}
-        if strange := [host for host, member in members.items() if member is None]:
+        known = self._members()
+        if strange := [host for host in hosts if host not in known]:
             raise Refused("unknown", f"{some_names(strange)}: no node of this mesh")
-        old = [m.record.name for m in members.values() if m is not None and not supports(m.record, JOBS)]
-        if old:
-            raise Refused("old_build", too_old(*old))
+        self._refuse_old(hosts, args.level, "do this" if args.settle_ms is None else "take --settle")
         self._check_idle(op.op_id)
 
+    def _members(self) -> dict[str, Member]:
+        return {id_text(member.id): member for member in (*self._swim.members.values(), self._swim.local)}
+
+    def _refuse_old(self, hosts: Iterable[str], level: int, to: str) -> None:
+        known = self._members()
+        records = (known[host].record for host in hosts if host in known)
+        if old := [record.name for record in records if not supports(record, level)]:
+            raise Refused("old_build", too_old(*old, to=to))
+
     def _check_idle(self, new: str) -> None:
-        """Raises Refused while another job runs: together they could have too many hosts away."""
-        for job_id in self._jobs.jobs():
-            if job_id != new and self._state(job_id) == "running":
-                raise Refused("job_running", f"job {job_id} still runs; wait for its end, or pause it")
+        """Raises Refused while another job runs, or goes on as soon as nodes are back: together they could have too many
+        hosts away."""
+        for row in self._jobs.rows():
+            if row["id"] != new and row["state"] == "running":
+                raise Refused("job_running", f"job {row['id']} still runs; wait for its end, or pause it")
+            if row["id"] != new and row["no_majority"]:
+                raise Refused(
+                    "job_running",
+                    f"job {row['id']} is not over: {row['reason']}; end it with `qd jobs cancel {row['id']}`, or "
+                    "`qd forget` the hosts that won't come back",
+                )
 
     def _check_change(self, op: Op) -> None:
-        job_id = op.args_as(JobRef).job
-        if job_id not in self._jobs.jobs():
-            raise Refused("no_job", f"{job_id}: no such job; `qd jobs` lists them")
-        if (state := self._state(job_id)) in ("done", "cancelled"):
-            raise Refused("job_over", f"job {job_id} is {state}; start a new one")
+        args = op.args_as(JobRef)
+        if (latest := self._jobs.latest(args.job)) is None:
+            raise Refused("no_job", f"{args.job}: no such job; `qd jobs` lists them")
+        job, progress = latest
+        state, _ = state_of(job, progress, sight_of(job, progress, self._jobs.present()), wall_ms())
+        if state == "cancelled" or (state == "done" and not args.retry):
+            raise Refused("job_over", f"job {args.job} is {state}; start a new one")
+        if args.retry:
+            self._check_retry(op.verb, args, job, progress)
         if op.verb == "job_resume":
-            self._check_idle(job_id)
+            self._check_idle(args.job)
 
-    def _state(self, job_id: str) -> str:
-        job, progress = self._jobs.jobs()[job_id], self._jobs.progress.progress(job_id)
-        return state_of(job, progress, sight_of(job, progress, self._jobs.present()), wall_ms())[0]
+    def _check_retry(self, verb: str, args: JobRef, job: Job, progress: Progress) -> None:
+        if verb != "job_resume":
+            raise Refused("malformed", f"{verb} tries no host again")
+        if sound := [self._jobs.name_of(host) for host in args.retry if host not in progress.failed]:
+            raise Refused("not_failed", f"{some_names(sound)}: not failed; see `qd jobs show {args.job}`")
+        to_come = [host for host in job.args.hosts if host in args.retry or not progress.has_ended(host)]
+        self._refuse_old(to_come, SETTLING, "go on with a job after --retry")

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import time
-from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -18,12 +19,15 @@ import msgspec
 from agent.core.chain.admin.admin_state import AdminState, Job
 from agent.core.chain.hlc import Position, parse_stamp
 from agent.core.chain.replication.feed_server import JOBS
+from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.core.rights import ADMIN, require_max_role
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
+from agent.exec.jobs.job_rows import MeshView, job_rows
 from agent.exec.jobs.job_state import (
+    REASON_CHARS,
     STEP_KIND,
     HostStep,
     KnownJobs,
@@ -31,8 +35,6 @@ from agent.exec.jobs.job_state import (
     next_hosts,
     pick_carrier,
     sight_of,
-    state_of,
-    stopped_by,
 )
 from agent.host.services.host_services import HostServices
 from agent.mesh.federation.fanout import Fanout
@@ -47,7 +49,10 @@ from discovery.member import Member
 from discovery.swim import Swim
 
 if TYPE_CHECKING:  # loaded when this host begins a round
-    from agent.exec.jobs.host_round import HostRound, RoundState
+    from agent.exec.jobs.as_before import Lack
+    from agent.exec.jobs.host_round import HostRound
+    from agent.exec.jobs.job_health import JobHealth
+    from agent.exec.jobs.round_state import RoundState
 
 TURN_S = 1.0
 """Longest time between two looks at an unfinished job."""
@@ -57,8 +62,6 @@ BEGIN_S, BEGIN_EVERY_S = 60.0, 1.0
 AWAY_S = 600.0
 """Time for which a host may be away in its round."""
 COMMIT_S = 1.0
-COUNT_S = 3.0
-"""Time for a node to list its daemons."""
 CATCH_UP_S, CATCH_UP_MEMBERS = 2.0, 8
 ROUNDS_KEPT = 20
 """Number of rounds whose output is kept on this host."""
@@ -78,6 +81,7 @@ class JobManager:
         engine: Engine,
         chains: NodeChains,
         host_services: HostServices,
+        name_of: Callable[[int], str],
     ) -> None:
         self._context = context
         self._id = id_text(context.id)
@@ -87,6 +91,7 @@ class JobManager:
         self._engine = engine
         self._chains = chains
         self._host_services = host_services
+        self._name_of = name_of
         self.folder = context.place.path / "jobs"
         self._known_jobs = KnownJobs()
         self._read_ids: dict[bytes, int] = {}
@@ -105,17 +110,12 @@ class JobManager:
         """True while a job reboots this host."""
         return self._round is not None and self._round.is_rebooting
 
-    @property
-    def progress(self) -> KnownJobs:
-        self._read_chain()
-        return self._known_jobs
-
     # --- news
 
     def begin(self) -> None:
         """Continues the round that this host was in when its agent stopped."""
         if self._round is None and self.folder.is_dir() and self._context.settings.max_role == ADMIN:
-            from agent.exec.jobs.host_round import stored_rounds
+            from agent.exec.jobs.round_state import stored_rounds
 
             for state in stored_rounds(self.folder):
                 if state.stage not in ("done", "failed") and (job := self.jobs().get(state.job)) is not None:
@@ -146,6 +146,17 @@ class JobManager:
     def jobs(self) -> dict[str, Job]:
         """Returns the listed jobs, by id."""
         return self._chains.admin.state().jobs
+
+    def latest(self, job_id: str) -> tuple[Job, Progress] | None:
+        """Returns a job with its progress; None if it isn't listed."""
+        self._read_chain()
+        job = self.jobs().get(job_id)
+        return None if job is None else (job, self._known_jobs.progress(job_id, job.retries))
+
+    def _with_progress(self) -> dict[str, tuple[Job, Progress]]:
+        self._read_chain()
+        known = self._known_jobs
+        return {job_id: (job, known.progress(job_id, job.retries)) for job_id, job in self.jobs().items()}
 
     def forget_unlisted(self) -> None:
         """Drops the steps of the jobs that are no longer listed from memory."""
@@ -196,12 +207,11 @@ class JobManager:
 
     def _unfinished(self) -> list[tuple[str, Job, Progress]]:
         """Returns the jobs with hosts that are at work or may begin, oldest first."""
-        now_ms, found = wall_ms(), []
-        for job_id, job in self.jobs().items():
-            progress = self.progress.progress(job_id)
-            if progress.busy() or next_hosts(job, progress, now_ms):
-                found.append((job_id, job, progress))
-        return found
+        return [
+            (job_id, job, progress)
+            for job_id, (job, progress) in self._with_progress().items()
+            if progress.busy() or next_hosts(job, progress, wall_ms())
+        ]
 
     async def _follow(self) -> None:
         """Looks at the unfinished jobs until there is none."""
@@ -227,8 +237,8 @@ class JobManager:
         if not self._engine.loop.life.joined or not sight_of(job, progress, present).is_majority:
             return False
         members = self._swim.members.values()
-        able = {id_text(member.id) for member in members if _may_carry(member)}
-        if _may_carry(self._swim.local):
+        able = {id_text(member.id) for member in members if _may_carry(member, job)}
+        if _may_carry(self._swim.local, job):
             able.add(self._id)
         nodes = {*job.args.hosts, *job.args.others}
         return pick_carrier(able & nodes, progress) == self._id
@@ -239,32 +249,38 @@ class JobManager:
         for host in progress.busy():
             if host in present:
                 self._absent_since.pop(host, None)
-            elif now - self._absent_since.setdefault(host, now) > AWAY_S:
-                step = progress.steps[host]
-                reason = f"not back after {AWAY_S / 60:g} minutes"
+            elif host in job.forgotten or now - self._absent_since.setdefault(host, now) > AWAY_S:
+                late = f"not back after {AWAY_S / 60:g} minutes"
+                reason = "forgotten during its turn" if host in job.forgotten else late
                 await self._commit(
                     msgspec.structs.replace(
-                        step, stage="failed", result="unreachable", reason=reason, at_ms=wall_ms()
+                        progress.steps[host],
+                        stage="failed",
+                        result="unreachable",
+                        reason=reason,
+                        at_ms=wall_ms(),
                     )
                 )
         for host in next_hosts(job, progress, wall_ms()):
             if (job_id, host) not in self._beginning:
                 self._beginning.add((job_id, host))
-                self._tasks.spawn(self._begin_host(job_id, host))
+                self._tasks.spawn(self._begin_host(job_id, host, job.retries.get(host, 0)))
 
-    async def _begin_host(self, job_id: str, host: str) -> None:
+    async def _begin_host(self, job_id: str, host: str, attempt: int) -> None:
         """Tells a host to begin. One that can't is reported as failed."""
         until, result, reason = time.monotonic() + BEGIN_S, "unreachable", "not reachable"
         try:
             while time.monotonic() < until:
                 try:
                     if host == self._id:
-                        self.begin_round(job_id)
+                        self.begin_round(job_id, attempt)
                     else:
                         member = self._swim.members.get(int(host, 16))
                         if member is None or not member.present:
                             raise Unreachable("not reachable")
-                        await self._router.call(member, "job_begin", {"job": job_id}, CALL_S)
+                        await self._router.call(
+                            member, "job_begin", {"job": job_id, "attempt": attempt}, CALL_S
+                        )
                     return
                 except Refused as why:
                     result, reason = "refused", why.sentence
@@ -273,31 +289,30 @@ class JobManager:
                 except QuarterdeckError as why:
                     result, reason = "unreachable", str(why)
                 await asyncio.sleep(BEGIN_EVERY_S)
-                job = self.jobs().get(job_id)
-                if job is None or host not in next_hosts(job, self.progress.progress(job_id), wall_ms()):
+                latest = self.latest(job_id)
+                if latest is None or host not in next_hosts(*latest, wall_ms()):
                     return
             at_ms = wall_ms()
-            failed = {
-                "job": job_id,
-                "host": host,
-                "stage": "failed",
-                "result": result,
-                "reason": reason[:500],
-            }
-            await self._commit(msgspec.convert({**failed, "began_ms": at_ms, "at_ms": at_ms}, HostStep))
+            step = HostStep(
+                job=job_id, host=host, stage="failed", attempt=attempt, began_ms=at_ms, at_ms=at_ms
+            )
+            await self._commit(msgspec.structs.replace(step, result=result, reason=reason[:REASON_CHARS]))
         finally:
             self._beginning.discard((job_id, host))
 
     # --- this host's own round
 
-    def begin_round(self, job_id: str) -> None:
-        """Begins the work of this host in a job, once. Refused unless an operator with the right to do so signed the job,
-        it is this host's turn, and it does nothing else for a job."""
-        job, name = self.jobs().get(job_id), self._context.name
-        if job is None:
+    def begin_round(self, job_id: str, attempt: int) -> None:
+        """Begins the work of this host in a job, once for each attempt. Refused unless an operator with the right to do so
+        signed the job, it is this host's turn, and it does nothing else for a job."""
+        latest, name = self.latest(job_id), self._context.name
+        if latest is None:
             raise Refused("no_job", f"{name} does not know this job yet")
-        progress = self.progress.progress(job_id)
-        if (known := self._known_round(job_id)) is not None:
+        job, progress = latest
+        own_attempt, known = job.retries.get(self._id, 0), self._known_round(job_id)
+        if attempt > own_attempt:
+            raise Refused("too_early", f"{name} does not know yet that it is to try again")
+        if known is not None and known.state.attempt >= own_attempt:
             self._tasks.spawn(self._commit(known.step))  # the caller lacks its record
             return
         if self._id in progress.steps:
@@ -312,14 +327,23 @@ class JobManager:
             raise Refused("busy", f"{name} still works for job {self._round.state.job}")
         if not self._engine.loop.life.joined:
             raise Refused("joining", f"{name} is still starting")
-        from agent.exec.jobs.host_round import RoundState, delete_old_rounds
+        from agent.exec.jobs.round_state import COMMAND_FOLDER, RoundState, delete_old_rounds
 
         delete_old_rounds(self.folder, ROUNDS_KEPT)
-        self._start_round(job, RoundState(job=job_id, began_ms=wall_ms()))
+        shutil.rmtree(self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
+        before = RoundState(job=job_id, began_ms=0) if known is None else known.state
+        self._start_round(job, before.next_attempt(own_attempt, wall_ms()))
+
+    async def lacks(self, job_id: str) -> list[Lack]:
+        """Returns what this host lacks of what it had before its turn in a job."""
+        job, known = self.jobs().get(job_id), self._known_round(job_id)
+        if job is None or known is None or known.state.services is None:
+            return []
+        return await self._health().lacks_here(known.state, job.args.settling_ms)
 
     def _known_round(self, job_id: str) -> HostRound | None:
         """Returns the round of this host in a job that it has begun before, or None."""
-        from agent.exec.jobs.host_round import stored_rounds
+        from agent.exec.jobs.round_state import stored_rounds
 
         if self._round is not None and self._round.state.job == job_id:
             return self._round
@@ -329,28 +353,21 @@ class JobManager:
     def _round_of(self, state: RoundState) -> HostRound:
         from agent.exec.jobs.host_round import HostRound
 
-        folder = self.folder / state.job
+        folder, latest = self.folder / state.job, partial(self.latest, state.job)
         return HostRound(
-            *(self._context, self._engine, self._host_services, folder, state),
-            report=self._report_step,
-            count_daemons=self._count_daemons,
+            self._context, self._engine, self._health(), folder, state, self._report_step, latest
         )
+
+    def _health(self) -> JobHealth:
+        from agent.exec.jobs.job_health import JobHealth
+
+        return JobHealth(self._host_services, self._fanout, self._name_of)
 
     def _start_round(self, job: Job, state: RoundState) -> None:
         work = self._round_of(state)
         work.save()
         self._round = work
         self._tasks.spawn(work.run(job))
-
-    async def _count_daemons(self, without: Collection[str]) -> Counter[str]:
-        """Returns by name how many other nodes run each daemon well, without these hosts."""
-        others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
-        return Counter(
-            str(row.get("name"))
-            for _, row in (await self._fanout.ask(others, "own_daemons", {}, COUNT_S)).rows()
-            if (row.get("state"), row.get("intent")) == ("running", "run")
-            and row.get("health") in (None, "healthy")
-        )
 
     async def _report_step(self, step: HostStep) -> None:
         job = self.jobs().get(step.job)
@@ -360,63 +377,25 @@ class JobManager:
 
     # --- views
 
-    def rows(self, name_of: Any) -> list[dict[str, Any]]:
+    def rows(self) -> list[Row]:
         """Returns a row for each listed job, newest first."""
-        present, now_ms = self.present(), wall_ms()
-        return [
-            self._row(job_id, job, present, now_ms, name_of) for job_id, job in reversed(self.jobs().items())
-        ]
+        members = (self._swim.local, *self._swim.members.values())
+        drained = {id_text(member.id) for member in members if member.state is State.DRAINING}
+        view = MeshView(self._context.mesh, self.present(), drained, self.name_of, wall_ms())
+        return job_rows(self._with_progress(), view)
 
-    def _row(
-        self, job_id: str, job: Job, present: Collection[str], now_ms: int, name_of: Any
-    ) -> dict[str, Any]:
-        progress = self.progress.progress(job_id)
-        state, reason = state_of(job, progress, sight_of(job, progress, present), now_ms)
-        hosts = []
-        for number, batch in enumerate(job.args.batches, 1):
-            for host in batch:
-                step = progress.steps.get(host)
-                hosts.append(
-                    {
-                        "node": name_of(int(host, 16)),
-                        "node_id": host,
-                        "batch": number,
-                        "stage": None if step is None else step.stage,
-                        "result": None if step is None else step.result,
-                        "status": None if step is None else step.status,
-                        "reason": None if step is None else step.reason,
-                        "drained": step is not None and step.drained,
-                        "rebooted": step is not None and step.rebooted,
-                        "failed": host in progress.failed,
-                        "began_at_ms": None if step is None else step.began_ms,
-                        "took_ms": None if step is None else max(0, step.at_ms - step.began_ms),
-                    }
-                )
-        if state == "failed" and reason is None:
-            stopped = stopped_by(job, progress)
-            reason = "; ".join(f"{name_of(int(host, 16))}: {progress.failed[host]}" for host in stopped)
-        return {
-            "id": job_id,
-            "mesh": self._context.mesh,
-            "op": job.args.verb,
-            "by": job.by,
-            "state": state,
-            "done": sum(host["stage"] == "done" for host in hosts),
-            "total": len(hosts),
-            "failed": len(progress.failed),
-            "started_at_ms": job.at_ms,
-            "until_ms": job.args.until_ms,
-            "no_majority": state == "paused" and job.wanted == "running",
-            "command": str(job.args) or None,
-            "reason": reason,
-            "hosts": hosts,
-        }
+    def name_of(self, host: str) -> str:
+        return self._name_of(int(host, 16))
+
+    def hosts_at_work(self) -> set[str]:
+        """Returns the ids of the hosts that have their turn in a job now."""
+        return {host for _, progress in self._with_progress().values() for host in progress.busy()}
 
 
-def _may_carry(member: Member) -> bool:
-    """Returns True for a running node that knows jobs."""
+def _may_carry(member: Member, job: Job) -> bool:
+    """Returns True for a running node that can read the job."""
     return (
         member.present
         and member.state not in (State.JOINING, State.UPDATING)
-        and levels.supports(member.record, levels.JOBS)
+        and levels.supports(member.record, job.level)
     )

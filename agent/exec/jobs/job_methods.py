@@ -3,34 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 from agent.core.lists.listing import Listing, Query
 from agent.core.ops.message import is_op_id
 from agent.exec.jobs.job_manager import JobManager
-from agent.mesh.network.call_params import text_of
+from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused
 from discovery.links import Handler, Link
 
 
 class JobMethods:
-    """The list `jobs`, and the methods `job_output` and `job_begin`."""
+    """The list `jobs`, and the methods `job_output`, `job_begin` and `job_lacks`."""
 
-    def __init__(self, jobs: JobManager, forwarder: Forwarder, name_of: Callable[[int], str]) -> None:
+    def __init__(self, jobs: JobManager, forwarder: Forwarder) -> None:
         self._jobs = jobs
         self._forwarder = forwarder
-        self._name_of = name_of
 
     async def jobs(self, query: Query) -> Listing:
         """Returns the jobs of this mesh, newest first."""
-        return Listing(self._jobs.rows(self._name_of))
+        return Listing(self._jobs.rows())
 
     async def begin(self, link: Link, params: Any) -> Any:
         """Has this host begin its work in the job `job`. Refused as by `JobManager.begin_round`."""
-        self._jobs.begin_round(_job_id(params))
+        attempt = mapping(params).get("attempt")
+        self._jobs.begin_round(_job_id(params), attempt if isinstance(attempt, int) else 0)
         return {}
+
+    async def lacks(self, link: Link, params: Any) -> Any:
+        """Returns `{"lacks"}`: in what this host is worse than before its turn in the job `job`."""
+        return {"lacks": [list(lack) for lack in await self._jobs.lacks(_job_id(params))]}
 
     async def output(self, link: Link, params: Any) -> AsyncIterator[Any]:
         """Yields the output of the command of `job` on the node `node`, as `{"out": bytes}` and `{"err": bytes}`, until the
@@ -41,9 +45,10 @@ class JobMethods:
             async for item in self._forwarder.stream(target, "job_output", {"job": job_id}):
                 yield item
             return
-        from agent.exec.remote_command import RemoteCommand  # late: few nodes ever need it
+        from agent.exec.jobs.round_state import COMMAND_FOLDER  # late: few nodes ever need it
+        from agent.exec.remote_command import RemoteCommand
 
-        command = RemoteCommand.find(self._jobs.folder / job_id / "command")
+        command = RemoteCommand.find(self._jobs.folder / job_id / COMMAND_FOLDER)
         if command is None:
             raise Refused("no_output", f"job {job_id}: no output on this host")
         waiting = asyncio.create_task(command.wait())
@@ -56,6 +61,7 @@ class JobMethods:
     def methods(self) -> dict[str, Handler]:
         return {
             "job_begin": self.begin,
+            "job_lacks": self.lacks,
             "job_output": self.output,
         }
 

@@ -24,6 +24,9 @@ Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
 JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
 NOT_TRIED = "not_tried"
+REASON_CHARS, OUTPUT_CHARS = 500, 2_000
+RETRY_MS = 24 * 3_600_000
+"""Time in which a host begins that is to try again, even if the job's own time is over."""
 
 
 class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -36,7 +39,10 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Result as in `qd run`, once the host has ended."""
     status: int | None = None
     """Exit status of the command."""
-    reason: Annotated[str, Meta(max_length=500)] | None = None
+    reason: Annotated[str, Meta(max_length=REASON_CHARS)] | None = None
+    output: Annotated[str, Meta(max_length=OUTPUT_CHARS)] | None = None
+    """Last lines of the command, once the host has ended. Only admins may read them."""
+    attempt: Annotated[int, Meta(ge=0)] = 0
     drained: bool = False
     rebooted: bool = False
     began_ms: Annotated[int, Meta(ge=0, le=2**53)]
@@ -68,7 +74,7 @@ class _Report(NamedTuple):
 
 
 class _Reports(msgspec.Struct):
-    """The records about one host in one job that decide its progress, in whichever order they are read."""
+    """The records about one attempt of a host that decide its progress, in whichever order they are read."""
 
     last: _Report | None = None
     """The host's newest step."""
@@ -106,13 +112,20 @@ class KnownJobs:
     """Progress of all jobs, by id."""
 
     def __init__(self) -> None:
-        self.jobs: dict[str, Progress] = {}
-        self._reports: dict[tuple[str, str], _Reports] = {}
+        self.jobs: dict[str, dict[tuple[str, int], _Reports]] = {}
+        """Reports by job, then by host and attempt."""
         self._kept: frozenset[str] = frozenset()
         self._newest_dropped = ""
 
-    def progress(self, job: str) -> Progress:
-        return self.jobs.get(job) or Progress()
+    def progress(self, job: str, retries: Mapping[str, int] | None = None) -> Progress:
+        """Returns the progress of a job. Of a host that was to try again, only its last attempt counts."""
+        found = Progress()
+        for (host, attempt), reports in self.jobs.get(job, {}).items():
+            if attempt == (retries or {}).get(host, 0):
+                found.steps[host] = reports.last_step()
+                if (failure := reports.failure()) is not None:
+                    found.failed[host] = failure.step.reason or ""
+        return found
 
     def apply(self, position: Position, body: Mapping[str, Any]) -> bool:
         """Applies a record. Returns False for one that doesn't count. Only a host itself reports its steps and its result.
@@ -124,22 +137,15 @@ class KnownJobs:
         by_host = id_text(position.node) == step.host
         if not by_host and step.stage != "failed":
             return False
-        reports = self._reports.setdefault((step.job, step.host), _Reports())
+        reports = self.jobs.setdefault(step.job, {}).setdefault((step.host, step.attempt), _Reports())
         (reports.add_own if by_host else reports.add_missed)(_Report(position, step))
-        progress = self.jobs.setdefault(step.job, Progress())
-        progress.steps[step.host] = reports.last_step()
-        if (failure := reports.failure()) is not None:
-            progress.failed[step.host] = failure.step.reason or ""
-        else:
-            progress.failed.pop(step.host, None)
-        return by_host or failure is not None
+        return by_host or reports.failure() is not None
 
     def forget(self, known: Collection[str]) -> None:
         """Drops all jobs but the known ones."""
         self._kept = frozenset(job for job in known if not self.may_lack([job]))
         self._newest_dropped = max(self._newest_dropped, *(self.jobs.keys() - set(known)), "")
-        self.jobs = {job: progress for job, progress in self.jobs.items() if job in known}
-        self._reports = {key: each for key, each in self._reports.items() if key[0] in known}
+        self.jobs = {job: reports for job, reports in self.jobs.items() if job in known}
 
     def may_lack(self, jobs: Iterable[str]) -> bool:
         """Returns True if steps of one of these jobs may have been dropped: they came before the job itself, or the job
@@ -160,7 +166,7 @@ class Sight(NamedTuple):
 
 def sight_of(job: Job, progress: Progress, present: Collection[str]) -> Sight:
     """Returns how much of the mesh a node sees to which these nodes are present, itself among them."""
-    nodes = {*job.args.hosts, *job.args.others}
+    nodes = {*job.args.hosts, *job.args.others} - {*job.forgotten}
     return Sight(len(nodes & ({*present} | progress.busy())), len(nodes))
 
 
@@ -169,15 +175,32 @@ def stopped_by(job: Job, progress: Progress) -> list[str]:
     return [host for host in job.args.hosts if host in progress.failed and host not in job.skipped]
 
 
+def _hosts_left(job: Job, progress: Progress, hosts: Iterable[str]) -> list[str]:
+    """Returns those of the hosts that are at work, or whose turn is still to come."""
+    left = (host for host in hosts if not progress.has_ended(host))
+    return [host for host in left if host in progress.steps or host not in job.forgotten]
+
+
+def _has_time(job: Job, host: str, now_ms: int) -> bool:
+    return now_ms < job.args.until_ms or (host in job.retries and now_ms < job.retried_at_ms + RETRY_MS)
+
+
+def done_hosts(job: Job, progress: Progress) -> list[str]:
+    """Returns the hosts that have ended well, and have to stay well."""
+    done = (host for host, step in progress.steps.items() if step.stage == "done")
+    return [host for host in done if host not in progress.failed and host not in job.forgotten]
+
+
 def state_of(job: Job, progress: Progress, sight: Sight, now_ms: int) -> tuple[JobState, str | None]:
     """Returns the state of a job, and the reason for one that does not go on."""
     if job.wanted == "cancelled":
         return "cancelled", f"cancelled by {job.wanted_by}"
     if stopped_by(job, progress):
         return "failed", None
-    if all(progress.has_ended(host) for host in job.args.hosts):
+    left = _hosts_left(job, progress, job.args.hosts)
+    if not left:
         return "done", None
-    if now_ms >= job.args.until_ms and not progress.busy():
+    if not progress.busy() and not any(_has_time(job, host, now_ms) for host in left):
         return "failed", "its time is over"
     if job.wanted == "paused":
         return "paused", f"paused by {job.wanted_by}"
@@ -188,12 +211,13 @@ def state_of(job: Job, progress: Progress, sight: Sight, now_ms: int) -> tuple[J
 
 def next_hosts(job: Job, progress: Progress, now_ms: int) -> list[str]:
     """Returns the hosts that may begin now: those of the first batch that isn't done."""
-    if job.wanted != "running" or stopped_by(job, progress) or now_ms >= job.args.until_ms:
+    if job.wanted != "running" or stopped_by(job, progress):
         return []
     for batch in job.args.batches:
-        left = [host for host in batch if not progress.has_ended(host)]
-        if left:
-            return [host for host in left if host not in progress.steps]
+        left = _hosts_left(job, progress, batch)
+        if left := [host for host in left if host in progress.steps or _has_time(job, host, now_ms)]:
+            is_alone = progress.busy() <= {*batch}  # a host that tries again waits for a later batch
+            return [host for host in left if host not in progress.steps and is_alone]
     return []
 
 

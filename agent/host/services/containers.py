@@ -236,6 +236,7 @@ class Containers:
         if state == "running" and under_way:
             state = under_way[0]  # Docker calls it running until it has ended
         since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
+        enabled = container.starts_at_boot(rules)
         return Service(
             name=container.name,
             kind="container",
@@ -244,7 +245,8 @@ class Containers:
             since_ms=age_ms(since),
             pid=container.pid,
             restarts=container.restarts,
-            enabled=container.starts_at_boot(rules),
+            enabled=enabled,
+            by_hand=state == "running" and enabled is False,
             health=None if health is None else health[0].value,
             wanted_as=self._wanted_as().get(container.name),
             bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),

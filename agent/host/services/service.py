@@ -49,6 +49,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int | None = None
     enabled: bool | None = None
     """True if it starts with the host."""
+    by_hand: bool = False
+    """True if it runs, and nothing starts it again after a boot."""
     health: str | None = None
     wanted_as: str | None = None
     """Daemon of the spec that adopts it."""

@@ -23,6 +23,7 @@ NAME = "org.freedesktop.systemd1"
 ROOT = "/org/freedesktop/systemd1"
 MANAGER = f"{NAME}.Manager"
 UNIT = f"{NAME}.Unit"
+LOGIND = "org.freedesktop.login1"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 SOCKETS = "a folder of D-Bus"
 SILENT = "systemd doesn't answer over D-Bus"
@@ -170,6 +171,11 @@ class SystemdConnection:
         """Object path of a unit, which is loaded if necessary. A unit that does not exist has a path too."""
         (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
         return str(path)
+
+    async def inhibitors(self) -> list[tuple[str, str, str, str]]:
+        """Lists the inhibitor locks that logind knows: what each inhibits, who has it, why, and its mode."""
+        (listed,) = await self._ask(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager", "ListInhibitors")
+        return [(what, who, why, mode) for what, who, why, mode, *_ in listed]
 
     async def ping(self) -> None:
         """Unreachable if systemd or its bus doesn't answer."""

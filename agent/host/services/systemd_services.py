@@ -51,6 +51,7 @@ from agent.host.services.unit_details import (
     starts_with_host,
     trigger_note,
     unmet_condition,
+    was_started_by_hand,
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -212,6 +213,7 @@ class SystemdServices:
             since_ms = (
                 round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000) if changed else None
             )
+            enabled = await starts_with_host(manager, unit.path)
             return msgspec.structs.replace(
                 row,
                 reason=reason,
@@ -219,7 +221,8 @@ class SystemdServices:
                 since_ms=None if since_ms is None else max(0, since_ms),
                 pid=pid or None,
                 restarts=restarts if restarts < UNSET_COUNT else None,
-                enabled=await starts_with_host(manager, unit.path),
+                enabled=enabled,
+                by_hand=bool(pid) and not enabled and await was_started_by_hand(manager, unit.path),
             )
         return row
 

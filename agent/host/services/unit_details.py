@@ -37,6 +37,14 @@ async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None
     return file_state == "enabled" if file_state else None
 
 
+async def was_started_by_hand(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if nothing starts a running unit again after a boot: no other unit, socket, timer or call over D-Bus."""
+    file_state, *starters = await manager.get_all(
+        path, "Unit.UnitFileState", "Unit.WantedBy", "Unit.RequiredBy", "Unit.TriggeredBy", "Service.BusName"
+    )
+    return file_state in ("disabled", "linked", "static", "transient") and not any(starters)
+
+
 async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[str]) -> bool:
     """Returns True if a target, a device or an enabled service pulls a unit in, also through other services.
 

@@ -111,6 +111,7 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("holdings", "holdings_changed", "place", "evict", "confirm", "migrate"), MEMBER),
     "reads_spec": MEMBER,
     "job_begin": MEMBER,
+    "job_lacks": MEMBER,
     "job_output": {"home", "admin"} | MEMBER,
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.views.jobs import JobRow
-from tui.model.job_plan import batch_size, has_ended, plan_batches, summary
+from tui.model.job_plan import batch_size, has_ended, plan_batches, plan_in_order, summary
 
 
 @pytest.mark.parametrize(
@@ -43,6 +43,11 @@ def test_plan_has_each_host_once_and_no_two_of_a_group_together(seed: int) -> No
     assert len(batches) == max(largest, -(-len(racks) // size))
 
 
+def test_no_host_overtakes_another_in_a_typed_order() -> None:
+    batches = plan_in_order(["a1", "b1", "b2", "c1", "a2"], 2, lambda host: host[0])
+    assert batches == [["a1", "b1"], ["b2", "c1"], ["a2"]]
+
+
 def host(node: str, stage: str | None, **more: Any) -> dict[str, Any]:
     return {"node": node, "stage": stage, "reason": None, **more}
 
@@ -55,6 +60,7 @@ def test_summary_of_a_failed_job_says_how_to_go_on() -> None:
         "  b failed: exit 1",
         "  done: a",
         "  not started: c",
+        "  `qd jobs resume X --retry` tries b again",
         "  `qd jobs resume X` continues without b",
     ]
 

@@ -172,6 +172,7 @@ class Rules:
             was = state.nodes.get(args.node, Desired())
             ended = Ended(at_ms, args.incarnation)
             state.nodes[args.node] = msgspec.structs.replace(was, stopped={}, ended=ended)
+            state.jobs = {job_id: _without_node(job, args.node) for job_id, job in state.jobs.items()}
         elif isinstance(args, Ack):
             acks = {**state.acks, **{alert: Acked(by, at_ms, args.reason) for alert in args.ids}}
             state.acks = dict(list(acks.items())[-ACKS_MAX:])
@@ -181,7 +182,7 @@ class Rules:
             jobs = {**state.jobs, message.op_id: Job(args, by, at_ms, event.signer or b"")}
             state.jobs = dict(list(jobs.items())[-JOBS_KEPT:])
         elif isinstance(args, JobRef):
-            _change_job(state, op.verb, args, by)
+            _change_job(state, op.verb, args, by, at_ms)
         elif isinstance(args, OrderArgs):
             state.orders = with_order(
                 state.orders, message.op_id, Order(args, by, at_ms, event.signer or b"")
@@ -317,14 +318,23 @@ def _add_silence(state: Folded, new: Silence) -> None:
     state.silences = {each.locator: each for each in lasting[-SILENCES_MAX:]}
 
 
-def _change_job(state: Folded, verb: str, args: JobRef, by: str) -> None:
+def _change_job(state: Folded, verb: str, args: JobRef, by: str, at_ms: int) -> None:
     """Pauses, resumes or cancels a job. One that was cancelled stays so."""
     job = state.jobs.get(args.job)
     if job is None or job.wanted == "cancelled":
         return
-    skipped = tuple(dict.fromkeys((*job.skipped, *args.skip)))
+    skipped = tuple(host for host in dict.fromkeys((*job.skipped, *args.skip)) if host not in args.retry)
     changed = msgspec.structs.replace(job, wanted=_JOB_STATES[verb], wanted_by=by, skipped=skipped)
+    if args.retry:
+        retries = job.retries | {host: job.retries.get(host, 0) + 1 for host in args.retry}
+        changed = msgspec.structs.replace(changed, retries=retries, retried_at_ms=at_ms)
     state.jobs = {**state.jobs, args.job: changed}
+
+
+def _without_node(job: Job, node: str) -> Job:
+    if node in job.forgotten or node not in (*job.args.hosts, *job.args.others):
+        return job
+    return msgspec.structs.replace(job, forgotten=(*job.forgotten, node))
 
 
 def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:

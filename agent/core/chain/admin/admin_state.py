@@ -12,6 +12,7 @@ from agent.core.chain.hlc import BEGINNING, Position
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.job_args import JobArgs
 from agent.core.ops.operators_file import Line, parse_operators
+from discovery import levels
 from discovery.errors import LocalError
 from discovery.sshkey import PublicKey
 
@@ -153,6 +154,17 @@ class Job(msgspec.Struct, frozen=True):
     """Operator who paused, resumed or cancelled it last."""
     skipped: tuple[str, ...] = ()
     """Hosts that failed, and without which an operator had the job go on."""
+    retries: dict[str, int] = {}
+    """Number of times that operators had a host try again, by its id."""
+    retried_at_ms: int = 0
+    """Time of the last of these."""
+    forgotten: tuple[str, ...] = ()
+    """Nodes of the job that operators have forgotten since. They have no turn, and don't count for the majority."""
+
+    @property
+    def level(self) -> int:
+        """The level that a node needs to read all that was signed for this job."""
+        return max(self.args.level, levels.SETTLING) if self.retries else self.args.level
 
 
 class AdminState(msgspec.Struct, frozen=True):

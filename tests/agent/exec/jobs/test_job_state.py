@@ -10,12 +10,15 @@ import pytest
 
 from agent.core.chain.admin.admin_state import Job
 from agent.core.chain.hlc import Position
+from agent.core.lists.jobs import JOBS
 from agent.core.ops.job_args import JobArgs
+from agent.exec.jobs.job_rows import MeshView, job_rows
 from agent.exec.jobs.job_state import (
     HostStep,
     KnownJobs,
     Progress,
     Sight,
+    done_hosts,
     next_hosts,
     pick_carrier,
     sight_of,
@@ -99,6 +102,49 @@ def test_host_that_is_away_for_the_job_counts_as_seen() -> None:
     assert not sight_of(two, Progress(), {B}).is_majority
     assert sight_of(two, progress(step(A, "reboot")), {B}).is_majority
     assert not sight_of(two, progress(step(A, "done")), {B}).is_majority
+
+
+def test_host_that_tries_again_counts_by_its_last_attempt_also_after_the_time_of_the_job() -> None:
+    found = known_jobs(step(A, "done"), step(B, "failed"))
+    again = job([A], [B], [C], retries={B: 1}, retried_at_ms=UNTIL_MS)
+    assert next_hosts(again, found.progress(ID, again.retries), 5) == [B]
+    assert next_hosts(again, found.progress(ID, again.retries), UNTIL_MS + 5) == [B]
+    found.apply(Position(9, 0, int(B, 16), 9), step(B, "done", attempt=1))
+    later = found.progress(ID, again.retries)
+    assert (later.failed, done_hosts(again, later)) == ({}, [A, B])
+    assert next_hosts(again, later, 5) == [C]
+    assert next_hosts(again, later, UNTIL_MS + 5) == []
+
+
+def test_host_that_tries_again_waits_for_a_later_batch_at_work() -> None:
+    found = known_jobs(step(A, "failed"), step(B, "run")).progress(ID, {A: 1})
+    assert next_hosts(job([A], [B], retries={A: 1}), found, 5) == []
+
+
+def test_forgotten_host_has_no_turn_and_does_not_count_for_the_majority() -> None:
+    two, so_far = job([A], [B], forgotten=(A,)), Progress()
+    assert sight_of(two, so_far, {B}).is_majority
+    assert next_hosts(two, so_far, 5) == [B]
+    assert state_of(two, progress(step(B, "done")), ALL, 5)[0] == "done"
+
+
+def rows_of(*jobs: tuple[Job, Progress]) -> list[dict[str, Any]]:
+    view = MeshView("lab", {A, B, C}, {B}, {A: "a", B: "b", C: "c"}.__getitem__, 5)
+    return job_rows({f"job-{at}": each for at, each in enumerate(jobs)}, view)
+
+
+def test_row_of_a_job_that_is_done_names_the_hosts_that_it_left_out() -> None:
+    ended = progress(step(A, "done"), step(B, "failed", drained=True, output="E: no space"))
+    (row,) = rows_of((job([A], [B], [C], skipped=(B,), forgotten=(C,)), ended))
+    assert row["state"] == "done"
+    assert row["reason"] == "failed and left out: b; still drained: b; forgotten and left out: c"
+    for role, output in (("admin", "E: no space"), ("operate", None)):
+        assert JOBS.for_role([row], role)[0]["hosts"][1]["output"] == output
+
+
+def test_row_of_a_job_says_for_which_one_it_waits() -> None:
+    newer, _ = rows_of((job([A], wanted="cancelled"), progress(step(A, "run"))), (job([B]), Progress()))
+    assert (newer["state"], newer["reason"]) == ("running", "waits for the end of job job-0")
 
 
 def test_carrier_is_the_first_node_that_is_not_at_work() -> None:

@@ -1,0 +1,154 @@
+"""Looks at what a job must leave as well as it was: the services of this host, daemons on all nodes, checks, and the hosts
+that are done."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import msgspec
+
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.services import SERVICES, ListedService
+from agent.exec.jobs.as_before import WELL, Lack, SeenService, find_lacks, has_settled, unsettled_text
+from agent.exec.jobs.round_state import RoundState
+from agent.host.services.host_services import HostServices
+from agent.host.services.listening_ports import ListeningPorts, Ports
+from agent.host.services.process_table import Process, process_tree, scan_processes
+from agent.mesh.federation.fanout import Fanout
+from agent.process.event_log import wall_ms
+from discovery.identity import id_text
+
+COUNT_S = 3.0
+"""Time for a node to list its daemons."""
+JUDGE_S = 10.0
+"""Time for a host to look at its services."""
+NO_PORTS = Ports(frozenset(), frozenset())
+
+
+class JobHealth:
+    """Notes what is well before a host's turn, and finds what lacks later."""
+
+    def __init__(self, services: HostServices, fanout: Fanout, name_of: Callable[[int], str]) -> None:
+        self._services = services
+        self._fanout = fanout
+        self._name_of = name_of
+
+    async def note_before(self, state: RoundState, batch: Collection[str]) -> None:
+        """Writes into the state what runs now. `batch`: the hosts that work at the same time as this one."""
+        seen = await self._look()
+        well = [service for service in seen if service.enabled and service.is_well]
+        elsewhere = await self._count_daemons(batch, 0, None)
+        state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
+        state.ports = {each.key: sorted(each.own_ports) for each in well if each.own_ports}
+        state.by_hand = sorted(each.name for each in seen if each.by_hand)
+        state.services = sorted(each.key for each in well if each.kind != "daemon")
+
+    async def lacks_here(self, state: RoundState, settle_ms: int) -> list[Lack]:
+        """Returns what the services and daemons of this host lack."""
+        return _lacks_of(state, await self._look(), settle_ms)
+
+    async def lacks(self, state: RoundState, settle_ms: int, batch: Collection[str]) -> list[Lack]:
+        """Returns the same, and the daemons that fewer nodes run well than before. A daemon may have moved."""
+        seen = await self._look()
+        found = _lacks_of(state, seen, settle_ms)
+        here = {each.name for each in seen if each.kind == "daemon" and each.enabled and each.is_well}
+        named = {lack.name for lack in found}
+        for since_ms, what in ((0, "not running as before"), (settle_ms, unsettled_text(settle_ms))):
+            if not state.daemons.keys() - named:
+                break
+            elsewhere = await self._count_daemons(batch, since_ms, _turn_ms(state))
+            for name, before in state.daemons.items():
+                if name not in named and (name in here) + elsewhere[name] < 1 + before:
+                    found.append(Lack(name, what, settling=since_ms > 0))
+                    named.add(name)
+        return found
+
+    async def gone_by_hand(self, state: RoundState) -> list[str]:
+        """Returns the services that somebody had started by hand, and that don't run any more."""
+        running = {each.name for each in await self._look() if each.is_well} if state.by_hand else ()
+        return [name for name in state.by_hand if name not in running]
+
+    async def lacks_of_done(self, job_id: str, hosts: Collection[str]) -> list[Lack]:
+        """Returns what these hosts lack, which have had their turn. One of 0.3.0 can't say, and only has to be there."""
+        members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
+        answers = await self._fanout.ask(members, "job_lacks", {"job": job_id}, JUDGE_S, needs="lacks")
+        found, heard = [], set(answers.missing.old)
+        for member, answer in answers.given:
+            try:
+                lacks = msgspec.convert(answer["lacks"], list[Lack])
+            except msgspec.ValidationError:
+                continue
+            heard.add(node := member.record.name)
+            found += [lack._replace(name=f"{lack.name} on {node}") for lack in lacks]
+        names = (self._name_of(int(host, 16)) for host in hosts)
+        return found + [Lack(name, "not answering since its turn") for name in names if name not in heard]
+
+    async def _count_daemons(
+        self, without: Collection[str], settle_ms: int, turn_ms: int | None
+    ) -> Counter[str]:
+        """Returns by name how many other nodes run each daemon well, without these hosts."""
+        others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
+        answers = await self._fanout.ask(others, DAEMONS.own_method, {}, COUNT_S)
+        return Counter(
+            row.name
+            for row in DAEMONS.parse(row for _, row in answers.rows())
+            if (row.state, row.intent) == ("running", "run")
+            and row.health in WELL
+            and has_settled(row.age_ms, settle_ms, turn_ms)
+        )
+
+    async def _look(self) -> list[SeenService]:
+        """Returns the services of this host. Those that a spec adopts are daemons."""
+        rows = SERVICES.parse((await self._services.services(True)).rows)
+        ports = await asyncio.to_thread(_read_ports, rows)
+        return [_seen(row, ports.get(_key(row), NO_PORTS)) for row in rows if not row.wanted_as]
+
+
+def _lacks_of(state: RoundState, seen: Sequence[SeenService], settle_ms: int) -> list[Lack]:
+    before = [*(state.services or ()), *(f"daemon:{name}" for name in state.daemons)]
+    return find_lacks(before, state.ports, seen, settle_ms, _turn_ms(state))
+
+
+def _turn_ms(state: RoundState) -> int | None:
+    """Returns the time since the turn began; None if every service may have been started for the job."""
+    return None if state.rebooted or state.attempt else wall_ms() - state.began_ms
+
+
+def _key(row: ListedService) -> str:
+    return f"daemon:{row.wanted_as}" if row.wanted_as else f"{row.kind}:{row.name}"
+
+
+def _seen(row: ListedService, ports: Ports) -> SeenService:
+    has_exited = row.kind == "unit" and row.state == "running" and row.pid is None
+    return SeenService(
+        row.kind,
+        row.name,
+        "stopped" if has_exited else row.state or "stopped",
+        bool(row.enabled),
+        row.since_ms,
+        row.health,
+        row.reason,
+        row.by_hand,
+        *ports,
+    )
+
+
+def _read_ports(rows: Sequence[ListedService]) -> dict[str, Ports]:
+    """Returns the ports of the services by key. The agent's own unit has none: it has the processes of daemons, too."""
+    processes, listening, found = scan_processes(), ListeningPorts(), {}
+    for row in sorted(rows, key=lambda row: bool(row.wanted_as)):  # an adopted service replaces its daemon
+        main = processes.get(row.pid or 0)
+        if main is not None and main.pid != os.getpid():
+            found[_key(row)] = listening.of_service(main.pid, _pids(row, main, processes))
+    return found
+
+
+def _pids(row: ListedService, main: Process, processes: Mapping[int, Process]) -> list[int]:
+    if row.kind == "daemon" or (main.unit is None and main.container is None):
+        return [each.pid for each in process_tree(processes, main.pid)]
+    return [
+        pid for pid, each in processes.items() if (each.unit, each.container) == (main.unit, main.container)
+    ]

@@ -1,0 +1,90 @@
+"""Finds the programs that a reboot would cut through: package managers, and holders of a shutdown inhibitor."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from agent.host.services.systemd_dbus import find_buses, open_systemd
+from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
+from discovery.errors import Refused, Unreachable
+
+LOCKS = (
+    *("var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/apt/lists/lock", "var/cache/apt/archives/lock"),
+    *("var/lib/rpm/.rpm.lock", "usr/lib/sysimage/rpm/.rpm.lock", "run/dnf/rpmtransaction.lock", "lib/apk/db/lock"),
+)  # fmt: skip
+"""Files that package managers lock while they work. A program's name says less: `apt list | less` does no harm."""
+PID_FILES = ("var/lib/dnf/rpmdb_lock.pid", "var/cache/dnf/download_lock.pid", "run/yum.pid", "run/zypp.pid")
+PACMAN_LOCK = "var/lib/pacman/db.lck"
+"""Exists while pacman works."""
+TEXT_CHARS = 80
+
+
+async def reboot_blockers() -> list[str]:
+    """Returns a few words for each program that the host has to wait for."""
+    managers: list[str] = []
+    with contextlib.suppress(OSError):
+        managers = await call_on_path("/var/lib", package_managers)
+    return [*managers, *await _inhibitors()]
+
+
+def package_managers(root: Path = Path("/"), proc: Path = Path("/proc")) -> list[str]:
+    """Returns the package managers that are at work, such as `dpkg (pid 812)`. Blocks."""
+    pids = _lock_holders([root / name for name in LOCKS], proc)
+    for name in PID_FILES:
+        with contextlib.suppress(OSError, ValueError):
+            if (proc / str(pid := int((root / name).read_text()))).exists():
+                pids.add(pid)
+    found = [_process_text(proc, pid) for pid in sorted(pids)]
+    return found + [f"pacman (/{PACMAN_LOCK} exists)"] * (root / PACMAN_LOCK).exists()
+
+
+def _lock_holders(paths: list[Path], proc: Path) -> set[int]:
+    """Returns the processes that have locked one of these files. /proc/locks needs no right to open them."""
+    files: dict[int, tuple[Path, int]] = {}
+    for path in paths:
+        with contextlib.suppress(OSError):
+            stat = path.stat()
+            files[stat.st_ino] = path.resolve(), stat.st_dev
+    found = set()
+    for words in map(str.split, (proc / "locks").read_text().splitlines()):
+        with contextlib.suppress(ValueError, IndexError, KeyError):  # also the lines of processes that wait
+            pid, (major, minor, inode) = int(words[4]), words[5].split(":")
+            path, device = files[int(inode)]
+            # Btrfs and overlayfs name another device here than in stat(2).
+            if os.makedev(int(major, 16), int(minor, 16)) == device or _has_open(proc / str(pid), path):
+                found.add(pid)
+    return found
+
+
+def _has_open(process: Path, path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        for link in (process / "fd").iterdir():
+            with contextlib.suppress(OSError):
+                if link.readlink() == path:
+                    return True
+    return False
+
+
+def _process_text(proc: Path, pid: int) -> str:
+    try:
+        return f"{host_text((proc / f'{pid}/comm').read_bytes()).strip()} (pid {pid})"
+    except OSError:
+        return "a package manager"
+
+
+async def _inhibitors() -> list[str]:
+    """Returns who blocks a shutdown, and why. Those that only delay it get their time from systemd."""
+    found = []
+    for bus in await find_buses():
+        with contextlib.suppress(Refused, Unreachable):  # a host without logind has none
+            if not bus.own:
+                async with open_systemd(bus) as manager:
+                    found += await manager.inhibitors()
+    return [
+        f"{who[:TEXT_CHARS]} (inhibitor: {why[:TEXT_CHARS]})"
+        for what, who, why, mode in found
+        if "shutdown" in what.split(":") and mode.startswith("block")
+    ]

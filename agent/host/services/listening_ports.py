@@ -1,0 +1,92 @@
+"""TCP ports on which the processes of services listen, read from /proc. Everything here blocks.
+
+An agent that isn't root sees only the sockets of its own user's processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+LISTEN = "0A"
+"""TCP_LISTEN, as the column `st` of /proc/net/tcp has it."""
+FIRST_RANDOM_PORT = 32768
+"""The kernel's default."""
+PROXIES = ("docker-proxy", "rootlesskit", "rootlessport", "conmon")
+"""Programs that listen for a container, within the unit of its engine. The container itself is judged."""
+
+
+class Ports(NamedTuple):
+    own: frozenset[int]
+    """Ports of the service's processes, below the kernel's range for random ports."""
+    open: frozenset[int]
+    """Ports of all processes in the network namespaces of the service."""
+
+
+class ListeningPorts:
+    """The listening sockets at one moment. Each network namespace is read once."""
+
+    def __init__(self, proc: Path = Path("/proc")) -> None:
+        self._proc = proc
+        self._sockets: dict[str, dict[str, int]] = {}
+        words = _read(proc / "sys/net/ipv4/ip_local_port_range").split()
+        self._first_random = int(words[0]) if words else FIRST_RANDOM_PORT
+
+    def of_service(self, main: int, pids: Iterable[int]) -> Ports:
+        """Returns the ports of a service with these processes. Those of logins and cron jobs that it started don't count:
+        they have another audit session than its main process."""
+        own: set[int] = set()
+        visible: set[int] = set()
+        session = _read(self._proc / f"{main}/sessionid")
+        for folder in (self._proc / str(pid) for pid in pids):
+            sockets = self._listening(folder)
+            visible.update(sockets.values())
+            ports = {sockets[link] for link in _links(folder / "fd") if link in sockets}
+            if ports and _read(folder / "sessionid") == session and _read(folder / "comm") not in PROXIES:
+                own |= ports
+        return Ports(frozenset(port for port in own if port < self._first_random), frozenset(visible))
+
+    def _listening(self, process: Path) -> dict[str, int]:
+        """Returns the ports in the network namespace of a process, by the name that a link to their socket has."""
+        namespace = _link(process / "ns/net")
+        if not namespace:
+            return {}
+        if namespace not in self._sockets:
+            self._sockets[namespace] = _read_table(process / "net/tcp") | _read_table(process / "net/tcp6")
+        return self._sockets[namespace]
+
+
+def _read_table(path: Path) -> dict[str, int]:
+    """Returns the listening sockets of a table. The kernel lists them first, before a busy host's many connections."""
+    found = {}
+    with contextlib.suppress(OSError, IndexError, ValueError), path.open() as lines:
+        next(lines, None)
+        for words in map(str.split, lines):
+            if words[3] != LISTEN:
+                break
+            found[f"socket:[{words[9]}]"] = int(words[1].rpartition(":")[2], 16)
+    return found
+
+
+def _links(folder: Path) -> list[str]:
+    try:
+        return [_link(path) for path in folder.iterdir()]
+    except OSError:
+        return []
+
+
+def _link(path: Path) -> str:
+    try:
+        return os.fspath(path.readlink())
+    except OSError:
+        return ""
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

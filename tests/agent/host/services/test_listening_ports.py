@@ -1,0 +1,37 @@
+"""Tests on which ports the processes of a service listen."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+from agent.host.services.listening_ports import ListeningPorts
+
+
+def test_random_port_of_a_real_socket_is_open_but_not_the_services_own() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        ports = ListeningPorts().of_service(os.getpid(), [os.getpid()])
+    assert port in ports.open and port not in ports.own
+
+
+def test_ports_of_logins_and_of_proxies_for_containers_are_not_the_services_own(tmp_path: Path) -> None:
+    processes = {
+        1: ("sshd", "4294967295", 22),
+        2: ("sshd", "7", 6010),
+        3: ("docker-proxy", "4294967295", 8080),
+    }
+    lines = [
+        f"0: 00000000:{port:04X} 00000000:0000 0A 0:0 0:0 0 0 0 {port}" for _, _, port in processes.values()
+    ]
+    for pid, (name, session, port) in processes.items():
+        folder = tmp_path / str(pid)
+        for part in ("fd", "ns", "net"):
+            (folder / part).mkdir(parents=True)
+        (folder / "fd/3").symlink_to(f"socket:[{port}]")
+        (folder / "ns/net").symlink_to("net:[1]")
+        (folder / "net/tcp").write_text("\n".join(["titles", *lines]))
+        (folder / "comm").write_text(f"{name}\n")
+        (folder / "sessionid").write_text(session)
+    assert ListeningPorts(tmp_path).of_service(1, [*processes, 4]) == ({22}, {22, 6010, 8080})
