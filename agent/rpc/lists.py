@@ -16,7 +16,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
 from agent.core.node_context import NodeContext
-from agent.core.rights import require_max_role, role_here, role_of
+from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
 from discovery.errors import Refused
@@ -100,13 +100,21 @@ class Lists:
             members = [member for member in live if is_asked(member.id, member.record.kind)]
             request = msgspec.structs.replace(query, mesh=None, nodes=None).params()
         is_mine = about_others or (query.mesh in (None, me.mesh) and is_asked(me.id, me.settings.kind))
-        others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, spec.timeout_s))
+        refused = {}
+        try:
+            if is_mine and query.refresh:
+                require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
+        except Refused as why:
+            refused[me.name], is_mine = why, False
+        limit_s = spec.timeout_s + spec.refresh_s * query.refresh
+        others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, limit_s))
         try:
             own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []
             answers = await others
         finally:
             others.cancel()
         found = Reports(missing=answers.missing)
+        found.missing.refused |= refused
         found.answers = [*own, *((node_fields(member), answer) for member, answer in answers.given)]
         lacks = ONLY_COPIES if about_others else "what is there now is not listed"
         found.notes += self._fanout.away_notes(lacks, query.mesh, query.nodes)
@@ -127,14 +135,17 @@ class Lists:
         return {"rows": kept, "notes": list(report.notes), CUT: cut, **report.more}
 
     async def _answer_own(self, spec: ListSpec[Any], read: Read, link: Link, params: Any) -> Row:
-        answer = await self._own(read, Query.of(params))
-        role = role_here(link.login, self._context.settings.max_role)
+        me, query = self._context, _query_of(link, params)
+        if query.refresh:
+            require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
+        answer = await self._own(read, query)
+        role = role_here(link.login, me.settings.max_role)
         lists = (key for key, value in answer.items() if key != "notes" and isinstance(value, list))
         return answer | {key: spec.for_role(answer[key], role) for key in lists}
 
     async def _for_caller(self, spec: ListSpec[Any], link: Link, params: Any) -> Listing:
         """Returns a list as the caller may see it. This host's own rows are limited by its `max_role`, too."""
-        me, query = self._context, Query.of(params)
+        me, query = self._context, _query_of(link, params)
         found = await self.gather(spec, query)
         found.rows = spec.for_role(found.rows, role_of(link.login))
         if spec.asks == "nobody":
@@ -159,6 +170,14 @@ class Lists:
             found.notes.append(_cut_note(spec, self._context.name, count, 0))
         answer = next(found.parts(count))
         return {spec.single_key: answer.pop("rows"), **answer}
+
+
+def _query_of(link: Link, params: Any) -> Query:
+    """Returns the query of a call. Refused `role` if the caller may not ask it."""
+    query = Query.of(params)
+    if query.refresh:
+        require_role(link.login, OPERATE, "--refresh")
+    return query
 
 
 def _named(row: Row, me: Mapping[str, str]) -> Row:

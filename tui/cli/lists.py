@@ -151,16 +151,19 @@ def say_missing(found: Listing, *, by_name: bool = False) -> int:
     return OK if not by_name or not found.missing.names else NOT_AUTHORISED if denied else UNREACHABLE
 
 
-def list_command(spec: ListSpec[Any], about: str = "") -> click.Command:
-    """Returns the command of a list that has no options of its own."""
+def list_command(spec: ListSpec[Any], about: str = "", *, refresh: str = "") -> click.Command:
+    """Returns the command of a list that has no options of its own. With `refresh` it has that flag, with this help."""
     selects = spec.asks != "nobody"
     about = about or f"List {spec.about}."
     about += "\n\nNODE: the name of a node, or a filter such as tag.zone=a." * selects
 
     @scoped()
-    def command(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
-        return print_list(scope, spec, run(read_list(scope, spec, nodes)), by_name=bool(nodes))
+    def command(scope: Scope, nodes: tuple[str, ...] = (), refresh: bool = False) -> int:
+        found = run(read_list(scope, spec, nodes, refresh=refresh))
+        return print_list(scope, spec, found, by_name=bool(nodes))
 
+    if refresh:
+        command = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(command)
     example = f"\n\n\b\nExample:\n  qd {spec.command_name}"
     return click.command(spec.command_name, help=about + example)(some_nodes(command) if selects else command)
 

@@ -122,7 +122,7 @@ class Client:
             answer = await self.ask(spec.name, query.params())
             parts = [{"rows": answer.pop(spec.single_key, None), **answer}]
         else:
-            parts = await self.parts(spec.name, query.params())
+            parts = await self.parts(spec.name, query.params(), CALL_LIMIT_S + spec.refresh_s * query.refresh)
         found = _joined([*parts, {"rows": [], "answered_by": self.name}])
         own = {"mesh": self.mesh} if spec.other_meshes is None else {}
         found.rows = [
@@ -328,16 +328,19 @@ class Client:
             why = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}; name a node of {mesh} with --via"
             raise Refused("unknown_mesh", why)
 
-    async def parts(self, method: str, params: dict[str, Any]) -> list[dict[str, Any]]:
+    async def parts(
+        self, method: str, params: dict[str, Any], limit_s: float | None = None
+    ) -> list[dict[str, Any]]:
         """Returns the parts of a long answer, at least one. Unreachable when they are not complete within
-        CALL_LIMIT_S."""
+        `limit_s`, by default CALL_LIMIT_S."""
+        limit_s = limit_s or CALL_LIMIT_S
         parts: list[dict[str, Any]] = []
         try:
-            async with asyncio.timeout(CALL_LIMIT_S):
+            async with asyncio.timeout(limit_s):
                 async for part in self.stream(method, params):
                     parts.append(part)
         except TimeoutError as why:
-            raise Unreachable(f"no complete answer to {method} within {CALL_LIMIT_S:g} s") from why
+            raise Unreachable(f"no complete answer to {method} within {limit_s:g} s") from why
         if not parts:
             raise RemoteError(f"the agent sent an empty answer to {method}; does it run another version?")
         return parts

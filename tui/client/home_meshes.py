@@ -140,9 +140,11 @@ class HomeMeshes(Client):
         first.rows = self._of_first(first.rows)
         return Listing.join(first, *others)
 
-    async def parts(self, method: str, params: dict[str, Any]) -> list[dict[str, Any]]:
+    async def parts(
+        self, method: str, params: dict[str, Any], limit_s: float | None = None
+    ) -> list[dict[str, Any]]:
         if method != "nodes" or params.get("mesh") is not None:
-            return await super().parts(method, params)
+            return await super().parts(method, params, limit_s)
         first, *others = await asyncio.gather(
             self._first.parts(method, params),
             *(c.parts(method, {**params, "mesh": c.mesh}) for c in self._others.values()),

@@ -85,6 +85,8 @@ class ListSpec(Generic[R]):
     """Role that another mesh needs. None: only the nodes of a mesh answer for it."""
     timeout_s: float = 6.0
     """Time for one node's answer."""
+    refresh_s: float = 0.0
+    """Further time for a node's answer with `Query.refresh`."""
     for_alerts: bool = False
     """True if `when` of an alert may name it: its rows are states that last, or events that are reported once."""
     rest: str = ""

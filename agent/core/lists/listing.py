@@ -36,6 +36,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Also the rows that are left out by default."""
     brief: bool = False
     """Only what a node knows at little cost, for callers that ask all day: no use of processor and memory, no causes."""
+    refresh: bool = False
+    """Has each host read anew what it otherwise reads now and then. Needs the role `operate`."""
     since_ms: Count | None = None
     skip: Count = 0
     """Number of each node's newest rows to leave out."""

@@ -14,7 +14,7 @@ from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Query
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.rpc.lists import Lists
-from discovery.errors import RemoteError
+from discovery.errors import Refused, RemoteError
 from tests.agent.mesh.federation.fanouts import FanoutOver
 
 UNIT = {"name": "a.service", "kind": "unit"}
@@ -82,3 +82,11 @@ def test_host_that_gives_no_processes_says_so_and_passes_on_those_of_others() ->
 def test_invalid_query_is_refused(params: Any) -> None:
     with pytest.raises(RemoteError, match="invalid query"):
         call("changes", [], {}, params)
+
+
+def test_refresh_is_refused_by_a_host_that_only_observes_and_passed_on_to_others() -> None:
+    asked = {"refresh": True}
+    found = Listing.join(*call(SERVICES.name, [UNIT], {"b": {"rows": [UNIT]}}, asked, "observe"))
+    assert [row["node"] for row in found.rows] == ["b"] and found.missing.refused["me"].code == "max_role"
+    with pytest.raises(Refused, match="--refresh needs role operate"):
+        call(SERVICES.own_method, [UNIT], {}, asked, "observe")
