@@ -28,8 +28,9 @@ with StartupInterrupt():
     import click
 
     from agent.process.signals import EXIT_SIGNALS, install_handlers
-    from tui.cli.common import document, is_terminal, json_line, out, replace_unprintable, say
+    from tui.cli.common import document, is_terminal, json_line, out, say
     from tui.cli.program import INTERRUPTED, run_command
+    from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
 
 if TYPE_CHECKING:

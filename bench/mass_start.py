@@ -15,7 +15,7 @@ from bench.idle import run_time_s
 
 NODES = 50
 BAR_RATIO = 1.5
-IMPORTS = "import agent.cli, agent.node.node"
+IMPORTS = "from agent.process.code_archive import open_archive; open_archive(); import agent.node.command, agent.node.node"
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:

@@ -7,7 +7,7 @@ import sys
 
 CODE = """
 import sys
-import agent.cli, agent.node.node
+import agent.node.command, agent.node.node
 unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.core.views"}
 unused |= {"asyncssh.process", "difflib", "statistics", "typing_extensions"}
 loaded = unused & set(sys.modules)
@@ -55,3 +55,12 @@ def test_agent_loads_tls_only_on_demand() -> None:
     assert done.returncode == 0, done.stderr
     before, after = done.stdout.splitlines()
     assert "ssl module" in before and after == "after: SSLError"
+
+
+def test_version_and_help_load_no_library_but_click() -> None:
+    code = (
+        "import sys, tui.cli; tui.cli.main(['--version']); tui.cli.main(['--help']);"
+        "sys.exit(' '.join({'asyncio', 'msgspec', 'cryptography', 'psutil', 'ctypes'} & set(sys.modules)) or 0)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr

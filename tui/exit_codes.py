@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 
-from agent.core.ops import message as opmessage
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.wording import with_advice
 
@@ -20,8 +18,7 @@ MEANINGS = {
     STALE: "another version is installed than the one that runs",
 }
 
-AUTHORITY_CODES = opmessage.NOT_AUTHORISED_CODES | {"login", "no_key"}
-"""Refusals for lack of rights."""
+LOGIN_CODES = frozenset({"login", "no_key"})
 NAME_CODES = frozenset({"unknown", "ambiguous", "unknown_mesh"})
 GONE_CODES = frozenset({"gone"})
 
@@ -60,7 +57,9 @@ class Fail(QuarterdeckError):
 
 def refusal_status(code: str) -> int:
     """Returns the exit status of a refusal with that code."""
-    if code in AUTHORITY_CODES:
+    from agent.core.ops.message import NOT_AUTHORISED_CODES  # late: `qd --help` needs no operation
+
+    if code in NOT_AUTHORISED_CODES | LOGIN_CODES:
         return NOT_AUTHORISED
     if code in NAME_CODES:
         return USAGE
@@ -101,5 +100,7 @@ def error_line(text: str, status: int, command: str | None, code: str | None = N
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
     """Returns the known word that is most similar to what was typed; None if no word is similar."""
+    import difflib
+
     near = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=SIMILARITY_MIN)
     return near[0] if near else None

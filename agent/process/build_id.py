@@ -18,9 +18,12 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.process import code_archive
-from agent.process.system.inotify import FileWatcher
+
+if TYPE_CHECKING:
+    from agent.process.system.inotify import FileWatcher
 
 DISTRIBUTION = "quarterdeck"
 PACKAGES = ("discovery", "agent", "tui")
@@ -65,15 +68,24 @@ def running_build() -> str:
 
 @functools.cache
 def _at_start() -> tuple[Stamp, str]:
+    code_archive.open_archive()
     stamp = _SourceFiles().stamp()
-    return stamp, code_archive.open_archive(_archive_file(), _archive_key(stamp)) or fingerprint()
+    key, build = code_archive.label() or ("", "")
+    return stamp, build if key == _archive_key(stamp) else fingerprint()
 
 
 def keep_code() -> None:
     """Keeps the modules of this build, for imports after an upgrade and for the next start."""
     stamp, build = _at_start()
-    file, key = _archive_file(), _archive_key(stamp)
-    if code_archive.is_open() or code_archive.open_archive(file, key):
+    label = _archive_key(stamp), build
+
+    def is_current() -> bool:
+        return _SourceFiles().stamp()[1:] == stamp[1:]
+
+    if code_archive.label() == label or not is_current():
+        return
+    code_archive.open_archive()  # another agent may have written it meanwhile
+    if code_archive.label() == label:
         return
     modules = [
         (name.removesuffix(".py").removesuffix("/__init__").replace("/", "."), path)
@@ -82,16 +94,11 @@ def keep_code() -> None:
     ]
     # A full disk, or a source that was just replaced: this process then imports from the files on disk.
     with contextlib.suppress(OSError, SyntaxError):
-        code_archive.write_archive(file, key, build, modules, lambda: _SourceFiles().stamp()[1:] == stamp[1:])
-
-
-def _archive_file() -> Path:
-    """Returns the place of the archive: beside Python's own compiled files."""
-    return Path(__file__).with_name("__pycache__") / f"modules.{sys.implementation.cache_tag}"
+        code_archive.write_archive(label, modules, is_current)
 
 
 def _archive_key(stamp: Stamp) -> str:
-    """Returns a value that differs whenever the compiled modules may differ."""
+    """Returns a value that differs whenever the fingerprint may differ."""
     return hashlib.sha256(repr((sys.version, _folders(), stamp[1:])).encode()).hexdigest()
 
 
@@ -169,6 +176,8 @@ class CodeWatch:
     """Watches if a node and its daemons run the code on disk. `old_daemons()`: the daemons that don't."""
 
     def __init__(self, node: str, build: str, old_daemons: Callable[[], Sequence[str]]) -> None:
+        from agent.process.system.inotify import FileWatcher  # late: `qd --version` needs no ctypes
+
         self._node = node
         self._build = build
         self._old_daemons = old_daemons
@@ -247,17 +256,29 @@ def _versions(places: Stamp) -> tuple[tuple[str, str], ...]:
 
     The versions come from the folder names that installers leave. importlib.metadata returns the same but costs an agent
     10 ms and several modules, so it is used only if those names are not enough."""
-    installed: dict[str, tuple[str, str]] = {}
-    for folder in sys.path:
-        for name in _names(folder):
-            found = _DIST_INFO.fullmatch(name)
-            if found:
-                installed.setdefault(_normal(found[1]), (found[2], f"{folder}/{name}/METADATA"))
+    installed = _installed()
     required = _required(installed[DISTRIBUTION][1]) if DISTRIBUTION in installed else []
     return tuple(
         (name, installed[name][0] if name in installed else _metadata_version(name))
         for name in sorted(required or DEPENDENCIES)
     )
+
+
+def own_version() -> str | None:
+    """Returns the installed version of Quarterdeck; None in a bare checkout."""
+    found = _installed().get(DISTRIBUTION)
+    version = found[0] if found else _metadata_version(DISTRIBUTION)
+    return None if version == "-" else version
+
+
+def _installed() -> dict[str, tuple[str, str]]:
+    """Returns the version and the METADATA file of each installed distribution."""
+    installed: dict[str, tuple[str, str]] = {}
+    for folder in sys.path:
+        for name in _names(folder):
+            if found := _DIST_INFO.fullmatch(name):
+                installed.setdefault(_normal(found[1]), (found[2], f"{folder}/{name}/METADATA"))
+    return installed
 
 
 def _names(folder: str) -> list[str]:

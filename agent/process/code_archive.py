@@ -2,26 +2,31 @@
 
 An agent imports many modules only when they are first needed. An upgrade may have replaced the files on disk by then, and
 modules of two builds don't fit together; the open file stays as it was. It also makes a start faster, because hundreds of
-files needn't be searched and opened.
+files needn't be searched and opened, and an agent smaller, because the code is `lean`. For these two reasons it also has the
+libraries that every agent loads.
+
+This module is imported before those libraries, so it imports only what Python has loaded already.
 """
+
+# ruff: noqa: PTH120
 
 from __future__ import annotations
 
-import contextlib
-import importlib.util
 import marshal
 import os
 import sys
-import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from importlib.machinery import ModuleSpec, SourceFileLoader
-from pathlib import Path
-from types import CodeType, ModuleType
-from typing import IO
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from types import CodeType, ModuleType
+    from typing import IO
+
+FILE = f"{os.path.dirname(__file__)}/__pycache__/modules.{sys.implementation.cache_tag}"
+"""The place of the archive: beside Python's own compiled files."""
+LIBRARIES = sys.stdlib_module_names | {"asyncssh", "click", "cryptography", "msgspec", "psutil", "zeroconf"}
 _LENGTH_BYTES = 4
-
-_opened = False
 
 
 class _Loader(SourceFileLoader):
@@ -32,15 +37,16 @@ class _Loader(SourceFileLoader):
         self._place = fd, size, offset
 
     def get_code(self, fullname: str) -> CodeType | None:
-        code = marshal.loads(os.pread(*self._place))
-        return code if isinstance(code, CodeType) else None
+        code: CodeType = marshal.loads(os.pread(*self._place))
+        return code
 
 
 class _Finder:
     """Finds the modules of the archive; Python's own finders look for all others."""
 
-    def __init__(self, fd: int, modules: dict[str, tuple[str, int, int]]) -> None:
+    def __init__(self, fd: int, label: tuple[str, str], modules: dict[str, tuple[str, int, int]]) -> None:
         self._fd = fd
+        self.label = label
         self._modules = modules
         """Path of the source, offset and size of the code, by the name of the module."""
 
@@ -50,84 +56,105 @@ class _Finder:
         if (found := self._modules.get(name)) is None:
             return None
         source, offset, size = found
-        folders = [os.path.dirname(source)] if source.endswith("/__init__.py") else None  # noqa: PTH120
-        loader = _Loader(name, source, self._fd, offset, size)
-        return importlib.util.spec_from_file_location(
-            name, source, loader=loader, submodule_search_locations=folders
-        )
+        # This process may have another `sys.path` than the one that wrote the archive.
+        if path is None:
+            if (usual := PathFinder.find_spec(name)) is None or usual.origin != source:
+                return None
+        elif not any(source.startswith(f"{folder}/") for folder in path):
+            return None
+        spec = ModuleSpec(name, _Loader(name, source, self._fd, offset, size), origin=source)
+        if source.endswith("/__init__.py"):
+            spec.submodule_search_locations = [os.path.dirname(source)]
+        spec.has_location, spec.cached = True, FILE
+        return spec
 
 
-def open_archive(file: Path, key: str) -> str | None:
-    """Has this process import from the archive `file`. Returns the fingerprint that was stored with the code; None if there
-    is no archive for `key`."""
+def open_archive(file: str = FILE) -> None:
+    """Has this process import from the archive, unless it has one open, there is none, or one of its sources has changed."""
+    if label() is not None:
+        return
     try:
         fd = os.open(file, os.O_RDONLY)
     except OSError:
-        return None
-    fingerprint = _import_from(fd, key)
-    if fingerprint is None:
+        return
+    if not _import_from(fd):
         os.close(fd)
-    return fingerprint
 
 
-def is_open() -> bool:
-    """Returns True if this process imports from an archive."""
-    return _opened
+def label() -> tuple[str, str] | None:
+    """Returns the label of the archive from which this process imports; None if there is none."""
+    return next((finder.label for finder in sys.meta_path if isinstance(finder, _Finder)), None)
 
 
-def _import_from(fd: int, key: str) -> str | None:
-    global _opened
+def _import_from(fd: int) -> bool:
     try:
         end = os.fstat(fd).st_size - _LENGTH_BYTES
         length = int.from_bytes(os.pread(fd, _LENGTH_BYTES, end), "big")
-        stored_key, fingerprint, modules = marshal.loads(os.pread(fd, length, end - length))
+        writer, stored_label, stamps, modules = marshal.loads(os.pread(fd, length, end - length))
+        if writer != (sys.version, __file__) or stamps != _stamps(path for path, _, _ in modules.values()):
+            return False
     except (OSError, ValueError, EOFError, TypeError):
-        return None
-    if stored_key != key:
-        return None
-    sys.meta_path.insert(0, _Finder(fd, modules))
-    _opened = True
-    return str(fingerprint)
+        return False
+    sys.meta_path.insert(0, _Finder(fd, stored_label, modules))
+    return True
+
+
+def _stamps(paths: Iterable[str]) -> bytes:
+    return b"".join(b"%x %x\n" % (stat.st_mtime_ns, stat.st_size) for stat in map(os.stat, paths))
+
+
+def loaded_libraries() -> list[tuple[str, str]]:
+    """Returns name and source of the modules of LIBRARIES that this process has imported."""
+    specs = [getattr(module, "__dict__", {}).get("__spec__") for module in list(sys.modules.values())]
+    return [
+        (spec.name, spec.loader.path)
+        for spec in specs
+        if isinstance(spec, ModuleSpec)
+        and isinstance(spec.loader, SourceFileLoader)
+        and spec.name.partition(".")[0] in LIBRARIES
+    ]
 
 
 def write_archive(
-    file: Path, key: str, fingerprint: str, sources: Iterable[tuple[str, str]], is_current: Callable[[], bool]
+    label: tuple[str, str],
+    sources: Iterable[tuple[str, str]],
+    is_current: Callable[[], bool],
+    file: str = FILE,
 ) -> None:
     """Writes an archive of modules, each given as (name, path of its source), and has this process import from it. Where
-    `file` can't be written, the archive is for this process alone.
+    `file` can't be written, the archive is for this process alone, and has no libraries.
 
     Writes none if `is_current` returns False after the modules were read. Raises OSError or SyntaxError if that fails."""
-    with _new_file(file) as (out, move_into_place):
+    import tempfile
+    from pathlib import Path
+
+    from agent.process.lean_code import lean
+
+    def write(out: IO[bytes], paths: dict[str, str], *, shared: bool) -> bool:
+        stamps = _stamps(paths.values())
         modules: dict[str, tuple[str, int, int]] = {}
-        for name, path in sources:
-            code = marshal.dumps(SourceFileLoader(name, path).get_code(name))
-            modules[name] = (path, out.tell(), len(code))
-            out.write(code)
-        index = marshal.dumps((key, fingerprint, modules))
+        for name, path in paths.items():
+            code = SourceFileLoader(name, path).get_code(name)
+            if shared and code is not None:
+                code = lean(code, annotations=name.partition(".")[0] in LIBRARIES)
+            modules[name] = (path, out.tell(), out.write(marshal.dumps(code)))
+        index = marshal.dumps(((sys.version, __file__), label, stamps, modules))
         out.write(index + len(index).to_bytes(_LENGTH_BYTES, "big"))
         out.flush()
-        if is_current():
-            move_into_place()
-            _import_from(os.dup(out.fileno()), key)
+        return is_current() and _import_from(os.dup(out.fileno()))
 
-
-@contextlib.contextmanager
-def _new_file(file: Path) -> Iterator[tuple[IO[bytes], Callable[[], None]]]:
-    """Yields an empty file, and a function that gives it the name `file`. Without that call the file disappears."""
+    folder, name = os.path.split(file)
     try:
-        out = tempfile.NamedTemporaryFile(dir=file.parent, prefix=file.name, delete=False)  # noqa: SIM115
+        new = tempfile.NamedTemporaryFile(dir=folder, prefix=name, delete=False)  # noqa: SIM115
     except OSError:
         with tempfile.TemporaryFile(dir="/var/tmp") as private:  # /tmp is memory on many hosts
-            yield private, lambda: None
+            write(private, dict(sources), shared=False)
         return
-
-    def move_into_place() -> None:
-        os.fsync(out.fileno())
-        Path(out.name).chmod(0o644)
-        Path(out.name).replace(file)
-
-    with out:
+    with new:
         try:
-            yield out, move_into_place
+            if write(new, dict([*sources, *loaded_libraries()]), shared=True):
+                os.fsync(new.fileno())
+                Path(new.name).chmod(0o644)
+                Path(new.name).replace(file)
         finally:
-            Path(out.name).unlink(missing_ok=True)
+            Path(new.name).unlink(missing_ok=True)

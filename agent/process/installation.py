@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 
+from agent.process.build_id import own_version
 from agent.process.system.path_calls import ANSWER_LIMIT_S, call_on_path, visit, which
 from agent.process.systemd_unit import CODE
 
 USER_CODE = ".local/share/quarterdeck"
 """Where `qd deploy` puts the code of an ordinary user, below the home directory."""
-DISTRIBUTION = "quarterdeck"
 
 
 class RunningCode(msgspec.Struct, frozen=True):
@@ -29,18 +29,12 @@ class RunningCode(msgspec.Struct, frozen=True):
 async def running_code(limit_s: float = ANSWER_LIMIT_S) -> RunningCode:
     """Returns the code of this process, and the copies that `qd deploy`, the PATH or Python's own folders lead to. The
     copies are left out if one of these places doesn't answer in time."""
-    import importlib.metadata  # an agent starts without it
-
     own = Path(__file__).resolve().parents[2]
-    try:
-        version = importlib.metadata.version(DISTRIBUTION)
-    except importlib.metadata.PackageNotFoundError:
-        version = None
     try:
         copies = await call_on_path(CODE, _copies, limit_s=limit_s)
     except OSError:
         copies = []
-    return RunningCode(str(own), version, [str(path) for path in copies if path != own])
+    return RunningCode(str(own), own_version(), [str(path) for path in copies if path != own])
 
 
 def _copies() -> list[Path]:

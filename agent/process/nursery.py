@@ -27,7 +27,7 @@ REQUEST_BYTES = 128 * 1024
 SHOWN_BYTES = 4096
 """Space for the command line that a process shows: the system reads only the memory of the first program's arguments."""
 AGENT = "agent.cli"
-LOADED = ("agent.node.node", "agent.process.build_id", "agent.core.views.glyphs", "agent.core.views.table")
+LOADED = ("agent.node.command", "agent.node.node", "agent.core.views.glyphs", "agent.core.views.table")
 
 
 class ForkedProcess:
@@ -199,6 +199,7 @@ def _begin_agent(args: list[str]) -> object:
 
 if __name__ == "__main__":
     show_command_line(sys.orig_argv[:-2])
+    importlib.import_module("agent.process.code_archive").open_archive()
     for name in (AGENT, *LOADED):
         importlib.import_module(name)
     importlib.import_module("agent.process.build_id").running_build()

@@ -2,7 +2,8 @@
 traceback from an import helps nobody.
 
 This also turns the garbage collector off while modules load, and freezes their objects: they stay until the process ends.
-Collecting them took a third of the time of a command.
+Collecting them took a third of the time of a command. Afterwards it runs rarely, because more modules follow, and few other
+objects outlive a packet or a key.
 
 This module is imported first, so it imports only what Python has loaded already: `signal` would also import `enum`, and
 take as long as Python's own start.
@@ -31,6 +32,7 @@ class StartupInterrupt:
 
     def __exit__(self, *_: object) -> None:
         gc.freeze()
+        gc.set_threshold(20_000, 20, 50)
         gc.enable()
         if self._ours:
             signal.signal(signal.SIGINT, signal.default_int_handler)

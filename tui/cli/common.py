@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import functools
 import io
 import os
@@ -20,7 +19,7 @@ import msgspec
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
 from agent.process.home import Home
-from agent.process.host_text import host_text, is_text, with_host_text
+from agent.process.host_text import with_host_text
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import FAILED, USAGE, Fail
 
@@ -235,22 +234,6 @@ def json_out() -> TextIO:
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8")
     return sys.stdout
-
-
-def replace_unprintable() -> None:
-    """Replaces characters that the output's encoding lacks by `?`, instead of failing. A byte of a name that is not UTF-8
-    is shown as `\\xe9`."""
-    codecs.register_error("qd.unprintable", _replacement)
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="qd.unprintable")
-
-
-def _replacement(error: UnicodeError) -> tuple[str, int]:
-    if not isinstance(error, UnicodeEncodeError):
-        raise error
-    lacking = error.object[error.start : error.end]
-    return "".join("?" if is_text(char) else host_text(char) for char in lacking), error.end
 
 
 def colours() -> bool:

@@ -16,7 +16,7 @@ from tui.exit_codes import FAILED, USAGE, Fail, error_line, nearest, status_of, 
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.alerts:ack", "Acknowledge alerts: no more notifications for them."),
-    "agent": ("agent.cli:agent", "Run a node in the foreground."),
+    "agent": ("agent.node.command:agent", "Run a node in the foreground."),
     "alerts": ("tui.cli.alerts:alerts", "List alerts, their age and who was notified."),
     "append": ("tui.cli.records:append", "Add a record to a chain, a log on several nodes."),
     "apply": ("tui.cli.apply:apply", "Change what a mesh runs, as a spec file says."),
@@ -187,6 +187,9 @@ class Program(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name][0].partition(":")
+        import discovery.lazy_openssl  # isort: skip  (before anything that imports asyncio)
+        import discovery.trimmed_msgspec  # noqa: F401  # isort: skip  (before anything that imports msgspec)
+
         command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
@@ -305,15 +308,9 @@ def _print_version(ctx: click.Context, param: click.Parameter, value: bool) -> N
 
 def version_line() -> str:
     """Returns `quarterdeck X.Y.Z (build 12HEX)`."""
-    from importlib.metadata import PackageNotFoundError, version
+    from agent.process.build_id import fingerprint, own_version
 
-    from agent.process.build_id import fingerprint
-
-    try:
-        number = version("quarterdeck")
-    except PackageNotFoundError:
-        number = "0+unpackaged"
-    return f"quarterdeck {number} (build {fingerprint()})"
+    return f"quarterdeck {own_version() or '0+unpackaged'} (build {fingerprint()})"
 
 
 program = Program(

@@ -27,10 +27,11 @@ with StartupInterrupt():
 
     from agent.core.lists import LISTS
     from discovery.errors import Unreachable
-    from tui.cli.common import Scope, replace_unprintable, say, scoped
+    from tui.cli.common import Scope, say, scoped
     from tui.cli.program import COMMANDS, SECTIONS, command_first, is_locator, run_command
     from tui.cli.program import main as qd
     from tui.cli.sandbox import confine
+    from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import NOT_AUTHORISED, USAGE
 
 if TYPE_CHECKING:

@@ -14,10 +14,11 @@ folder = Path(sys.argv[1])
 sources = [("pack", str(folder / "pack/__init__.py")), ("pack.late", str(folder / "pack/late.py"))]
 """
 WRITE = """
-code_archive.write_archive(folder / "archive", "key", "0123456789ab", sources, lambda: True)
+code_archive.write_archive(("key", "0123456789ab"), sources, lambda: True, str(folder / "archive"))
 """
 OPEN = """
-print(code_archive.open_archive(folder / "archive", "key"), code_archive.open_archive(folder / "archive", "other"))
+code_archive.open_archive(str(folder / "archive"))
+print(code_archive.label())
 """
 REPLACE = """
 (folder / "pack/late.py").write_text("from pack import gone\\n")
@@ -53,10 +54,33 @@ def test_module_imported_after_an_upgrade_is_the_old_one(tmp_path: Path) -> None
     assert run(folder, WRITE, REPLACE, IMPORT) == ["old 1 True True"]
 
 
-def test_next_process_opens_the_archive_of_its_build_only(tmp_path: Path) -> None:
+def test_next_process_opens_the_archive(tmp_path: Path) -> None:
     folder = package(tmp_path)
-    assert run(folder, WRITE, OPEN) == ["0123456789ab None"]
-    assert run(folder, OPEN, REPLACE, IMPORT) == ["0123456789ab None", "old 1 True True"]
+    run(folder, WRITE)
+    assert run(folder, OPEN, REPLACE, IMPORT) == ["('key', '0123456789ab')", "old 1 True True"]
+
+
+def test_archive_is_not_used_after_a_source_has_changed(tmp_path: Path) -> None:
+    folder = package(tmp_path)
+    run(folder, WRITE)
+    (folder / "pack/late.py").write_text("VALUE = 'new'\n")
+    assert run(folder, OPEN, IMPORT) == ["None", "new True True"]
+
+
+def test_package_that_comes_earlier_on_the_path_wins_over_the_archive(tmp_path: Path) -> None:
+    folder = package(tmp_path)
+    run(folder, WRITE)
+    (other := tmp_path / "other").mkdir()
+    (package(other) / "pack/late.py").write_text("VALUE = 'other'\n")
+    first = IMPORT.replace("str(folder))", "str(folder / 'other'))")
+    assert run(folder, OPEN, first)[1:] == ["other False False"]
+
+
+def test_library_that_the_writer_had_loaded_comes_without_docstrings(tmp_path: Path) -> None:
+    folder = package(tmp_path)
+    use = "import shlex; print(shlex.quote.__doc__ is None, shlex.quote('a b'))\n"
+    assert run(folder, use, WRITE) == ["False 'a b'"]
+    assert run(folder, OPEN, use)[1:] == ["True 'a b'"]
 
 
 def test_damaged_archive_is_not_used(tmp_path: Path) -> None:
@@ -72,7 +96,7 @@ def test_damaged_archive_is_not_used(tmp_path: Path) -> None:
         whole[:-4] + b"\xff" * 4,
     ):
         (folder / "archive").write_bytes(damaged)
-        assert run(folder, OPEN, IMPORT) == ["None None", "old 1 True True"]
+        assert run(folder, OPEN, IMPORT) == ["None", "old 1 True True"]
 
 
 def test_archive_without_a_writable_place_serves_its_own_process(tmp_path: Path) -> None:
@@ -84,5 +108,5 @@ def test_archive_without_a_writable_place_serves_its_own_process(tmp_path: Path)
 def test_nothing_is_kept_of_sources_that_changed_meanwhile(tmp_path: Path) -> None:
     folder = package(tmp_path)
     write = WRITE.replace("lambda: True", "lambda: False")
-    assert run(folder, write, "print(code_archive.is_open())", IMPORT) == ["False", "old 1 True True"]
+    assert run(folder, write, "print(code_archive.label())", IMPORT) == ["None", "old 1 True True"]
     assert sorted(path.name for path in folder.iterdir()) == ["pack"]

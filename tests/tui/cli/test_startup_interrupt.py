@@ -41,6 +41,7 @@ def test_ctrl_c_while_loading_ends_silently(module: str) -> None:
 
 
 def test_signal_handler_is_left_as_it_was_found() -> None:
-    code = "import signal, tui.cli; print(signal.getsignal(signal.SIGINT) is signal.default_int_handler)"
+    code = "import signal, tui.cli; tui.cli.main(['--version']);"
+    code += "print(signal.getsignal(signal.SIGINT) is signal.default_int_handler)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert done.stdout == "True\n"
+    assert done.stdout.endswith("\nTrue\n")

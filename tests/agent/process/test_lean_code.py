@@ -1,0 +1,59 @@
+"""Lean code does what the whole code does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agent.process.lean_code import lean
+
+SOURCE = '''
+"""Module."""
+from __future__ import annotations
+PAIRS = ("return", "int")
+class Row:
+    """Class."""
+    size: int = 1
+    def method(self, word: str = "x") -> bytes:
+        """Method."""
+        assert word
+        return word
+class Same:
+    """same"""
+    name = "same"
+def same() -> int:
+    """same"""
+    return "same"
+def words() -> list:
+    return ["first" for _ in "a"] + list("second" for _ in "a") + [(lambda: "third")()]
+'''
+
+
+def load(source: str, *, annotations: bool) -> dict[str, Any]:
+    names: dict[str, Any] = {}
+    exec(lean(compile(source, "module", "exec"), annotations=annotations), names)
+    return names
+
+
+def test_docstrings_and_annotations_of_functions_are_dropped() -> None:
+    names = load(SOURCE, annotations=False)
+    row = names["Row"]
+    assert (names["__doc__"], row.__doc__, row.method.__doc__) == (None, None, None)
+    assert row.method.__annotations__ == {} and row.__annotations__ == {"size": "int"}
+    assert row().method() == "x"
+
+
+def test_annotations_stay_if_asked_for() -> None:
+    assert load(SOURCE, annotations=True)["Row"].method.__annotations__ == {"word": "str", "return": "bytes"}
+
+
+def test_constant_that_is_also_used_otherwise_stays() -> None:
+    names = load(SOURCE, annotations=False)
+    assert (names["Same"].name, names["same"](), names["PAIRS"]) == ("same", "same", ("return", "int"))
+    assert names["words"]() == ["first", "second", "third"]
+
+
+def test_module_with_more_than_256_constants_keeps_them() -> None:
+    many = "".join(f"n{k} = 'text {k}'\n" for k in range(600))
+    names = load(SOURCE + many + "def last(k: int) -> str: return n599", annotations=False)
+    assert [names[f"n{k}"] for k in range(600)] == [f"text {k}" for k in range(600)]
+    assert names["last"].__annotations__ == {}
