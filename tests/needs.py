@@ -21,6 +21,7 @@ import pytest
 
 PACKAGES = {
     "chattr": "e2fsprogs",
+    "curl": "curl",
     "dbus-daemon": "dbus-daemon",
     "faketime": "faketime",
     "git": "git",

@@ -24,6 +24,7 @@ from discovery.member import Member
 
 CHECKS_MAX = 16
 """Checks that one node makes at the same time."""
+CHECK_S = 5.0
 NODE_TIMEOUT_S = 8.0
 ROW_KEYS = ("result", "address", "addresses", "took_ms", "detail", "code")
 CONSOLE = "console"
@@ -108,13 +109,16 @@ class ReachMethods:
         if self._running >= CHECKS_MAX:
             busy = f"this node already makes {self._running} checks; try again"
             return dict.fromkeys(ROW_KEYS) | {"code": "busy", "detail": busy}
-        from agent.mesh.network.reach_check import check_endpoint  # late: few agents ever need it
+        from agent.mesh.network.probe import probe  # late: few agents ever need it
 
         self._running += 1
         try:
             me.events.emit("reach.checked", by=by, target=address, scheme=endpoint.scheme)
             record_unsigned(me, REACH, by, address)
-            return {"code": None, **await check_endpoint(endpoint)}
+            found = await probe(endpoint, CHECK_S)
+            if found.result == "unable":
+                return dict.fromkeys(ROW_KEYS) | {"code": "busy", "detail": found.detail}
+            return {key: getattr(found, key, None) for key in ROW_KEYS}
         finally:
             self._running -= 1
 

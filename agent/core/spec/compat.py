@@ -58,6 +58,9 @@ def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
         yield from ["`enabled` of an alert"] * ("enabled" in keys) + ["an alert without `when`"] * (
             "when" not in keys
         )
+    for daemon in tables.get("daemon", ()):
+        if str((daemon.get("health") or {}).get("http")).lower().startswith("https:"):
+            yield "https in `health.http` of a daemon"
     for table, entries in tables.items():
         if table not in TABLES:
             yield f"[[{table}]]"

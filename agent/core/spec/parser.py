@@ -366,8 +366,8 @@ def _check_health(what: str, health: HealthCheck) -> HealthCheck:
 
 def _check_url(url: str) -> None:
     parts = urlsplit(url)
-    if parts.scheme != "http" or not parts.hostname or parts.username is not None:
-        raise ValueError("not a plain http:// URL; for anything else use `exec`")
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+        raise ValueError("not an http:// or https:// URL without a login; for anything else use `exec`")
     if not url.isascii() or not url.isprintable() or " " in url or len(url) > 2048:
         raise ValueError(
             "it is too long, or has characters that are not allowed in a URL; write it as "

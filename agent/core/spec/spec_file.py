@@ -28,7 +28,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     tcp: str | None = None
     """`HOST:PORT` that accepts a connection. A port alone is on the node itself."""
     http: str | None = None
-    """A URL that answers 2xx or 3xx: plain `http://`, without a login."""
+    """A URL that answers 2xx or 3xx: `http://` or `https://`, without a login."""
     interval_s: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
     """Time between checks."""
     timeout_s: Annotated[float, Meta(ge=0.1, le=300)] = 5.0

@@ -1,4 +1,4 @@
-"""The certificates that a short-lived process trusts: the host's own, and Mozilla's, which small hosts lack."""
+"""The root certificates of this host, and Mozilla's, which small hosts lack."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import contextlib
 import os
 import re
 from pathlib import Path
-
-import certifi  # Apprise and requests both require it
+from typing import NamedTuple
 
 SYSTEM_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",
@@ -18,21 +17,53 @@ SYSTEM_FILES = (
 """Bundles of Debian, Red Hat, SUSE and Alpine. A Python that `qd deploy` brings may look in none of them."""
 _CERTIFICATE = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----[^-]+-----END [A-Z ]*CERTIFICATE-----")
 VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE")
+SYSTEM_FOLDER = "/etc/ssl/certs"
+CURL_VARIABLES = ("CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR")
+
+
+class RootFiles(NamedTuple):
+    """A file and a folder of root certificates."""
+
+    bundle: str
+    folder: str
+    changed_at_ns: tuple[int, ...]
+
+
+def roots_of_curl() -> RootFiles:
+    """Returns the places where curl finds its roots here; Mozilla's bundle on a host that has none. Blocks."""
+    curl_bundle, bundle, folder = map(os.environ.get, CURL_VARIABLES)
+    bundle = curl_bundle or bundle or _system_bundle() or _mozilla_bundle()
+    folder = folder if folder and not curl_bundle else SYSTEM_FOLDER
+    changed_at_ns = []
+    for path in (bundle, folder):
+        with contextlib.suppress(OSError):
+            changed_at_ns.append(Path(path).stat().st_ctime_ns)
+    return RootFiles(bundle, folder, tuple(changed_at_ns))
+
+
+def _system_bundle() -> str | None:
+    return next((path for path in SYSTEM_FILES if Path(path).is_file()), None)
+
+
+def _mozilla_bundle() -> str:
+    import certifi  # Apprise and requests both require it; late, because an agent seldom needs it
+
+    return certifi.where()
 
 
 def trust_host_and_mozilla() -> None:
     """Makes `ssl` and `requests` trust both for the rest of this process, and the files that their variables name."""
-    own = next((path for path in SYSTEM_FILES if Path(path).is_file()), None)
+    own = _system_bundle()
     named = map(os.environ.get, (*VARIABLES, "CURL_CA_BUNDLE"))
     found: list[bytes] = []
-    for path in filter(None, (certifi.where(), own, *named)):
+    for path in filter(None, (_mozilla_bundle(), own, *named)):
         with contextlib.suppress(OSError):
             found += _CERTIFICATE.findall(Path(path).read_bytes())
     try:
         bundle = _unnamed_file()
         os.write(bundle, b"\n".join(dict.fromkeys(found)))
     except OSError:
-        os.environ.setdefault("SSL_CERT_FILE", own or certifi.where())
+        os.environ.setdefault("SSL_CERT_FILE", own or _mozilla_bundle())
         return
     os.environ.update(dict.fromkeys(VARIABLES, f"/proc/self/fd/{bundle}"))
 

@@ -72,10 +72,11 @@ async def answering(answer: bytes | None) -> AsyncIterator[int]:
     [
         (b"HTTP/1.1 204 No Content\r\n\r\n", ""),
         (b"HTTP/1.1 302 Found\r\n\r\n", ""),
-        (b"HTTP/1.1 503 Not\x1b now\r\n\r\n", "http check: answered 503 Not\\x1b now"),
+        (b"HTTP/1.1 503 Not\x1b now\r\n\r\n", "http check: answered 503 Service Unavailable"),
+        (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 x\r\n\r\n", "answered 503"),
         (b"SSH-2.0-x\r\n", "not in HTTP"),
         (b"x" * 70_000, "http check"),
-        (b"", "not in HTTP"),
+        (b"", "closed the connection"),
         (None, "http check: no answer within 0.3 s"),
     ],
 )
@@ -99,7 +100,7 @@ def test_tcp_check_with_connection_succeeds() -> None:
     assert good == ""
     assert "connection refused" in bad
     assert "HOST:PORT" in check(tcp="nowhere")
-    assert "expected" in check(http="ftp://x/")
+    assert "can't check ftp" in check(http="ftp://x/")
 
 
 def test_daemon_with_failed_checks_is_degraded_then_unhealthy_and_healthy_after_one_success(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.mesh.network import reach_check
+from agent.mesh.network import probe
 from agent.rpc import reach_methods
 from agent.rpc.reach_methods import CHECKS_MAX, ReachMethods
 
@@ -36,11 +36,11 @@ def test_more_checks_than_allowed_are_refused_at_once(monkeypatch: pytest.Monkey
     async def run() -> list[Any]:
         methods, go = methods_of_node(), asyncio.Event()
 
-        async def check(endpoint: Any) -> Any:
+        async def check(endpoint: Any, limit_s: float) -> Any:
             await go.wait()
-            return {"result": "open"}
+            return probe.ProbeResult(result="open")
 
-        monkeypatch.setattr(reach_check, "check_endpoint", check)
+        monkeypatch.setattr(probe, "probe", check)
         asked = [
             asyncio.create_task(ask(methods, "own_reach", "member", None, "db:1"))
             for _ in range(CHECKS_MAX + 1)

@@ -6,7 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.ops.endpoint import Endpoint, parse_endpoint
+from agent.core.ops.endpoint import (
+    Endpoint,
+    check_header_name,
+    parse_check_url,
+    parse_endpoint,
+    redirect_target,
+)
 from discovery.errors import LocalError
 
 
@@ -20,6 +26,10 @@ from discovery.errors import LocalError
         ("http://a:8080/x?y=1#z", Endpoint("a", 8080, "http", "/x?y=1"), "a:8080"),
         ("http://[::1]/é", Endpoint("::1", 80, "http", "/%C3%A9"), "[::1]"),
         ("bücher.example:1", Endpoint("xn--bcher-kva.example", 1), "xn--bcher-kva.example:1"),
+        ("straße.example:1", Endpoint("xn--strae-oqa.example", 1), "xn--strae-oqa.example:1"),
+        ("[fe80::1%Eth0]:22", Endpoint("fe80::1%Eth0", 22), "[fe80::1]:22"),
+        ("http://[fe80::1%25eth0]", Endpoint("fe80::1%eth0", 80, "http", "/"), "[fe80::1]"),
+        ("my_db.lan.:1", Endpoint("my_db.lan.", 1), "my_db.lan.:1"),
     ],
 )
 def test_address_is_read(text: str, endpoint: Endpoint, header: str) -> None:
@@ -45,6 +55,15 @@ def test_address_is_read(text: str, endpoint: Endpoint, header: str) -> None:
         ("http://a/\r\nX: y", "not an address"),
         ("x" * 3000 + ":1", "not an address"),
         ("http://a\u00a8b", "no host"),
+        ("web..example:80", "no host can have the name"),
+        (".example:80", "no host can have the name"),
+        (f"{'a' * 64}.example:80", "no host can have the name"),
+        ("http://a%41/", "no host can have the name"),
+        ("10.0.0.256:80", "four numbers"),
+        ("010.0.0.1:80", "four numbers"),
+        ("http://a:0/", "port from 1"),
+        ("http://[::1]x/", "port from 1"),
+        ("ping://a", "can't check ping"),
     ],
 )
 def test_bad_address_gets_one_line(text: str, why: str) -> None:
@@ -62,3 +81,59 @@ def test_any_text_is_refused_or_makes_a_request_of_one_line(text: str) -> None:
     sent = endpoint.path + endpoint.host_header
     assert sent.isascii() and sent.isprintable() and " " not in sent
     assert 0 < endpoint.port < 65536
+
+
+@pytest.mark.parametrize(
+    ("url", "endpoint"),
+    [
+        ("tcp://db:5432", Endpoint("db", 5432)),
+        ("ping://[::1]", Endpoint("::1", 0, "ping")),
+        ("dns://Shop.example", Endpoint("shop.example", 53, "dns")),
+        ("dns://10.0.0.1:5353/Shop.example", Endpoint("shop.example", 5353, "dns", server="10.0.0.1")),
+    ],
+)
+def test_url_of_a_check_is_read(url: str, endpoint: Endpoint) -> None:
+    assert parse_check_url(url) == endpoint
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("db:5432", "not a URL"),
+        ("tcp://db", "no port"),
+        ("tcp://db:1/x", "no path"),
+        ("ping://db:1", "no port"),
+        ("dns://10.0.0.1", "no name to look up"),
+        ("dns://ns/a/b", "no host can have the name"),
+        ("https://me:hunter2@a/", "leave out user and password"),
+        ("https://me:hunter2/x@a/", "port from 1"),
+        ("ftp://me:hunter2@a/", "can't check ftp"),
+        ("me:hunter2@a", "not a URL"),
+    ],
+)
+def test_bad_url_of_a_check_is_refused_without_its_password(url: str, why: str) -> None:
+    with pytest.raises(LocalError, match=why) as refused:
+        parse_check_url(url)
+    assert "hunter2" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("location", "target"),
+    [
+        (b"c d?x=1#y", Endpoint("a", 8080, "http", "/b/c%20d?x=1")),
+        (b"//other/\xe4", Endpoint("other", 80, "http", "/%E4")),
+        ("https://bücher.example".encode(), Endpoint("xn--bcher-kva.example", 443, "https", "/")),
+        (b"file:///x", None),
+        (b"mailto:25", None),
+        (b"http://[", None),
+        (b"http://me:pw@a/", None),
+    ],
+)
+def test_redirect_leads_only_to_http(location: bytes, target: Endpoint | None) -> None:
+    assert redirect_target(parse_endpoint("http://a:8080/b/old"), location) == target
+
+
+@pytest.mark.parametrize("name", ["", "X Token", "X:", "Host", "content-length"])
+def test_header_that_would_break_the_request_is_refused(name: str) -> None:
+    with pytest.raises(LocalError):
+        check_header_name(name)

@@ -172,8 +172,8 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         (daemon("health={tcp=70000}"), "daemon a: `health.tcp`: not a port; use 1 to 65535"),
         (daemon("health={tcp='localhost'}"), "daemon a: `health.tcp`: no port; write it as HOST:PORT"),
         (
-            daemon("health={http='https://x'}"),
-            "daemon a: `health.http`: not a plain http:// URL; for anything",
+            daemon("health={http='ftp://x'}"),
+            "daemon a: `health.http`: not an http:// or https:// URL without a login; for anything",
         ),
         (daemon("health={http='http://x:99999'}"), "daemon a: `health.http`:"),
         (daemon("health={exec='a b'}"), "daemon a: `health.exec`: expected a list"),
@@ -411,3 +411,9 @@ def test_unit_and_container_without_a_count_run_on_all_nodes(text: str, adopts: 
 def test_invalid_unit_or_container_is_refused_with_the_reason(text: str, printed: str) -> None:
     with pytest.raises(LocalError, match=re.escape(printed)):
         adopted(text)
+
+
+def test_health_over_https_is_read_and_counts_as_new() -> None:
+    text = daemon("health={http='https://x/health'}")
+    assert unsupported_keys(text) == "https in `health.http` of a daemon"
+    assert read_spec(text).daemon[0].health.http == "https://x/health"

@@ -1,0 +1,171 @@
+"""One probe, step by step: the name, the connection, TLS, the HTTP answer and its redirects; or DNS; or ping.
+
+Each protocol's module is imported at its first use: the health of a daemon on a TCP port loads neither OpenSSL nor h11.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import time
+from functools import partial
+
+from agent.core.ops.endpoint import Endpoint, redirect_target
+from agent.core.ops.probe_result import Expectation, ProbeResult, Result
+from agent.mesh.network.probe.certificates import Lifetime
+from agent.mesh.network.probe.connection import Connection, at_any, connect
+from agent.mesh.network.probe.failure import ProbeFailed
+from agent.mesh.network.probe.name_lookup import look_up
+from agent.process.event_log import plain
+
+DETAIL_MAX = 200
+ADDRESSES_SHOWN = 32
+REDIRECTS = (301, 302, 303, 307, 308)
+GOOD_STATUSES = range(200, 400)
+FIRST_ANSWER = Expectation()
+
+
+async def probe(endpoint: Endpoint, limit_s: float, expected: Expectation = FIRST_ANSWER) -> ProbeResult:
+    """Returns how far this host gets to an endpoint. No answer costs more than `limit_s` and a MiB, or raises an error."""
+    return await _Probe(endpoint, limit_s, expected).run()
+
+
+class _Probe:
+    """Collects the facts of one probe, so that those of the steps before a failure are kept."""
+
+    def __init__(self, endpoint: Endpoint, limit_s: float, expected: Expectation) -> None:
+        self._endpoint = endpoint
+        self._limit_s = limit_s
+        self._expected = expected
+        self._if_late: tuple[Result, str] = ("timeout", "no answer")
+        self._addresses: tuple[str, ...] = ()
+        self._address: str | None = None
+        self._passed_over: list[str] = []
+        self._redirects = 0
+        self._status: int | None = None
+        self._lifetimes: list[Lifetime] = []
+
+    async def run(self) -> ProbeResult:
+        began = time.monotonic()
+        steps = {"dns": self._dns, "ping": self._ping}.get(self._endpoint.scheme, self._follow)
+        result: Result
+        try:
+            async with asyncio.timeout(self._limit_s):
+                result, detail = "open", await steps()
+        except TimeoutError:
+            result, detail = self._if_late
+        except ProbeFailed as why:
+            result, detail = why.result, why.detail
+        if self._redirects and result not in ("open", "http", "content"):
+            detail = f"after a redirect: {detail}"
+        ends_at_ms = min((each.ends_at_ms for each in self._lifetimes), default=None)
+        validity = _validity(ends_at_ms) if ends_at_ms is not None and result == "open" else ""
+        return ProbeResult(
+            result=result,
+            detail=plain("; ".join(filter(None, [detail, validity, *self._passed_over])))[:DETAIL_MAX]
+            or None,
+            took_ms=round((time.monotonic() - began) * 1000, 1),
+            address=self._address,
+            addresses=self._addresses[:ADDRESSES_SHOWN],
+            status=self._status,
+            cert_expires_at_ms=ends_at_ms,
+            cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
+        )
+
+    async def _look_up(self, host: str) -> tuple[str, ...]:
+        """Returns the addresses of a name. That of a redirect comes from a header, so no detail has it."""
+        self._if_late = "no_name", f"no answer to the query for {'its name' if self._redirects else host}"
+        addresses = await look_up(host)
+        self._if_late = "timeout", "no answer"
+        if not self._redirects:
+            self._addresses, self._address = addresses, addresses[0]
+        return addresses
+
+    async def _follow(self) -> str:
+        endpoint = self._endpoint
+        while True:
+            addresses = await self._look_up(endpoint.host)
+            connection, address, notes = await at_any(
+                addresses, partial(connect, port=endpoint.port), Connection.close
+            )
+            if not self._redirects:
+                self._address, self._passed_over = address, notes
+            with contextlib.closing(connection):
+                if endpoint.uses_tls:
+                    from agent.mesh.network.probe.tls import shake_hands
+
+                    self._if_late = "tls", "no answer to the TLS handshake"
+                    await shake_hands(connection, endpoint.host, self._expected.verify, self._lifetimes)
+                outcome = await self._http(connection, endpoint) if endpoint.uses_http else ""
+            if isinstance(outcome, str):
+                return outcome
+            endpoint = outcome
+            self._redirects += 1
+
+    async def _http(self, connection: Connection, endpoint: Endpoint) -> str | Endpoint:
+        """Returns the detail of a good answer, or the target of a redirect."""
+        from agent.mesh.network.probe.http_exchange import Exchange, status_text
+
+        expected, exchange = self._expected, Exchange(connection)
+        self._if_late = "timeout", "connected, but no answer to the HTTP request"
+        headers = expected.headers if endpoint.origin == self._endpoint.origin else ()
+        status, location = await exchange.ask(endpoint, headers)
+        self._status, text = status, status_text(status)
+        if expected.redirects and location and status in REDIRECTS and status not in expected.statuses:
+            if self._redirects >= expected.redirects:
+                raise ProbeFailed("http", f"more than {expected.redirects} redirects")
+            if (target := redirect_target(endpoint, location)) is None:
+                raise ProbeFailed("http", f"{text}, to an address that can't be checked")
+            return target
+        if status not in (expected.statuses or GOOD_STATUSES):
+            wanted = " or ".join(map(str, expected.statuses))
+            raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
+        self._if_late = "timeout", f"{text}, but the expected text didn't come in time"
+        if expected.contains and not await exchange.body_contains(expected.contains.encode()):
+            raise ProbeFailed("content", f"{text}, but without the expected text")
+        return text
+
+    async def _dns(self) -> str:
+        endpoint, wanted = self._endpoint, self._expected.contains
+        with contextlib.suppress(ValueError):
+            wanted = str(ipaddress.ip_address(wanted))
+        found = await (self._ask_server(":" in wanted) if endpoint.server else self._look_up(endpoint.host))
+        if not found:
+            raise ProbeFailed("no_name", "the name has no address")
+        shown = ", ".join(found[:3]) + ", …" * (len(found) > 3)
+        if wanted and wanted not in found:
+            raise ProbeFailed("content", f"the name has another address: {shown}")
+        return shown
+
+    async def _ask_server(self, ipv6_first: bool) -> tuple[str, ...]:
+        """Returns the name's addresses of one family; those of the other if it has none. `address` is the server's."""
+        from agent.mesh.network.probe.dns_query import AAAA, A, ask_server
+
+        endpoint = self._endpoint
+        servers = await self._look_up(endpoint.server)
+        self._addresses = ()
+        for kind in (AAAA, A) if ipv6_first else (A, AAAA):
+            ask = partial(ask_server, port=endpoint.port, name=endpoint.host, kind=kind)
+            self._addresses, self._address, _ = await at_any(servers, ask)
+            if self._addresses:
+                break
+        return self._addresses
+
+    async def _ping(self) -> str:
+        from agent.mesh.network.probe.ping import ping
+
+        addresses = await self._look_up(self._endpoint.host)
+        _, self._address, self._passed_over = await at_any(addresses, partial(ping, limit_s=self._limit_s))
+        return ""
+
+
+def _validity(ends_at_ms: int) -> str:
+    hours = (ends_at_ms / 1000 - time.time()) / 3600
+    if hours < 0:
+        return "the certificate has expired"
+    return (
+        f"certificate valid for {hours / 24:.0f} days"
+        if hours >= 48
+        else f"certificate valid for {hours:.0f} h"
+    )

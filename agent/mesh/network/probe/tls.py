@@ -1,0 +1,141 @@
+"""The TLS handshake of a probe. It accepts the servers that curl accepts on this host."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import ssl
+import time
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
+
+from agent.mesh.network.probe.certificates import Lifetime, names_host
+from agent.mesh.network.probe.connection import Connection
+from agent.mesh.network.probe.failure import ProbeFailed
+from agent.process.system.addresses import is_numeric
+from agent.process.system.path_calls import call_on_path
+from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, roots_of_curl
+
+ROOTS_FRESH_S = 2.0
+"""Time after which the files of the root certificates are looked at again."""
+CERTIFICATES_KEPT = 512
+
+
+class _Roots:
+    """Keeps one context for all probes, because loading the roots takes as long as 30 handshakes."""
+
+    def __init__(self) -> None:
+        self._loaded: tuple[RootFiles, ssl.SSLContext] | None = None
+        self._look: asyncio.Task[ssl.SSLContext] | None = None
+        self._fresh_until = 0.0
+        self._asked_with: tuple[object, ...] = ()
+
+    async def context(self) -> ssl.SSLContext:
+        """Returns a context with the roots that the host has now. Probes at the same time share one look at the files."""
+        asked_with = (asyncio.get_running_loop(), *map(os.environ.get, CURL_VARIABLES))
+        stale = self._look is not None and self._look.done() and time.monotonic() > self._fresh_until
+        if self._look is None or stale or asked_with != self._asked_with:
+            self._asked_with, self._fresh_until = asked_with, time.monotonic() + ROOTS_FRESH_S
+            self._look = asyncio.create_task(call_on_path("/etc/ssl", self._load))
+            self._look.add_done_callback(lambda done: done.cancelled() or done.exception())
+        try:
+            return await asyncio.shield(self._look)
+        except OSError as why:
+            raise ProbeFailed("unable", f"this host can't read its root certificates: {why}") from why
+
+    def _load(self) -> ssl.SSLContext:
+        files = roots_of_curl()
+        if self._loaded is None or self._loaded[0] != files:
+            context = _new_context(ssl.CERT_REQUIRED)
+            # A bundle that is missing or damaged leaves the folder, and the handshake says what isn't trusted.
+            with contextlib.suppress(OSError):
+                context.load_verify_locations(cafile=files.bundle)
+            with contextlib.suppress(OSError):
+                context.load_verify_locations(capath=files.folder)
+            self._loaded = files, context
+        return self._loaded[1]
+
+
+_roots = _Roots()
+
+
+def _new_context(mode: ssl.VerifyMode) -> ssl.SSLContext:
+    """Returns a context without the stricter rules that Python adds to OpenSSL's."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # `names_host` does it
+    context.verify_mode = mode
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_ciphers("DEFAULT")
+    return context
+
+
+@cache
+def _trusting_context() -> ssl.SSLContext:
+    context = _new_context(ssl.CERT_NONE)
+    context.set_ciphers("DEFAULT:@SECLEVEL=0")  # else a short key would be refused
+    return context
+
+
+async def shake_hands(connection: Connection, host: str, verify: bool, lifetimes: list[Lifetime]) -> None:
+    """Turns the connection into one with TLS, or raises ProbeFailed. Either way `lifetimes` gets those of the chain."""
+    context = await _roots.context() if verify else _trusting_context()
+    name = None if is_numeric((host, 0)) else host.rstrip(".").encode()
+    connection.wants_read, connection.wants_write = ssl.SSLWantReadError, ssl.SSLWantWriteError
+    try:
+        secured = context.wrap_socket(connection.socket, server_hostname=name, do_handshake_on_connect=False)
+        connection.socket = secured
+        await connection.when_ready(secured.do_handshake)
+    except ssl.SSLCertVerificationError as why:
+        lifetimes += [each.lifetime for each in _chain(secured, verified=False)]
+        raise ProbeFailed("tls", f"certificate: {why.verify_message}") from why
+    except (OSError, ValueError) as why:
+        raise ProbeFailed("tls", _handshake_text(why)) from why
+    chain = _chain(secured, verified=verify)
+    lifetimes += [each.lifetime for each in chain]
+    if verify and not (chain and names_host(host, chain[0].alternative_names, chain[0].common_names)):
+        kind = "Hostname" if name else "IP address"
+        raise ProbeFailed("tls", f"certificate: {kind} mismatch, it is for another host")
+
+
+class _Certificate(NamedTuple):
+    lifetime: Lifetime
+    alternative_names: tuple[tuple[str, str], ...]
+    common_names: tuple[str, ...]
+
+
+def _chain(secured: ssl.SSLSocket, *, verified: bool) -> list[_Certificate]:
+    """Returns the chain up to the trusted root, or as the server sent it; none if a certificate can't be read.
+
+    The public methods come with Python 3.13, and give only bytes; those of the inner object are there from 3.10 on."""
+    inner: Any = secured._sslobj  # type: ignore[attr-defined]
+    try:
+        return [
+            _read(each)
+            for each in (inner.get_verified_chain() if verified else inner.get_unverified_chain()) or ()
+        ]
+    except (ValueError, KeyError, OSError):
+        return []
+
+
+def _read(certificate: Any) -> _Certificate:
+    facts = certificate.get_info()
+    return _Certificate(
+        Lifetime(_time_ms(facts["notBefore"]), _time_ms(facts["notAfter"])),
+        facts.get("subjectAltName", ()),
+        tuple(value for part in facts["subject"] for key, value in part if key == "commonName"),
+    )
+
+
+@lru_cache(CERTIFICATES_KEPT)
+def _time_ms(text: str) -> int:
+    return int(ssl.cert_time_to_seconds(text)) * 1000
+
+
+def _handshake_text(why: Exception) -> str:
+    reason = getattr(why, "reason", None)
+    if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
+        return "answers, but not in TLS"
+    if reason and not isinstance(why, ssl.SSLEOFError):
+        return str(reason).replace("_", " ").lower()
+    return "the connection was closed during the TLS handshake"

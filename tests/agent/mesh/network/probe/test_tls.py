@@ -1,0 +1,201 @@
+"""Tests which certificates a probe accepts, with curl as the judge, and the end that it reports."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import ssl
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from agent.core.spec.spec_file import HealthCheck
+from agent.daemons.health_checks import check_once
+from agent.mesh.network.probe import tls
+from agent.mesh.network.probe.certificates import Lifetime, names_host
+from tests.agent.daemons.supervisor_fixture import spec
+from tests.agent.mesh.network.probe.servers import OK, probed, served
+from tests.needs import needs
+
+DAY_S = 86_400
+NOW_S = int(time.time())
+BY_NAME, BY_ADDRESS = "https://localhost:{}/", "https://127.0.0.1:{}/"
+
+
+class Issued(NamedTuple):
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @property
+    def pem(self) -> bytes:
+        return self.certificate.public_bytes(Encoding.PEM)
+
+
+def issue(name: str, by: Issued | None = None, *hosts: str, days: tuple[float, float] = (-1, 90)) -> Issued:
+    """Returns a certificate as a home lab makes it: without key usage and key identifiers. Authorities end in `ca`."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    start, end = (datetime.fromtimestamp(NOW_S + each * DAY_S, UTC) for each in days)
+    builder = x509.CertificateBuilder(
+        by.certificate.subject if by else subject, subject, key.public_key(), 1, start, end
+    )
+    if name.endswith("ca"):
+        builder = builder.add_extension(x509.BasicConstraints(True, None), critical=False)
+    if hosts:
+        names = [
+            x509.IPAddress(ipaddress.ip_address(h)) if h[0].isdigit() else x509.DNSName(h) for h in hosts
+        ]
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    return Issued(builder.sign(by.key if by else key, SHA256()), key)
+
+
+ROOT = issue("root ca", days=(-1000, 1000))
+MIDDLE = issue("middle ca", ROOT, days=(-1000, 10))
+OLD_MIDDLE = issue("old ca", ROOT, days=(-1000, -1))
+WEB = issue("web", ROOT, "localhost")
+BELOW_MIDDLE = issue("web", MIDDLE, "localhost")
+ALONE = issue("web", None, "localhost")
+CASES = {
+    "private authority": (BY_NAME, [WEB], ROOT, True),
+    "with an intermediate": (BY_NAME, [BELOW_MIDDLE, MIDDLE], ROOT, True),
+    "only the intermediate is trusted": (BY_NAME, [BELOW_MIDDLE], MIDDLE, True),
+    "only the server is trusted": (BY_NAME, [WEB], WEB, True),
+    "self-signed and trusted": (BY_NAME, [ALONE], ALONE, True),
+    "needless expired certificate": (BY_NAME, [WEB, OLD_MIDDLE], ROOT, True),
+    "common name alone": (BY_NAME, [issue("localhost", ROOT)], ROOT, True),
+    "address": (BY_ADDRESS, [issue("web", ROOT, "127.0.0.1")], ROOT, True),
+    "address as common name": (BY_ADDRESS, [issue("127.0.0.1", ROOT)], ROOT, True),
+    "self-signed": (BY_NAME, [ALONE], ROOT, False),
+    "intermediate missing": (BY_NAME, [BELOW_MIDDLE], ROOT, False),
+    "intermediate expired": (BY_NAME, [issue("web", OLD_MIDDLE, "localhost"), OLD_MIDDLE], ROOT, False),
+    "expired": (BY_NAME, [issue("web", ROOT, "localhost", days=(-9, -1))], ROOT, False),
+    "not valid yet": (BY_NAME, [issue("web", ROOT, "localhost", days=(1, 9))], ROOT, False),
+    "another name": (BY_NAME, [issue("localhost", ROOT, "other")], ROOT, False),
+    "name for an address": (BY_ADDRESS, [WEB], ROOT, False),
+}
+
+
+@pytest.fixture
+def trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The host's bundle, with the root."""
+    monkeypatch.delenv("CURL_CA_BUNDLE", raising=False)
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
+    (tmp_path / "trusted.pem").write_bytes(ROOT.pem)
+    return tmp_path / "trusted.pem"
+
+
+def server_with(folder: Path, *chain: Issued) -> ssl.SSLContext:
+    key = chain[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (folder / "server.pem").write_bytes(key + b"".join(each.pem for each in chain))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "server.pem")
+    return context
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_certificate_is_accepted_or_refused(case: str, trusted: Path) -> None:
+    url, chain, root, accepted = CASES[case]
+    trusted.write_bytes(root.pem)
+    server = server_with(trusted.parent, *chain)
+    found = probed(url, OK, server)
+    assert found.ok if accepted else (found.result, str(found.detail)[:13]) == ("tls", "certificate: ")
+    assert probed(url, OK, server, verify=False).ok
+
+
+@needs("curl")
+@pytest.mark.parametrize("case", CASES)
+def test_curl_judges_the_same(case: str, trusted: Path) -> None:
+    url, chain, root, accepted = CASES[case]
+    trusted.write_bytes(root.pem)
+
+    async def run() -> int:
+        async with served(OK, server_with(trusted.parent, *chain)) as port:
+            curl = await asyncio.create_subprocess_exec(
+                "curl", "-q", "-s", "--noproxy", "*", url.format(port)
+            )
+            return await curl.wait()
+
+    assert asyncio.run(run()) == (0 if accepted else 60)
+
+
+@pytest.mark.parametrize(
+    ("chain", "verify", "ends_in_days", "expiring_in_days"),
+    [
+        ([WEB], True, 90, 76),
+        ([BELOW_MIDDLE, MIDDLE], True, 10, -4),
+        ([BELOW_MIDDLE, MIDDLE], False, 10, -4),
+        ([WEB, OLD_MIDDLE], True, 90, 76),
+        ([issue("web", ROOT, "localhost", days=(-1, 5))], True, 5, 4),
+        ([issue("web", ROOT, "localhost", days=(-7, -1))], True, -1, -2),
+    ],
+)
+def test_earliest_end_of_the_chain_is_reported(
+    chain: list[Issued], verify: bool, ends_in_days: int, expiring_in_days: int, trusted: Path
+) -> None:
+    found = probed("tls://localhost:{}", OK, server_with(trusted.parent, *chain), verify=verify)
+    assert found.cert_expires_at_ms == (NOW_S + ends_in_days * DAY_S) * 1000
+    assert found.cert_expiring_at_ms == (NOW_S + expiring_in_days * DAY_S) * 1000
+
+
+def test_end_of_the_root_counts_although_the_server_does_not_send_it(trusted: Path) -> None:
+    root = issue("short ca", days=(-100, 3))
+    trusted.write_bytes(root.pem)
+    found = probed(BY_NAME, OK, server_with(trusted.parent, issue("web", root, "localhost")))
+    assert found.detail == "200 OK; certificate valid for 3 days"
+
+
+def test_roots_are_loaded_once_and_again_when_their_file_changes(
+    trusted: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made: list[Any] = []
+    new_context = tls._new_context
+    monkeypatch.setattr(tls, "_new_context", lambda mode: made.append(mode) or new_context(mode))
+    monkeypatch.setattr(tls, "ROOTS_FRESH_S", 0.0)
+
+    async def run() -> None:
+        async with served(OK, server_with(trusted.parent, ALONE)) as port:
+            health = HealthCheck(http=BY_NAME.format(port), timeout_s=30)
+            for _ in range(3):
+                assert "signed certificate" in await check_once(health, spec("true"), {})
+            assert len(made) == 1
+            changed_at_ns = trusted.stat().st_ctime_ns
+            while trusted.stat().st_ctime_ns == changed_at_ns:
+                trusted.write_bytes(ALONE.pem)
+            assert await check_once(health, spec("true"), {}) == ""
+
+    asyncio.run(run())
+
+
+def test_server_without_tls_is_named_so(trusted: Path) -> None:
+    assert probed("tls://127.0.0.1:{}", b"no TLS here, go away\n").detail == "answers, but not in TLS"
+    assert probed("tls://127.0.0.1:{}", b"").detail == "the connection was closed during the TLS handshake"
+    details = (probed("tls://127.0.0.1:{}", None, limit_s=limit_s).detail for limit_s in (0.05, 0.5, 5))
+    assert "no answer to the TLS handshake" in details
+
+
+@pytest.mark.parametrize(
+    ("host", "pattern", "matches"),
+    [
+        ("a.example.org.", "A.Example.org", True),
+        ("my_app.example.org", "*.example.org", True),
+        ("a.b.example.org", "*.example.org", False),
+        ("example.org", "*.example.org", False),
+        ("a.lan", "*.lan", False),
+        ("ab.example.org", "a*.example.org", False),
+        ("10.0.0.1", "*.0.0.1", False),
+    ],
+)
+def test_wildcard_stands_for_one_label(host: str, pattern: str, matches: bool) -> None:
+    assert names_host(host, [("DNS", pattern)], []) == names_host(host, [], [pattern]) == matches
+
+
+def test_certificate_that_ends_before_its_start_is_expiring_at_its_end() -> None:
+    assert Lifetime(2000, 1000).expiring_at_ms == 1000
