@@ -572,7 +572,7 @@ class FeedStore(FeedReader):
         )
         self.counters["file_replaced"] += 1
         self._read()
-        self._stale = True
+        self._reader_outdated = True
 
     def _copy_rows(self, db: sqlite3.Connection, aside: Path, known: dict[tuple[str, bytes], Feed]) -> None:
         marks = {"feeds": 5, "records": 5, "forks": 2}
