@@ -20,6 +20,9 @@ T = TypeVar("T")
 
 CACHE_PRAGMA = "PRAGMA cache_size=-512"
 """Limits the page cache of a connection to 512 KiB. The system caches the pages that are read often."""
+PAGE_PRAGMA = "PRAGMA page_size=1024"
+"""Gives a new file small pages. A commit writes each page that it touches, three or four for a record of 200 bytes, and an
+idle agent commits four times a minute. A file that exists keeps its size of pages."""
 CHECKPOINT_BYTES = 2 * 1024 * 1024
 """Size of the WAL above which its pages should be moved into the file."""
 WAL_PAGES_MAX = 20_000
@@ -84,6 +87,7 @@ class ChainFile:
             check_same_thread=not any_thread,
         )
         with contextlib.suppress(sqlite3.Error):  # the first reader reports the problem
+            self.db.execute(PAGE_PRAGMA)
             self.db.execute(CACHE_PRAGMA)
         self.synchronous = ""
         return self.db

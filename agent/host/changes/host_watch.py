@@ -19,13 +19,13 @@ from typing import NamedTuple
 import msgspec
 
 from agent.host.changes.change import Change
-from agent.host.changes.folder_tree import Folders, FolderTree
+from agent.host.changes.folder_tree import FolderTree
 from agent.host.changes.host_parts import HostSigns, addresses, boot, disks
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
-from agent.host.changes.rotated_log import Position, read_new
+from agent.host.changes.rotated_log import read_new
+from agent.host.changes.state_file import LastState, StateFile
 from agent.process.event_log import wall_ms
-from agent.process.home import write_private
 from agent.process.host_text import host_text
 from agent.process.system.os_info import host_name
 
@@ -50,25 +50,6 @@ HISTORY_MS = 30 * 24 * 3_600_000
 CLOCK_STEP_MS = 1_000
 
 
-class LastState(msgspec.Struct):
-    """State of the host at the last look."""
-
-    agent: str = ""
-    boot: str = ""
-    kernel: str = ""
-    folders: Folders = msgspec.field(default_factory=dict)
-    addresses: dict[str, str] = msgspec.field(default_factory=dict)
-    disks: dict[str, str] = msgspec.field(default_factory=dict)
-    images: dict[str, str] = msgspec.field(default_factory=dict)
-    logs: dict[str, Position] = msgspec.field(default_factory=dict)
-    packages: dict[str, dict[str, tuple[str, int]]] = msgspec.field(default_factory=dict)
-    """Installed packages of a manager without a log."""
-    seen_ms: int = 0
-    """Time of the last look."""
-    open_lines: list[str] = msgspec.field(default_factory=list)
-    """Lines of dpkg.log that were read, about the package that dpkg was working on."""
-
-
 class News(NamedTuple):
     """Parts of the host to look at again. `folders`: those that may have changed; None means all."""
 
@@ -90,14 +71,14 @@ class HostWatch:
     def __init__(
         self, file: Path, *, agent: str, started_ms: int, folders: tuple[str, ...] = (*FOLDERS, USER_UNITS)
     ) -> None:
-        self._file = file
+        self._file = StateFile(file)
         self._agent = agent
         self._started_ms = started_ms
         self._tree = FolderTree(os.path.expanduser(folder) for folder in folders)  # noqa: PTH111
         self._signs = HostSigns()
         self._package_files = self._stamp_packages()
         self._clock_ms = _clock_offset_ms()
-        self._unsaved = b""
+        self._unsaved: LastState | None = None
 
     def close(self) -> None:
         self._signs.close()
@@ -129,7 +110,7 @@ class HostWatch:
 
     def changes(self, news: News, images: Mapping[str, str]) -> list[Change]:
         """Returns what changed. `save` stores the new state, once the changes are safe. Blocks: call it in a thread."""
-        last, now_ms = self._load(), wall_ms()
+        last, now_ms = self._file.load(), wall_ms()
         is_first = not last.seen_ms
         time.tzset()  # somebody may have set another time zone
         found: list[Change] = []
@@ -145,23 +126,17 @@ class HostWatch:
             if before not in (None, image):
                 found.append(Change(now_ms, "image", name, before, image))
         last.seen_ms = now_ms
-        self._unsaved = msgspec.msgpack.encode(last)
+        self._unsaved = last
         return sorted(
             (msgspec.structs.replace(c, at_ms=min(c.at_ms, now_ms)) for c in found), key=lambda c: c.at_ms
         )
 
     def save(self) -> None:
         """Stores the state of the last look. Blocks, too."""
-        unsaved, self._unsaved = self._unsaved, b""
+        unsaved, self._unsaved = self._unsaved, None
         with contextlib.suppress(OSError):
-            if unsaved:
-                write_private(self._file, unsaved)
-
-    def _load(self) -> LastState:
-        try:
-            return msgspec.msgpack.decode(self._file.read_bytes(), type=LastState)
-        except (OSError, msgspec.MsgspecError):
-            return LastState()
+            if unsaved is not None:
+                self._file.save(unsaved)
 
     def _package_changes(self, last: LastState, now_ms: int) -> Iterator[Change]:
         since_ms = last.seen_ms or now_ms - HISTORY_MS
