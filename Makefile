@@ -16,7 +16,7 @@ PYTEST := $(if $(MEMORY),TMPDIR=$(MEMORY)) $(BIN)/python -m pytest -o tmp_path_r
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test hosts check format lint types contracts bench soak screens reference setup lock newest clean
+.PHONY: demo quick test slow hosts check format lint types contracts bench soak screens reference setup lock newest clean
 
 setup: $(VENV)/.ready
 
@@ -57,10 +57,13 @@ demo: setup
 NOT_QUICK := fleet hosts sim stored tui/console tui/deploy agent/alerts/test_apprising.py agent/daemons/test_class_main.py \
   agent/daemons/test_run_files.py agent/process/test_nursery.py tui/cli/test_sandbox.py tui/cli/test_terminal.py
 quick: setup
-	$(PYTEST) -m 'not soak and not fleet' $(addprefix --ignore=tests/,$(NOT_QUICK)) -n 4 --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m 'not soak and not slow and not fleet' $(addprefix --ignore=tests/,$(NOT_QUICK)) -n 4 --dist loadfile --no-loadscope-reorder
 
 test: setup
-	$(PYTEST) -m 'not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m 'not soak and not slow' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+slow: setup
+	$(PYTEST) -m 'slow and not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # Each file boots up to four hosts; more files at a time only wait for the processors.
 hosts: setup
@@ -82,7 +85,7 @@ types: setup
 contracts: setup
 	$(BIN)/lint-imports
 
-check: lint types contracts test
+check: lint types contracts test slow
 
 bench: setup
 	$(BIN)/python -m bench

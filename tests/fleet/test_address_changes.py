@@ -14,7 +14,7 @@ from tests.fleet.harness import Agent, wait_for
 from tests.fleet.namespaces import Host, lan
 from tests.needs import need
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 def set_addresses(host: Host, *addresses: str) -> None:

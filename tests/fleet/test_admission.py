@@ -229,6 +229,7 @@ def reject_count(fleet: Fleet, agent: Agent, code: str) -> int:
     return int(fleet.qd_json("node", agent.name, "--via", agent.name)["counters"].get(code, 0))
 
 
+@pytest.mark.slow
 def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) -> None:
     a, b = fleet.boot("a", "b")
     with Fleet(tmp_path / "second") as second, Fleet(tmp_path / "third") as third:

@@ -321,6 +321,7 @@ def test_flipped_byte_of_a_stopped_node_is_named_and_fetched_again(fleet: Fleet)
 
 
 @pytest.mark.parametrize("how", ["deleted", "truncated", "scribbled"])
+@pytest.mark.slow
 def test_node_that_lost_its_chains_has_them_again_and_goes_on(fleet: Fleet, how: str) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     before = [send_op(fleet, x, "uncordon")["op_id"] for x in (a, b, b)]

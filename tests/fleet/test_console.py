@@ -45,6 +45,7 @@ def test_console_joins_as_a_node_and_shows_the_fleet(fleet: Fleet, columns: int,
         assert a.wait("node.evicted", node=name)["source"] == "left"
 
 
+@pytest.mark.slow
 def test_console_shows_all_meshes_of_the_home_or_first_the_named_one(fleet: Fleet) -> None:
     fleet.init("beta")
     fleet.agent("a-one").start().wait("node.ready")

@@ -197,6 +197,7 @@ def crash_loop_after_restart(fleet: Fleet, one: Agent, before: dict[str, Any]) -
     return dict(crasher)
 
 
+@pytest.mark.slow
 def test_incident_on_two_nodes_is_shown_and_its_recording_replays_the_same_actions(
     fleet: Fleet, tmp_path: Path
 ) -> None:

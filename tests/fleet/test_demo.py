@@ -28,7 +28,7 @@ ONE, TWO = "alpha=broker:1", "alpha=gateway:1,broker:1"
 PROOF = "alpha=gateway:2,broker:2 beta=gateway:1"
 """Smallest fleet on which `--check` runs every check."""
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 class Demo:

@@ -19,7 +19,7 @@ from tests.fleet.harness import copy_code, wait_for
 from tests.hosts.local_host import LocalHost
 from tui.deploy.version_trial import write
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 def install_version(here: LocalHost, name: str, change: str) -> str:

@@ -14,7 +14,7 @@ from tests.fleet.harness import ROOT, Agent, Fleet, wait_for
 from tests.fleet.watched_agent import NO_MOUNT
 from tests.needs import needs
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 IN_MEMORY = ("/proc", "/sys", "/dev", "/run", "/var/run")
 """Folders that are on no disk."""

@@ -127,6 +127,7 @@ def agreed_publisher(candidates: list[Agent], mesh: str) -> str | None:
 
 
 @pytest.mark.parametrize("how", ["exit", "goodbye", "update", "stop"])
+@pytest.mark.slow
 def test_publisher_that_ends_is_replaced_and_no_view_goes_blank(settled: Meshes, how: str) -> None:
     console, broker, *gateways, compute = settled.agents.values()
     with settled.views(console, broker, compute) as views:

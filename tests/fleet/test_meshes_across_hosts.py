@@ -19,7 +19,7 @@ from tests.fleet.namespaces import Host, Lan, Segment, lan
 from tests.nats_server import NatsServer
 from tests.needs import libfaketime, need
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 NO_TIMER = ("--suspicion-ms", "120000")
 

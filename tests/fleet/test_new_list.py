@@ -19,7 +19,7 @@ from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.needs import need
 from tests.stored.releases import argv, environment
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 NEW_FILES = {
     "agent/core/lists/toys.py": """

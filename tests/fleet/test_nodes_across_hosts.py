@@ -13,7 +13,7 @@ from tests.fleet.harness import wait_for
 from tests.fleet.namespaces import Host, lan
 from tests.needs import libfaketime
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 def rows(host: Host, via: str) -> dict[str, dict]:

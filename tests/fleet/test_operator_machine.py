@@ -13,7 +13,7 @@ from agent.process.home import Home
 from tests.fleet.harness import BIN, Fleet, wait_for
 from tests.fleet.terminal import Terminal
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 NOT_LINUX = {"PYTHONPATH": str(Path(__file__).with_name("other_system"))}
 IMPORT_ALL = """

@@ -163,6 +163,7 @@ def test_update_of_a_draining_node_comes_back_draining(fleet: Fleet) -> None:
     wait_for(lambda: b.trail[-2:] == ["joining", "draining"], "b joined again and draining")
 
 
+@pytest.mark.slow
 def test_stale_node_is_marked_and_update_cures_it_under_the_same_id(fleet: Fleet, tmp_path: Path) -> None:
     code = copied_code(tmp_path, fleet)
     a, b = from_copy(fleet, "a").start(), from_copy(fleet, "b").start()

@@ -13,7 +13,7 @@ import pytest
 
 from tests.fleet.harness import BIN, Fleet, wait_for
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 SPEC = """
 [[daemon]]

@@ -97,6 +97,7 @@ def test_program_ends_everywhere_with_who_asked_for_it(three: Fleet) -> None:
         pytest.param("b", "a", None, marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.slow
 def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
     three: Fleet, tmp_path: Path, restarted: str, via: str, how: signal.Signals | None
 ) -> None:

@@ -22,7 +22,7 @@ from tui.cli.deploy_mesh import MeshMembership
 from tui.cli.workstation_offer import mark_own_node
 from tui.client.console_node import ConsoleNode
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_daemons import apply_spec, wait_for_states
 from tests.needs import small_disk
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 SPEC = '[[daemon]]\nname = "talker"\non = "node=ill"\ncommand = ["sh", "-c", "echo last words; exec sleep 3600"]\n'
 

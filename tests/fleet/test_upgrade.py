@@ -16,7 +16,7 @@ import pytest
 from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, copy_code, wait_for
 from tests.stored.releases import COMMITS, argv, code_of, environment
 
-pytestmark = pytest.mark.fleet
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -273,6 +273,7 @@ def test_late_and_duplicate_packets_revive_no_dead_node(seed: int) -> None:
 
 @pytest.mark.parametrize("cut_s", [5, 30, 200, 900, pytest.param(5000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("side", [(0,), (1, 2), (0, 1, 2, 3, 4)])
+@pytest.mark.slow
 def test_a_split_of_any_length_heals_by_itself(cut_s: float, side: tuple[int, ...]) -> None:
     play(len(side), [Grow(10), Converged(3), Run(5), Split(side), Run(cut_s), Heal(), Converged(40)])
 

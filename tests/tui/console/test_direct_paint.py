@@ -102,6 +102,7 @@ def random_changes(rng: random.Random, rows: list[dict[str, Any]]) -> dict[str, 
 @pytest.mark.parametrize(
     ("size", "steps"), [(NORMAL, 100), (WIDE, 25), pytest.param(WIDE, 100, marks=pytest.mark.soak)]
 )
+@pytest.mark.slow
 def test_terminal_shows_what_textual_would_have_drawn(
     size: tuple[int, int], steps: int, rng: random.Random
 ) -> None:

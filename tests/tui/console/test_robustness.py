@@ -181,6 +181,7 @@ def test_tiny_terminal_says_so_and_recovers() -> None:
 @pytest.mark.parametrize(
     "size", [(1, 1), (20, 5), (39, 9), (40, 10), (41, 13), (60, 18), (79, 23), (139, 40), (300, 100)]
 )
+@pytest.mark.slow
 def test_any_size_is_survived_by_every_view(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(wide_frame(), size=size) as here:

@@ -160,6 +160,7 @@ def test_program_starts_with_the_python_of_any_folder(tmp_path: Path, folder: st
     assert subprocess.check_output([program, "a b"], text=True) == "['a b']\n"
 
 
+@pytest.mark.slow
 def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     home = Home.open(tmp_path / "operator")
     parcel = bundle_for(this_machine(), home, None)

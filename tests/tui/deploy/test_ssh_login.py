@@ -25,7 +25,7 @@ from tui.deploy.host_scripts import LOOK
 from tui.deploy.login_key import find_login_key, without_debug
 from tui.deploy.ssh_login import HostError, login
 
-pytestmark = needs("ssh", "ssh-agent", "sshd")
+pytestmark = [needs("ssh", "ssh-agent", "sshd"), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

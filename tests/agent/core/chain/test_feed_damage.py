@@ -60,6 +60,7 @@ def test_altered_record_is_named_set_aside_and_filled_again_by_a_replica(path: P
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_no_flipped_byte_anywhere_in_the_file_is_ever_believed(path: Path, tmp_path: Path) -> None:
     async def scenario() -> None:
         await filled(path, 40)

@@ -214,6 +214,7 @@ async def refusal(work: Any) -> str:
     return reported.value.code
 
 
+@pytest.mark.slow
 def test_blob_of_32_mib_is_fetched_with_constant_memory(tmp_path: Path) -> None:
     """Both ends run in this process. Python's allocated memory may grow by a few chunks only."""
     import tracemalloc
