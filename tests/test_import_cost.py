@@ -10,6 +10,7 @@ import sys
 import agent.node.command, agent.node.node
 unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.core.views"}
 unused |= {"asyncssh.process", "difflib", "statistics", "typing_extensions"}
+unused |= {"agent.daemons.daemon_process", "agent.exec.remote_command", "agent.host.services.adopted_service"}
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
 import asyncio

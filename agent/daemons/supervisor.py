@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,10 +24,7 @@ from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec, Resources
 from agent.daemons import former_daemons
 from agent.daemons.adopted import AdoptedUnit, AdoptedUnits
-from agent.daemons.class_requirements import read_requirements
 from agent.daemons.daemon_log import DaemonLog
-from agent.daemons.daemon_process import DaemonProcess
-from agent.daemons.exec_errors import resource_error
 from agent.daemons.exit_status import with_full_disk
 from agent.daemons.lost_runs import find_lost_runs
 from agent.daemons.run_files import RunFile, SupervisorLock, fingerprint_of, new_run, read_run
@@ -34,6 +32,9 @@ from agent.daemons.supervisor_context import SupervisorContext
 from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run, stat_of
 from agent.process.system.full_disk import FullDisk
 from discovery.topic import Topic
+
+if TYPE_CHECKING:  # loaded when it is first needed
+    from agent.daemons.daemon_process import DaemonProcess
 
 POLL_INTERVAL_S = 1.0
 ACTIVE_POLL_INTERVAL_S = 0.2
@@ -144,6 +145,8 @@ class Supervisor:
         lost = await self._recover_runs({*self._processes, *(run.daemon for run in runs)})
         ended = []
         for run in (*runs, *lost):
+            from agent.daemons.daemon_process import DaemonProcess
+
             self._starting[run.daemon] = run.spec
             process = DaemonProcess.adopt(self._context, run, self._open_log(run.daemon))
             del self._starting[run.daemon]
@@ -202,6 +205,8 @@ class Supervisor:
             self._context.daemon_folder(name).mkdir(parents=True, exist_ok=True, mode=0o700)
             self._starting[name] = spec
             if spec.entry_point and spec.resources is None:
+                from agent.daemons.class_requirements import read_requirements
+
                 resources = await read_requirements(self._context, spec)
                 if name not in self._starting or not self._admit(name, resources):
                     return  # stopped meanwhile, or held back by the engine
@@ -209,6 +214,8 @@ class Supervisor:
                 raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; say what to run")
             await self._launch(spec)
         except OSError as error:
+            from agent.daemons.exec_errors import resource_error
+
             reason = resource_error(error)
             self._context.on_event(DaemonLifecycle(name, "crashed", reason=f"not started: {reason}"))
             raise DispatchError(f"daemon {name}: {reason}") from error
@@ -227,6 +234,8 @@ class Supervisor:
     async def _launch(self, spec: DaemonSpec) -> None:
         self._launching[spec.name] = asyncio.Event()
         try:
+            from agent.daemons.daemon_process import DaemonProcess
+
             self._processes[spec.name] = await DaemonProcess.start(
                 self._context, spec, self._open_log(spec.name)
             )

@@ -14,8 +14,6 @@ import msgspec
 from agent.core.reconciler.actions import DispatchError
 from agent.core.reconciler.inputs import DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec
-from agent.daemons.launch import environment, readiness_of, user_of
-from agent.daemons.notify_socket import socket_name
 from agent.daemons.run_files import RunFile
 from agent.process.process_id import RUN_MARK
 from agent.process.system.full_disk import FullDisk
@@ -57,6 +55,9 @@ class SupervisorContext(msgspec.Struct):
 
     def environment(self, run: RunFile) -> dict[str, str]:
         """Returns all environment variables of a daemon's process."""
+        from agent.daemons.launch import environment, readiness_of, user_of
+        from agent.daemons.notify_socket import socket_name
+
         variables = {
             RUN_MARK: run.id,
             "QD_PYTHON": sys.executable,

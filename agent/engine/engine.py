@@ -55,8 +55,7 @@ from agent.engine.history_writer import HistoryWriter
 from agent.engine.operator_state import read_operator_state, restored_events, save_operator_state
 from agent.engine.peer_monitor import PeerMonitor
 from agent.engine.recorder import Recorder
-from agent.host.services.adoption import ServiceAdoption
-from agent.host.services.service_managers import ServiceManagers
+from agent.host.services.adoption import ServiceAdoption, ServiceManagers
 from agent.mesh.network.connections import ConnectionPool
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown

@@ -31,7 +31,6 @@ from agent.core.node_context import NodeContext
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
 from agent.core.reconciler.inputs import LocalFailure
-from agent.core.spec.diff import changes_text
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import FleetSpec
 from agent.engine.build_support import BuildSupport
@@ -246,6 +245,8 @@ class NodeChains:
         return str(operator.comment)
 
     def _apply_spec(self, state: AdminState) -> None:
+        from agent.core.spec.diff import changes_text
+
         wanted = self._chain_spec = self.trial.spec_in_force(state.spec)
         if wanted is None and self.spec_record is not None:  # the only spec became void
             gone, self.spec, self.spec_record = self.spec_record, FleetSpec(), None

@@ -14,7 +14,6 @@ from typing import BinaryIO
 import msgspec
 
 from agent.core.reconciler.inputs import Event, Id, encode_line
-from agent.core.reconciler.replay import RunHeader
 from agent.core.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError
 
@@ -32,6 +31,8 @@ class Recorder:
         self.lost = 0
         self._lines: list[bytes] = []
         try:
+            from agent.core.reconciler.replay import RunHeader
+
             _keep_earlier(path)
             self._file: BinaryIO = path.open("wb", buffering=0)
             self._file.write(msgspec.json.encode(RunHeader(this_node, config.overrides())) + b"\n")

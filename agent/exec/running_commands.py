@@ -13,13 +13,13 @@ import os
 import secrets
 import shutil
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import RunArgs
 from agent.core.rights import CARRIERS
 from agent.daemons.failed_commands import BYTES_MAX, keep_lines
-from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
@@ -27,6 +27,9 @@ from agent.process.tasks import Tasks, contained
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
+
+if TYPE_CHECKING:  # loaded when it is first needed
+    from agent.exec.remote_command import Ending, RemoteCommand
 
 RUNNING_MAX = 64
 ENDED_MAX = 64
@@ -59,6 +62,8 @@ class RunningCommands:
         spare = self._spare_folder.glob("*") if self._spare_folder else ()
         for folder in sorted([*self._folder.glob("*"), *spare]):
             with contained("commands"):
+                from agent.exec.remote_command import RemoteCommand
+
                 if (command := RemoteCommand.find(folder)) is not None:
                     self._watch(command)
                 else:
@@ -70,6 +75,8 @@ class RunningCommands:
 
     async def start(self, judged: AuthorizedOp) -> RemoteCommand:
         """Starts the command of an op. Refused `busy` or `no_program`."""
+        from agent.exec.remote_command import CommandRecord, RemoteCommand
+
         op = judged.op
         if not isinstance(op.args, RunArgs):
             raise Refused("unknown_op", f"{op.verb} does not run a program")
@@ -186,6 +193,8 @@ class RunningCommands:
 def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:
     """Keeps the end of a failed command's output for admins."""
     with contextlib.suppress(OSError):
+        from agent.exec.remote_command import last_output
+
         keep_lines(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 

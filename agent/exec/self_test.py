@@ -15,8 +15,6 @@ import msgspec
 
 from agent.core.node_context import NodeContext
 from agent.core.self_test_result import SELF_TEST_FILE, SelfTestResult
-from agent.exec.command_monitor import STDOUT
-from agent.exec.remote_command import CommandRecord, RemoteCommand
 from agent.exec.running_commands import describe, node_variables
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
@@ -56,6 +54,9 @@ class SelfTest:
 
     async def _failure(self) -> str | None:
         """Returns what went wrong with the program; None if it ran and its output came back."""
+        from agent.exec.command_monitor import STDOUT
+        from agent.exec.remote_command import CommandRecord, RemoteCommand
+
         record = CommandRecord(f"self-test-{secrets.token_hex(8)}", "", "", "", wall_ms())
         variables = node_variables(self._context)
         command = await RemoteCommand.start(self._folder, record, PROGRAM, variables, LIMIT_S)

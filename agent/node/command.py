@@ -5,7 +5,9 @@ This never imports the console, and nothing that loads slowly before the options
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import importlib
 import sys
 from typing import Any
 
@@ -23,6 +25,8 @@ from discovery.errors import LocalError, QuarterdeckError
 USAGE_ERROR = 2
 FAILED = 1
 DESCRIPTORS = 8192
+LATE_LIBRARIES = ("zeroconf.asyncio", "dbus_fast.aio", "encodings.idna")
+"""Libraries that most agents load after their start."""
 HELP = """Run a node of a mesh in the foreground, with its log on stderr.
 
 \b
@@ -93,6 +97,10 @@ def check_self(settings: Settings, home: Home) -> int:
 
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)
+    # An agent that had to compile these itself would keep 5 MB more for life. It runs without them, too.
+    for library in LATE_LIBRARIES:
+        with contextlib.suppress(Exception):
+            importlib.import_module(library)
     build_id.keep_code()
     click.echo(build_id.fingerprint())
     return 0

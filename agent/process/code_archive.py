@@ -25,24 +25,14 @@ if TYPE_CHECKING:
 
 FILE = f"{os.path.dirname(__file__)}/__pycache__/modules.{sys.implementation.cache_tag}"
 """The place of the archive: beside Python's own compiled files."""
-LIBRARIES = sys.stdlib_module_names | {"asyncssh", "click", "cryptography", "msgspec", "psutil", "zeroconf"}
+_PACKAGES = ("asyncssh", "click", "cryptography", "dbus_fast", "ifaddr", "msgspec", "psutil", "zeroconf")
+LIBRARIES = sys.stdlib_module_names.union(_PACKAGES)
 _LENGTH_BYTES = 4
 
 
-class _Loader(SourceFileLoader):
-    """Takes the compiled code from the archive. Everything else, such as the lines of a traceback, comes from the source."""
-
-    def __init__(self, name: str, path: str, fd: int, offset: int, size: int) -> None:
-        super().__init__(name, path)
-        self._place = fd, size, offset
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        code: CodeType = marshal.loads(os.pread(*self._place))
-        return code
-
-
-class _Finder:
-    """Finds the modules of the archive; Python's own finders look for all others."""
+class _Archive:
+    """Finds and loads the modules of the archive; Python's own finders look for all others. The lines of a traceback still
+    come from the sources."""
 
     def __init__(self, fd: int, label: tuple[str, str], modules: dict[str, tuple[str, int, int]]) -> None:
         self._fd = fd
@@ -55,18 +45,29 @@ class _Finder:
     ) -> ModuleSpec | None:
         if (found := self._modules.get(name)) is None:
             return None
-        source, offset, size = found
+        source = found[0]
         # This process may have another `sys.path` than the one that wrote the archive.
         if path is None:
             if (usual := PathFinder.find_spec(name)) is None or usual.origin != source:
                 return None
         elif not any(source.startswith(f"{folder}/") for folder in path):
             return None
-        spec = ModuleSpec(name, _Loader(name, source, self._fd, offset, size), origin=source)
+        spec = ModuleSpec(name, self, origin=source)  # type: ignore[arg-type]
         if source.endswith("/__init__.py"):
             spec.submodule_search_locations = [os.path.dirname(source)]
         spec.has_location, spec.cached = True, FILE
         return spec
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Leaves that to Python."""
+
+    def get_code(self, name: str) -> CodeType:
+        _, offset, size = self._modules[name]
+        code: CodeType = marshal.loads(os.pread(self._fd, size, offset))
+        return code
+
+    def exec_module(self, module: ModuleType) -> None:
+        exec(self.get_code(module.__name__), module.__dict__)
 
 
 def open_archive(file: str = FILE) -> None:
@@ -83,7 +84,7 @@ def open_archive(file: str = FILE) -> None:
 
 def label() -> tuple[str, str] | None:
     """Returns the label of the archive from which this process imports; None if there is none."""
-    return next((finder.label for finder in sys.meta_path if isinstance(finder, _Finder)), None)
+    return next((finder.label for finder in sys.meta_path if isinstance(finder, _Archive)), None)
 
 
 def _import_from(fd: int) -> bool:
@@ -95,7 +96,7 @@ def _import_from(fd: int) -> bool:
             return False
     except (OSError, ValueError, EOFError, TypeError):
         return False
-    sys.meta_path.insert(0, _Finder(fd, stored_label, modules))
+    sys.meta_path.insert(0, _Archive(fd, stored_label, modules))
     return True
 
 
@@ -107,10 +108,10 @@ def loaded_libraries() -> list[tuple[str, str]]:
     """Returns name and source of the modules of LIBRARIES that this process has imported."""
     specs = [getattr(module, "__dict__", {}).get("__spec__") for module in list(sys.modules.values())]
     return [
-        (spec.name, spec.loader.path)
+        (spec.name, str(spec.origin))
         for spec in specs
         if isinstance(spec, ModuleSpec)
-        and isinstance(spec.loader, SourceFileLoader)
+        and isinstance(spec.loader, SourceFileLoader | _Archive)
         and spec.name.partition(".")[0] in LIBRARIES
     ]
 

@@ -13,7 +13,6 @@ from agent.core.chain.admin.admin_state import Spec
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.specs import ListedSpec
 from agent.core.node_context import NodeContext
-from agent.core.spec.diff import changes_text
 from agent.core.spec.parser import read_spec
 from agent.core.spec.spec_file import FleetSpec
 from agent.engine.node_chains import NodeChains
@@ -84,6 +83,8 @@ class SpecMethods:
             if key not in self._changes and time.monotonic() < until:
                 old, new = read(before), read(spec)
                 if old is not None and new is not None:
+                    from agent.core.spec.diff import changes_text
+
                     self._changes[key] = "the same text again" if key[0] == key[1] else changes_text(old, new)
                 await asyncio.sleep(0)
             if key in self._changes:

@@ -185,14 +185,15 @@ class Installation:
             NodeRow, {**summary, "others": others, "pub": entry.get("pub"), "local": entry.get("addr")}
         )
 
-    def qd(self, version: str, *words: str, **how: Any) -> Any:
-        """Runs the `qd` of that version in the agent's home."""
+    def qd(self, version: str | None, *words: str, **how: Any) -> Any:
+        """Runs the `qd` of that version in the agent's home; with None the one behind the link `current`."""
         return self.python(version, "tui.cli", *words, "--home", str(self.home), **how)
 
-    def python(self, version: str, module: str, *words: str, **how: Any) -> Any:
+    def python(self, version: str | None, module: str, *words: str, **how: Any) -> Any:
         """Runs a module of that version, or of the ordered one if the Python of that version is gone."""
         env = {key: value for key, value in os.environ.items() if not key.startswith(("QD_", "PYTHON"))}
-        versions = (self.code / "versions" / each for each in (version, self.order.get("version", version)))
+        wanted = (version, self.order.get("version", version))
+        versions = (self.current if each is None else self.code / "versions" / each for each in wanted)
         program = next((path for each in versions if (path := each / "bin" / "python3").exists()), "python3")
         return ran([str(program), "-P", "-m", module, *words], env=env, **how)
 

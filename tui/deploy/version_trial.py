@@ -23,6 +23,7 @@ TRIAL_S = 30.0
 """Time for a new version to come alive."""
 FIRST_S = 60.0
 """The same for a first installation, where there is no version to go back to."""
+SELF_CHECK_S = 120.0
 SELF_TEST_TRIES = 3
 """An agent that has just started may be too busy to answer."""
 
@@ -119,8 +120,9 @@ class VersionTrial:
 
     def start(self, record: Record) -> None:
         """Starts a version that has not run yet. First another process imports its modules and so compiles them: an agent
-        that had to do so itself would keep 4 MB more for life."""
-        self.here.qd(record["version"], "agent", "--mesh", record["mesh"], "--self-check")
+        that had to do so itself would keep 4 MB more for life. It runs behind the link `current`, as the agent does:
+        the archive of modules is valid for one path only."""
+        self.here.qd(None, "agent", "--mesh", record["mesh"], "--self-check", timeout=SELF_CHECK_S)
         self.here.keeper.install(record["unit"])
         self.here.keeper.restart()
 

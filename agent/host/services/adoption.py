@@ -7,12 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.core.spec.spec_file import DaemonSpec
-from agent.host.services.adopted_service import AdoptedService, AdoptionContext, SendEvent, read_note
-from agent.host.services.manager_watch import ServiceManager
 from agent.process.process_id import boot_id
 from discovery.errors import Refused
+
+if TYPE_CHECKING:  # loaded when it is first needed
+    from agent.host.services.adopted_service import AdoptedService, SendEvent
+    from agent.host.services.manager_watch import ServiceManager
 
 NOTE_FILE = "adopted.json"
 LEAVING_FILE = "leaving"
@@ -38,9 +41,7 @@ class ServiceAdoption:
     ) -> None:
         self._place = place
         self._manager = manager
-        self._context = AdoptionContext(
-            send_event, report_problem, on_change, (place.parent / LEAVING_FILE).exists
-        )
+        self._callbacks = send_event, report_problem, on_change, (place.parent / LEAVING_FILE).exists
         self._services: dict[str, AdoptedService] = {}
 
     def set_specs(self, specs: Mapping[str, DaemonSpec]) -> None:
@@ -55,16 +56,21 @@ class ServiceAdoption:
                 service.define(spec)
         for name, spec in specs.items():
             if name not in self._services and spec.adopts is not None:
-                self._services[name] = AdoptedService(
-                    self._context, spec, self._place / name / NOTE_FILE, self._manager(spec.adopts[0])
-                )
+                from agent.host.services.adopted_service import AdoptedService, AdoptionContext
+
+                context, note = AdoptionContext(*self._callbacks), self._place / name / NOTE_FILE
+                self._services[name] = AdoptedService(context, spec, note, self._manager(spec.adopts[0]))
 
     def noted(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
         """Returns the daemons whose service the last agent found on this host, each with True if it ran since this boot."""
         found = {}
         for name, spec in specs.items():
-            note = read_note(self._place / name / NOTE_FILE) if spec.adopts is not None else None
-            if note is not None and spec.adopts is not None and note.what == ":".join(spec.adopts):
+            from agent.host.services.adopted_service import read_note
+
+            if spec.adopts is None:
+                continue
+            note = read_note(self._place / name / NOTE_FILE)
+            if note is not None and note.what == ":".join(spec.adopts):
                 found[name] = note.was == "running" and note.boot == boot_id()
         return found
 
@@ -108,3 +114,23 @@ class ServiceAdoption:
 
     def all(self) -> tuple[AdoptedService, ...]:
         return tuple(self._services.values())
+
+
+class ServiceManagers:
+    """One manager for each kind of service, created for the first adopted service of that kind."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._managers: dict[str, ServiceManager] = {}
+
+    def get(self, kind: str) -> ServiceManager:
+        if kind not in self._managers:
+            from agent.host.services.container_manager import ContainerManager
+            from agent.host.services.containers import Containers
+            from agent.host.services.service_managers import SystemdManager
+
+            containers = Containers(dict, lambda name: None)
+            self._managers[kind] = (
+                SystemdManager(self._node) if kind == "unit" else ContainerManager(containers)
+            )
+        return self._managers[kind]

@@ -1,5 +1,4 @@
-"""Service managers of this host, systemd and the container engines, for adopted services: they start, stop and observe
-them.
+"""systemd as the manager of adopted services: it starts, stops and observes them.
 
 A connection stays open as long as an adopted service is watched.
 """
@@ -14,11 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from agent.host.services.adoption_rules import FINISHED, UNMET, ObservedState, as_job
-from agent.host.services.container_manager import ContainerManager
-from agent.host.services.containers import Containers
 from agent.host.services.host_services import own_unit
 from agent.host.services.journalctl import FailureMessages, with_message
-from agent.host.services.manager_watch import ManagerWatch, ServiceManager
+from agent.host.services.manager_watch import ManagerWatch
 from agent.host.services.service import check_not_protected, unit_reason, unit_state
 from agent.host.services.systemd_dbus import (
     MANAGER,
@@ -198,19 +195,3 @@ class SystemdManager(ManagerWatch):
             await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
         )
         check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit(), self._node)
-
-
-class ServiceManagers:
-    """One manager for each kind of service, created for the first adopted service of that kind."""
-
-    def __init__(self, node: str) -> None:
-        self._node = node
-        self._managers: dict[str, ServiceManager] = {}
-
-    def get(self, kind: str) -> ServiceManager:
-        if kind not in self._managers:
-            containers = Containers(dict, lambda name: None)
-            self._managers[kind] = (
-                SystemdManager(self._node) if kind == "unit" else ContainerManager(containers)
-            )
-        return self._managers[kind]

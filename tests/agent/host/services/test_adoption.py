@@ -19,9 +19,8 @@ from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
 from agent.core.spec.spec_file import DaemonSpec
 from agent.exec.jobs.host_reboot import with_cause
 from agent.host.services import manager_watch, service_managers, systemd_dbus, systemd_services
-from agent.host.services.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption
+from agent.host.services.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption, ServiceManagers
 from agent.host.services.adoption_rules import AdoptionNote
-from agent.host.services.service_managers import ServiceManagers
 from agent.host.services.systemd_services import SystemdServices
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused

@@ -15,8 +15,7 @@ from agent.core.spec.spec_file import DaemonSpec, HealthCheck
 from agent.daemons.reported_health import Condition
 from agent.host.services import adopted_service, container_manager, docker_api
 from agent.host.services.adopted_service import AdoptedService
-from agent.host.services.adoption import ServiceAdoption
-from agent.host.services.service_managers import ServiceManagers
+from agent.host.services.adoption import ServiceAdoption, ServiceManagers
 from tests.agent.host.services.fake_engine import FakeEngine, container_engine
 from tests.fleet.harness import wait_for
 
