@@ -27,6 +27,7 @@ PACKAGES = (
     "podman,runc,containernetworking-plugins"
 )
 """The last one, because debootstrap does not look for what provides a virtual package."""
+DNF_PACKAGES = ("dnf", "rpm", "createrepo-c")
 
 
 def made_once(folder: Path, make: Callable[[Path], None]) -> Path:
@@ -60,6 +61,30 @@ def debian_template() -> Path:
         run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, folder)
 
     return made_once(_folder_for(SUITE, PACKAGES), make)
+
+
+def dnf_packages() -> Path:
+    """Returns a folder with the .deb files that a host lacks to run dnf and to build a repository for it."""
+    template = debian_template()
+
+    def make(folder: Path) -> None:
+        for each in ("partial", "lists/partial"):
+            (folder / each).mkdir(parents=True)
+        places = {
+            "State::status": template / "var/lib/dpkg/status",
+            "State::lists": folder / "lists",
+            "Etc::sourcelist": template / "etc/apt/sources.list",
+            "Etc::sourceparts": "-",
+            "Etc::trustedparts": template / "etc/apt/trusted.gpg.d",
+            "Cache": folder / "lists",
+            "Cache::archives": folder,
+        }
+        apt = ("apt-get", "-qy", *(f"-oDir::{name}={place}" for name, place in places.items()))
+        run(*apt, "update")
+        run(*apt, "install", "--download-only", "--no-install-recommends", *DNF_PACKAGES)
+        shutil.rmtree(folder / "lists")
+
+    return made_once(_folder_for("dnf", f"{template.name} {DNF_PACKAGES}"), make)
 
 
 def agent_python() -> Path:
@@ -111,4 +136,4 @@ def dependency_wheels() -> Path:
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda download: download(), (debian_template, dependency_wheels, receiver_programs)))
+        list(pool.map(lambda download: download(), (dnf_packages, dependency_wheels, receiver_programs)))
