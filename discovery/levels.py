@@ -23,6 +23,7 @@ STAYING_DAEMONS = 3
 """Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
 SKIPPED_CHANGES = 4
 SECRETS = 4
+PATCHING = 4
 SETTLING = 4
 """Jobs have `--settle` and `--retry`."""
 RELAYING = 4

@@ -131,6 +131,14 @@ class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
 
 
+class PatchCounts(msgspec.Struct, frozen=True, array_like=True):
+    """Pending upgrades of a node's host; None if they aren't known."""
+
+    pending: Annotated[int, Meta(ge=0, le=65535)] | None
+    security: Annotated[int, Meta(ge=0, le=65535)] | None
+    reboot_needed: bool
+
+
 class Vitals(msgspec.Struct, frozen=True, array_like=True):
     """Load of a node's host in permille (None: not measured yet), and its daemon and failure counts. Display only."""
 
@@ -142,6 +150,7 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     failures: Annotated[int, Meta(ge=0, le=2**31)] = 0
     disk_budget: Annotated[int, Meta(ge=0, le=1000)] | None = None
     """Disk use above which the node takes no copies; None if its version doesn't report that."""
+    patches: PatchCounts | None = None
 
 
 _encode = msgspec.msgpack.Encoder()

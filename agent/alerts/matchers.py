@@ -26,6 +26,7 @@ from agent.core.views.alerts import AlertRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
+from agent.core.views.jobs import JobRow
 from agent.core.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, parse
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
@@ -146,9 +147,11 @@ class RuleMatcher:
             return False  # no alert about failed notifications: it could never end
         if self._failures and row.is_event and not self._is_news(row, now):
             return False
+        if isinstance(row, JobRow) and row.is_report and not self._is_news(row, now):
+            return False
         return self._test is None or self._test(row, now)
 
-    def _is_news(self, event: FailureRow, now: float) -> bool:
+    def _is_news(self, event: FailureRow | JobRow, now: float) -> bool:
         return (event.age_ms(now) or 0.0) <= EVENT_NEWS_MS and (event.at_ms or 0.0) >= self._since_ms
 
     def is_near(self, row: Any, now: float) -> bool:

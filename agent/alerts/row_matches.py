@@ -11,7 +11,7 @@ from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
 from agent.core.views.formatting import mappings
-from agent.core.views.jobs import JobRow
+from agent.core.views.jobs import JobRow, host_outcome
 from agent.core.views.meshes import MeshRow
 from agent.core.views.node_causes import DAEMON_CODES, ailments
 from agent.core.views.safe_text import clean, shorten
@@ -22,6 +22,7 @@ from discovery.wording import counted, some_names, span_text
 COMMAND_CHARS = 120
 OUTPUT_LINES, OUTPUT_CHARS = 6, 140
 """Output of a failed job that fits into a message beside its text."""
+REPORT_LINES, REPORT_CHARS = 7, 240
 FAILED = "failed"
 """`Alert.state` of a unit or container among the failures."""
 
@@ -35,7 +36,7 @@ def make_match(row: Any, now: float) -> Match:
     elif isinstance(row, FailureRow):
         match = _of_failure(row, now)
     elif isinstance(row, JobRow):
-        match = _of_job(row, now)
+        match = _of_window(row, now) if row.is_report else _of_job(row, now)
     elif isinstance(row, MeshRow):
         text = _with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
         match = Match(row.name, None, None, text, _seconds(row.expired_ms(now)), more="qd meshes")
@@ -193,6 +194,34 @@ def _of_job(row: JobRow, now: float) -> Match:
         cause=PAUSED if row.data.get("no_majority") is True else "",
         causes=(same_row("jobs", row.id, row.state),),
         more=f"qd jobs show {row.id}",
+    )
+
+
+def _of_window(row: JobRow, now: float) -> Match:
+    """Returns the report of a window that has ended well."""
+    changed = [host for host in row.hosts if host.get("upgraded") or host.get("rebooted")]
+    rebooted = sum(host.get("rebooted") is True for host in changed)
+    counts = f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
+    same = [clean(host.get("node")) for host in row.hosts if host.get("stage") and host not in changed]
+    lines = [
+        f"{clean(host.get('node'))}{', rebooted' * bool(host.get('rebooted'))}: {host_outcome(host) or 'no upgrade'}"
+        for host in row.hosts
+        if host in changed or (host.get("stage") and host.get("status") != 0)
+    ]
+    if len(lines) > REPORT_LINES:
+        lines[REPORT_LINES:] = [f"and {len(lines) - REPORT_LINES} more"]
+    parts = (f"{row.text('window')}: {counts}", same and f"unchanged: {some_names(same)}", row.reason)
+    return Match(
+        row.text("window"),
+        None,
+        None,
+        "; ".join(part for part in parts if part),
+        _seconds(row.age_ms(now)),
+        title=f"{row.text('window')}, {counts}",
+        details=tuple(shorten(line, REPORT_CHARS) for line in lines),
+        causes=(same_row("jobs", row.id, row.state),),
+        more=f"qd jobs show {row.id}",
+        is_event=True,
     )
 
 

@@ -75,6 +75,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         ("copies", workload.chains.users.run),
         ("secrets", workload.secrets.run),
         ("services", workload.failed_services.run),
+        ("patches", workload.patches.run),
         ("changes", parts.api.methods.changes.tracker.run),
     ):
         base.tasks.of(name).keep_running(work)

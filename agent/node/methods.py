@@ -19,6 +19,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
+from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
@@ -248,6 +249,7 @@ class NodeMethods:
         serve(ALERTS, gather=self._alert_methods.alerts)
         serve(CHAINS, gather=self._audit_methods.chains)
         serve(JOBS, gather=self._job_methods.jobs)
+        serve(PATCHES, workload.patches.patches)
         serve(OPERATORS, gather=self._chain_methods.operators)
         serve(ORDERS, gather=self._chain_methods.orders)
         serve(CONTACTS, self._contact_methods.own_contacts, self._contact_methods.contacts)

@@ -92,6 +92,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("jobs", topics.job_records_changed, parts.workload.jobs.steps_changed)
     latest("copies", topics.spec_accepted, snapshots.apply_spec)
     latest("placement", topics.spec_accepted, assignments.apply_spec)
+    latest("jobs", topics.spec_accepted, parts.workload.jobs.apply_spec)
     latest("alerts", topics.spec_accepted, alerts.apply_spec)
     latest("copies", topics.replica_counts_changed, data.set_replica_counts)
     latest("alerts", topics.alert_records_changed, alerts.chain_changed)

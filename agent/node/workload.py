@@ -32,6 +32,7 @@ from agent.engine.node_tags import NodeTags
 from agent.engine.secret_sync import SecretSync
 from agent.exec.jobs.job_handlers import JobHandlers
 from agent.exec.jobs.job_manager import JobManager
+from agent.exec.patch_watch import PatchWatch
 from agent.host.kernel_log import KernelLog
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
@@ -64,6 +65,7 @@ class Workload(msgspec.Struct, frozen=True):
     log_copies: LogCopies
     snapshots: SnapshotCopies
     vitals: VitalsSampler
+    patches: PatchWatch
     jobs: JobManager
     secrets: SecretSync
 
@@ -137,7 +139,11 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         max_role=context.settings.max_role,
     )
 
+    patches = PatchWatch(context, failed_services.is_reporter)
+    stack.add(patches)
+
     def record_vitals(vitals: Vitals) -> None:
+        vitals = msgspec.structs.replace(vitals, patches=patches.counts())
         swim.set_vitals(engine.with_counts(vitals), time.monotonic())
         engine.record_vitals(vitals)
         if context.settings.kind != "console" and not context.settings.workstation:
@@ -160,6 +166,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         log_copies,
         snapshots,
         VitalsSampler(record_vitals, context.home.state, disk_budget=permille(context.settings.disk_budget)),
+        patches,
         jobs,
         secrets,
     )

@@ -111,6 +111,7 @@ class MemberRows(msgspec.Struct):
             "overdue": planned is not None and (planned["ends_in_ms"] or 1) <= 0,
             "daemons": _daemons(vitals),
             "failures": vitals.failures if vitals else None,
+            **_patches(vitals),
             "last_seen_ms": 0 if mine else _ms(now - member.last_seen),
             "tags": dict(record.tags),
             "evidence": self.evidence(member, now),
@@ -191,6 +192,7 @@ class MemberRows(msgspec.Struct):
                 causes=[],
                 reason=f"unreachable: no message from mesh {member.record.mesh}",
                 **dict.fromkeys(("cpu", "mem", "disk", "failures", "deadline_ms", "vitals_age_ms")),
+                **_patches(None),
                 daemons={"running": None, "total": None},
             )
         return row
@@ -251,6 +253,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "overdue": False,
         "daemons": {"running": None, "total": None},
         "failures": None,
+        **_patches(None),
         "last_seen_ms": None,
         "tags": {},
         "evidence": None,
@@ -296,6 +299,15 @@ def _capacity(record: Record) -> dict[str, float | None] | None:
     return {
         "cpu": None if record.millicores is None else record.millicores / 1000,
         "memory": None if record.memory_mib is None else record.memory_mib * MIB,
+    }
+
+
+def _patches(vitals: Vitals | None) -> dict[str, int | bool | None]:
+    counts = vitals and vitals.patches
+    return {
+        "patches": counts.pending if counts else None,
+        "security_patches": counts.security if counts else None,
+        "reboot_needed": counts.reboot_needed if counts else None,
     }
 
 

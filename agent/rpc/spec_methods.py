@@ -49,6 +49,8 @@ class SpecMethods:
                 undone=spec.undone,
                 mesh=self._context.mesh,
                 sha256=spec.sha256,
+                fingerprint=spec.fingerprint or None,
+                windows=tuple(entry.name for entry in self._chains.spec.patch if spec.op_id == in_force),
             )
             for spec in reversed(state.specs)
         )

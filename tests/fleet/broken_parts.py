@@ -22,6 +22,7 @@ BROKEN = {
     "agent.engine.host_report:HostReporter.take_vitals": "reports",
     "agent.engine.secret_sync:SecretSync.run": "secrets",
     "agent.exec.exec_sessions:ExecSessions.begin_changes": "undo",
+    "agent.exec.patch_watch:PatchWatch.run": "patches",
     "agent.exec.running_commands:RunningCommands.adopt": "commands",
     "agent.exec.jobs.job_manager:JobManager.begin": "jobs",
     "agent.host.changes.tracker:ChangeTracker.run": "changes",

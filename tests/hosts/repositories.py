@@ -14,9 +14,10 @@ INDEX = """\
 for suite in stable stable-security; do
   cd /srv/apt; list=dists/$suite/main/binary-amd64/Packages; mkdir -p pool/$suite $(dirname $list)
   for deb in $(find pool/$suite -name '*.deb'); do
-    dpkg-deb -f $deb; echo "Filename: $deb"; echo "Size: $(stat -c%s $deb)"; echo "SHA256: $(sha256sum <$deb | cut -c1-64)"; echo
+    dpkg-deb -f $deb; echo "Filename: $deb"; echo "Size: $(stat -c%s $deb)"
+    echo "SHA256: $(sha256sum <$deb | cut -c1-64)"; echo
   done >$list
-  printf 'Suite: %s\\nDate: Sat, 01 Jan 2022 00:00:00 UTC\\nComponents: main\\nArchitectures: amd64\\nSHA256:\\n %s %s %s\\n' \\
+  printf 'Suite: %s\\nDate: Sat, 01 Jan 2022 00:00:00 UTC\\nComponents: main\\nSHA256:\\n %s %s %s\\n' \\
     $suite $(sha256sum <$list | cut -c1-64) $(stat -c%s $list) main/binary-amd64/Packages >dists/$suite/Release
   touch -d 2022-01-01 $list dists/$suite/Release
 done
@@ -35,7 +36,9 @@ class AptRepository:
     def __init__(self, host: NspawnHost) -> None:
         self._host = host
         self._script = ""
-        sources = (f"deb [trusted=yes] copy:/srv/apt {suite} main\n" for suite in ("stable", "stable-security"))
+        sources = (
+            f"deb [trusted=yes] copy:/srv/apt {suite} main\n" for suite in ("stable", "stable-security")
+        )
         host.write("etc/apt/sources.list", "".join(sources))
         host.output("mkdir -p /srv/apt; rm -f /var/lib/apt/lists/*_*")
 
@@ -92,10 +95,12 @@ class DnfRepository:
         installed: bool = False,
     ) -> None:
         head = f"Name: {name}\nVersion: {version}\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n{fields}"
-        make = (f"printf %%s {shlex.quote(text)} | install -D /dev/stdin %{{buildroot}}/{path}\n" for path, text in files.items())
+        put = "| install -D /dev/stdin %{buildroot}"
+        make = (f"printf %%s {shlex.quote(text)} {put}/{path}\n" for path, text in files.items())
         listed = "".join(f"{'%config ' * path.startswith('etc/')}/{path}\n" for path in files)
         self._host.write(
-            f"srv/build/{name}-{version}.spec", f"{head}%description\n%install\n{''.join(make)}%files\n{listed}"
+            f"srv/build/{name}-{version}.spec",
+            f"{head}%description\n%install\n{''.join(make)}%files\n{listed}",
         )
         options = "--define '_rpmdir /srv/rpm' --define '__os_install_post %{nil}'"
         self._script += f"rpmbuild -bb --quiet {options} /srv/build/{name}-{version}.spec\n"

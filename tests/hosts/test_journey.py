@@ -17,6 +17,7 @@ from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
+from tests.hosts.repositories import AptRepository
 from tests.needs import needs
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
@@ -229,13 +230,20 @@ def test_hosts_are_patched_one_after_the_other(
     user: User, operator: Operator, hosts: list[NspawnHost]
 ) -> None:
     boots = [host.output(BOOT_ID) for host in hosts]
-    hosts[1].output("touch /run/reboot-required")
-    user.types("qd run --rolling --drain --reboot needed kind:compute -- apt-get -y upgrade")
+    repositories = [AptRepository(host) for host in hosts]
+    repositories[1].add("kernel", "1", installed=True)
+    repositories[1].add("kernel", "2", {"DEBIAN/postinst": "#!/bin/sh\ntouch /run/reboot-required\n"})
+    for repository in repositories:
+        repository.add("unused", "1")
+        repository.publish()
+    assert "kernel" in user.types("qd patches --refresh")
+    assert "nothing was started" in user.types("qd patch kind:compute --dry-run")
+    user.types("qd patch kind:compute")
     hosts[1].wait()
     assert [host.output(BOOT_ID) not in boots for host in hosts] == [False, True, False]
     (job,) = operator.ask("view", "jobs")
     assert (job["state"], job["done"]) == ("done", len(HOSTS))
-    assert "apt-get" in user.types("qd jobs")
+    assert "patch" in user.types("qd jobs")
 
 
 def test_hosts_reboot_while_somebody_is_logged_in(

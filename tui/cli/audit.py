@@ -15,6 +15,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.secrets import SECRETS
+from agent.core.lists.specs import SPECS
 from agent.core.unanswered import Unanswered
 from discovery import levels
 from discovery.errors import LocalError, Refused, RemoteError
@@ -209,10 +210,13 @@ async def _made_by(client: Client, who: str, operators: Sequence[Row]) -> dict[s
     }
     if not levels.supports(client.hello, levels.SECRETS):
         return {}
-    return {
+    made = {
         spec.name: [row["name"] for row in (await client.fetch(spec)).rows if keys.intersection(row["keys"])]
         for spec in (CONTACTS, SECRETS)
     }
+    specs = (row for row in (await client.fetch(SPECS)).rows if row["fingerprint"] in keys)
+    windows = [name for row in specs for name in row["windows"] or ()]
+    return made | ({"patch": windows} if windows else {})
 
 
 async def _change(
@@ -237,7 +241,11 @@ async def _change(
     elif not status:
         out(f"{change} mesh {client.mesh}: done")
         for kind, names in (made or {}).items():
-            if names:
+            if kind == "patch":
+                out(
+                    f"[[patch]] entries that this key made: {', '.join(names)}; an admin has to apply the spec again"
+                )
+            elif names:
                 out(
                     f"{kind} that this key made stay in force: {', '.join(names)}; replace or remove them with `qd {kind}`"
                 )

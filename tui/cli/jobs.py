@@ -20,7 +20,7 @@ job_argument = click.argument("job", metavar="ID")
 @scoped()
 @click.pass_context
 def jobs(ctx: click.Context, scope: Scope) -> None:
-    """List jobs, newest first: what `qd run --rolling` and `qd reboot` started.
+    """List jobs, newest first: what `qd patch`, `qd reboot`, `qd run --rolling` and `[[patch]]` started.
 
     The mesh continues a job even if the machine that started it is off.
 

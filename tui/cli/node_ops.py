@@ -108,6 +108,8 @@ def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | No
 def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     """Restart the agents of NODEs with the version that is installed on their hosts.
 
+    To install the upgrades of a host's own packages, use `qd patch`.
+
     Several nodes go one after the other, and the node that answers this command goes last. It stops at the first
     one that isn't healthy again within --timeout.
 

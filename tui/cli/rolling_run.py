@@ -11,10 +11,11 @@ import click
 import msgspec
 
 from agent.core.ops.job_args import SETTLE_MAX_MS, SETTLE_MS
+from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
 from agent.core.quantities import duration_ms
 from agent.core.rights import ADMIN, require_max_role
 from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import SETTLING, supports, too_old
+from discovery.levels import PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
 from tui.cli.send_op import send_op
@@ -23,18 +24,18 @@ from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from tui.ops.job_client import JobFollower
     from tui.ops.sender import Target
 
     Command = Callable[..., Any]
+    Preview = Callable[[str, list[list[Target]]], Awaitable[int]]
 
 KEYS = (
     *("node", "result", "status", "stdout", "stderr", "took_ms", "drained", "rebooted"),
     *("reason", "code", "op_id", "confirm_id"),
 )
-TAG = "tag."
 
 
 class Rolling(msgspec.Struct, frozen=True):
@@ -103,11 +104,18 @@ def reboot(
     return run(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
 
 
-async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, Any], options: Rolling) -> int:
-    """Starts a job and follows it to its end. `fields`: the command, as for `run`."""
+async def run_rolling(
+    scope: Scope,
+    words: Sequence[str],
+    fields: Mapping[str, Any],
+    options: Rolling,
+    preview: Preview | None = None,
+) -> int:
+    """Starts a job and follows it to its end. `fields`: the command, as for `run`, or `patch`. With `preview`
+    nothing is started: it gets the plan in words, and the hosts in their batches."""
     from tui.ops.job_client import JOB_MS, JobFollower
 
-    verb = "run --rolling" if fields.get("argv") else "reboot"
+    verb = "patch" if "patch" in fields else "run --rolling" if fields.get("argv") else "reboot"
     async with scope.resolver() as resolver:
         selection = await select_targets(resolver, verb, words, scope.mesh)
         targets = await near_targets(resolver, selection)
@@ -129,10 +137,16 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         targets.sort(key=lambda target: typed.index(target.id) if is_typed else target.is_agent)
         batches = _plan(verb, targets, options, is_typed)
         names = {target.id: target.name for target in targets}
+        if "patch" in fields:
+            _refuse_old(targets)
         settling = _settle_fields(verb, options.settle_ms, targets)
         if options.reboot != "never":
             await _name_started_by_hand(targets)
-        ask_confirmation(scope, verb, _plan_text(fields, options, batches, names), selection)
+        plan = _plan_text(fields, options, batches, names)
+        if preview is not None:
+            by_id = {target.id: target for target in targets}
+            return await preview(plan, [[by_id[host] for host in batch] for batch in batches])
+        ask_confirmation(scope, verb, plan, selection)
         others = [
             row["id"] for row in await client.nodes(client.mesh) if _counts(row) and row["id"] not in names
         ]
@@ -159,6 +173,14 @@ async def run_rolling(scope: Scope, words: Sequence[str], fields: Mapping[str, A
         except asyncio.CancelledError:
             say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` ends it")
             raise
+
+
+def _refuse_old(targets: Sequence[Target]) -> None:
+    """Raises Refused `old_build` if a host, or the node that answers, can't read a job that patches."""
+    client = targets[0].client
+    old = [target.name for target in targets if not supports(target.row or client.hello, PATCHING)]
+    if old := old if supports(client.hello, PATCHING) else [client.name]:
+        raise Refused("old_build", f"patch: {too_old(*old, to='patch')}")
 
 
 def _settle_fields(verb: str, settle_ms: int | None, targets: Sequence[Target]) -> dict[str, int]:
@@ -229,17 +251,16 @@ def _counts(row: Mapping[str, Any]) -> bool:
 
 def _plan(verb: str, targets: Sequence[Target], options: Rolling, is_typed: bool) -> list[list[str]]:
     """Returns the batches of host ids. If the order `is_typed`, no host goes before one that stands before it."""
-    from tui.model.job_plan import batch_size, plan_batches, plan_in_order
-
     try:
         size = batch_size(options.batch, len(targets))
     except ValueError as why:
         raise Fail(USAGE, f"{verb}: --batch {options.batch}: {why}") from why
     if options.apart is None:
         return plan_batches([target.id for target in targets], size)
-    key = options.apart.removeprefix(TAG)
-    if not options.apart.startswith(TAG) or not key:
-        raise Fail(USAGE, f"{verb}: --apart {options.apart}: name a tag, such as tag.rack")
+    try:
+        key = tag_key(options.apart)
+    except ValueError as why:
+        raise Fail(USAGE, f"{verb}: --apart {options.apart}: {why}") from why
     values = {target.id: _tag(target, key) for target in targets}
     lacking = [target.name for target in targets if values[target.id] is None]
     if len(lacking) == len(targets):
@@ -262,6 +283,8 @@ def _plan_text(
     import shlex
 
     steps = ["drain"] if options.drain else []
+    if "patch" in fields:
+        steps = ["download", *steps, "install security fixes" if fields["patch"]["security"] else "upgrade"]
     if fields.get("argv"):
         steps.append(shlex.join(fields["argv"]))
     if options.reboot != "never":

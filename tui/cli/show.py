@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.listing import Listing
-from discovery.errors import Refused
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.patches import PATCHES
+from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
@@ -134,7 +137,15 @@ async def _node(scope: Scope, text: str) -> None:
         if scope.json:
             document(page)
         else:
-            out(node_page(page))
+            out(node_page({**page, "patches": await _patches(resolver, page["node"])}))
+
+
+async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row]:
+    """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
+    if row.get("reboot_needed") is not None:
+        with contextlib.suppress(QuarterdeckError):
+            return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row["id"],), brief=True))).rows
+    return []
 
 
 async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:

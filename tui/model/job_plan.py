@@ -2,54 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.core.views.formatting import number
 from agent.core.views.jobs import hosts_of, is_busy, stage_text
 from agent.core.views.safe_text import clean
+from discovery.wording import counted
 
 ENDED = ("done", "failed", "cancelled")
 """States of a job that begins no further host by itself."""
 
 Row = Mapping[str, Any]
-
-
-def batch_size(text: str, hosts: int) -> int:
-    """Returns the number of hosts that `2` or `20%` allows at the same time, at least 1. Raises ValueError."""
-    digits = text.removesuffix("%")
-    if not digits.isascii() or not digits.isdigit() or not int(digits):
-        raise ValueError("use a number such as 2, or a share such as 20%")
-    if digits == text:
-        return int(text)
-    if int(digits) > 100:
-        raise ValueError("a share is at most 100%")
-    return max(1, hosts * int(digits) // 100)
-
-
-def plan_batches(
-    hosts: Sequence[str], size: int, group_of: Callable[[str], str] | None = None
-) -> list[list[str]]:
-    """Returns the hosts in batches of at most `size`, in their order, with no two of a group in one batch."""
-    groups: dict[str, list[str]] = {}
-    for host in hosts:
-        groups.setdefault(host if group_of is None else group_of(host), []).append(host)
-    batches: list[list[str]] = []
-    while left := [group for group, members in groups.items() if members]:
-        if group_of is not None:
-            left.sort(key=lambda group: -len(groups[group]))  # else the largest group would be left over
-        batches.append([groups[group].pop(0) for group in left[:size]])
-    return batches
-
-
-def plan_in_order(hosts: Sequence[str], size: int, group_of: Callable[[str], str]) -> list[list[str]]:
-    """Returns the hosts in batches of at most `size`, with no two of a group in one batch. No host overtakes another."""
-    batches: list[list[str]] = []
-    for host in hosts:
-        if not batches or len(batches[-1]) == size or group_of(host) in map(group_of, batches[-1]):
-            batches.append([])
-        batches[-1].append(host)
-    return batches
 
 
 def has_ended(job: Row) -> bool:
@@ -63,6 +27,8 @@ def host_text(host: Row) -> str:
     facts = [reason] if reason else []
     if stage == "done" and host.get("rebooted"):
         facts.insert(0, "rebooted")
+    if stage == "done" and (upgraded := number(host.get("upgraded"))):
+        facts.insert(0, counted(round(upgraded), "package"))
     if stage == "done" and (took_ms := number(host.get("took_ms"))) is not None:
         facts.append(f"{took_ms / 1000:.0f} s")
     return f"{text}: {', '.join(facts)}" if facts and stage == "failed" else ", ".join([text, *facts])

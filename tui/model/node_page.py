@@ -20,6 +20,7 @@ from tui.model import node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.last_seen import last_seen, section_title
 from tui.model.page_rows import RowLine
+from tui.model.patch_section import patch_lines
 
 LABEL_CELLS = 12
 GRAPH_LINES = 6
@@ -357,6 +358,7 @@ def _reported_sections(
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
         ("units and containers", service_sections.services(document, cells, glyphs)),
+        ("patches", patch_lines(document, cells)),
         ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )
     deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict
 
+import msgspec
+
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import STAYING_DAEMONS, supports
 from tui.ops.condition import Condition, with_condition
@@ -178,11 +180,13 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
 def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[Row]) -> SpecDiff | None:
     """Returns what the file changes for the nodes in view; None if the spec in force isn't known."""
     from agent.core.spec.diff import diff_specs
+    from agent.core.spec.patch_entries import preview
 
     if now.spec is None:
         return None
     view = [c for row in rows if (c := _candidate(row, now)) is not None]
-    return diff_specs(now.spec, spec, view, now.stopped)
+    windows = tuple(preview(entry, view, now.now_ms()) for entry in spec.patch)
+    return msgspec.structs.replace(diff_specs(now.spec, spec, view, now.stopped), windows=windows)
 
 
 def _candidate(row: Row, now: CurrentSpec) -> Any:

@@ -18,6 +18,7 @@ from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
+from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
@@ -34,6 +35,7 @@ LISTS: dict[str, ListSpec[Any]] = {
         FAILURES,
         ALERTS,
         JOBS,
+        PATCHES,
         CHANGES,
         ORDERS,
         SPECS,

@@ -10,14 +10,15 @@ STATES = ("running", "paused", "failed", "done", "cancelled")
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
-    "`began_at_ms`, `took_ms`, `output` (the last lines of its command, as one text; null below the role `admin`)"
+    "`began_at_ms`, `took_ms`, `output` (the last lines of its command, as one text; null below the role `admin`), "
+    "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one text)"
 )
 
 
 class ListedJob(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id", kind="word")]
     mesh: Mesh = None
-    op: Annotated[str, Doc("a job without a command only reboots", words=("run", "reboot"))]
+    op: Annotated[str, Doc("a job without a command only reboots", words=("run", "reboot", "patch"))]
     by: Annotated[str, Doc("the operator who started it")]
     state: Annotated[str, Doc("its state", words=STATES)]
     done: Annotated[int, Doc("number of hosts that are done")]
@@ -31,12 +32,18 @@ class ListedJob(Listed, frozen=True, kw_only=True):
         str | None, Doc("why it is paused, waits or has failed; when it is done, the hosts that it left out")
     ] = None
     hosts: Annotated[list[Row], Doc(HOSTS, for_admins=("output",))]
+    window: Annotated[str | None, Doc("the `[[patch]]` entry for which the hosts began it")] = None
+    left_out: Annotated[dict[str, str] | None, Doc("hosts of that entry that have no turn: name → why")] = (
+        None
+    )
+    ended_at_ms: Annotated[int | None, Doc("when it was done")] = None
+    age_ms: Annotated[int | None, Doc("time since it was done")] = None
 
 
 JOBS = ListSpec(
     "jobs",
     ListedJob,
-    "jobs: commands and reboots that go from host to host",
+    "jobs: commands, upgrades and reboots that go from host to host",
     asks="nobody",
     other_meshes=None,
     for_alerts=True,

@@ -16,6 +16,8 @@ class ListedSpec(Listed, frozen=True, kw_only=True):
     undone: Annotated[bool, Doc("true if it was applied with `--confirm`, and not confirmed in time")] = False
     mesh: Mesh = None
     sha256: Annotated[str, Doc("SHA-256 of its text", kind="word")]
+    fingerprint: Annotated[str | None, Doc("the key that signed it", kind="word")] = None
+    windows: Annotated[tuple[str, ...], Doc("for the one in force: names of its `[[patch]]` entries")] = ()
 
 
 SPECS = ListSpec(

@@ -18,9 +18,26 @@ HOSTS_MAX = 500
 """Most hosts in one job. Its signed message has room for them and for the other nodes of the mesh."""
 HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
+ShortText = Annotated[str, Meta(max_length=128)]
 Reboot = Literal["never", "needed", "always"]
 SETTLE_MS, SETTLE_MAX_MS = 20_000, 3_600_000
 """Time for which a service has to run after its start: the default, and the limit."""
+
+
+class PatchArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Has each host install its pending upgrades, in place of a command."""
+
+    security: bool = False
+    """True if only security fixes are installed."""
+
+
+class Window(msgspec.Struct, frozen=True):
+    """One scheduled time of a `[[patch]]` entry."""
+
+    name: Annotated[str, Meta(max_length=64)]
+    start_ms: Annotated[int, Meta(ge=0, lt=2**47)]
+    left_out: Annotated[dict[ShortText, ShortText], Meta(max_length=HOSTS_MAX)] = {}
+    """Names of the entry's hosts that have no turn, each with the reason."""
 
 
 class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -43,10 +60,13 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Time from which no host begins any more, in Unix milliseconds."""
     settle_ms: Annotated[int, Meta(ge=0, le=SETTLE_MAX_MS)] | None = None
     """None: SETTLE_MS, and 0 on hosts of 0.3.0. That version can't read a job that has this key."""
+    patch: PatchArgs | None = None
 
     @property
     def level(self) -> int:
         """The level that a node needs to read this job."""
+        if self.patch is not None:
+            return levels.PATCHING
         return levels.JOBS if self.settle_ms is None else levels.SETTLING
 
     @property
@@ -60,9 +80,15 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     @property
     def verb(self) -> str:
         """Name of the command that started the job."""
-        return "run" if self.argv else "reboot"
+        return "patch" if self.patch is not None else "run" if self.argv else "reboot"
+
+    @property
+    def has_command(self) -> bool:
+        return bool(self.argv) or self.patch is not None
 
     def __str__(self) -> str:
+        if self.patch is not None:
+            return "patch --security" if self.patch.security else "patch"
         return shlex.join(self.argv)[:SHOWN_CHARS]
 
 

@@ -58,6 +58,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     workstation: bool = False
     max_role: str = "admin"
     ignore_services: tuple[str, ...] = ()
+    refresh_patches: bool = True
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

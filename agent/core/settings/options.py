@@ -230,6 +230,13 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="NAME",
     ),
     Option(
+        "refresh_patches",
+        parse.boolean,
+        "Fetch new lists of packages when they are older than a day, so that `qd patches` stays current.",
+        True,
+        metavar="true|false",
+    ),
+    Option(
         "metrics",
         parse.listen_at,
         "Serve metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",

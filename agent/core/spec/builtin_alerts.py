@@ -23,6 +23,7 @@ BUILTIN: Mapping[str, AlertRule] = {
         ("service failed", "daemons failing:yes", "1m"),
         ("out of memory", "failures source:oom", 0),
         ("job failed", "jobs trouble:yes", "10s"),
+        ("patch report", "jobs report:yes", 0),
     )
 }
 JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_majority:yes", for_="10s")

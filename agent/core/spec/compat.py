@@ -53,6 +53,8 @@ def unsupported_keys(text: str) -> str | None:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
+    if "patch" in tables:
+        yield "[[patch]]"
     for alert in tables.get("alert", ()):  # first, because 0.3.0 reads other alerts
         keys = {key.lower() for key in alert}
         yield from ["`enabled` of an alert"] * ("enabled" in keys) + ["an alert without `when`"] * (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,16 +18,20 @@ from agent.core.spec.spec_file import (
     ChainSpec,
     DaemonSpec,
     FleetSpec,
+    PatchSpec,
     Resources,
 )
 from discovery.wording import counted, some_names
 
-TABLES = ("daemon", "chain", "artifact", "alert")
+if TYPE_CHECKING:
+    from agent.core.spec.patch_entries import Preview
+
+TABLES = ("daemon", "chain", "artifact", "alert", "patch")
 VALUE_CHARS = 80
 CONTEXT_CHARS = 20
 """Equal characters that are shown on each side of a change within a long value."""
 
-Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec
+Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec | PatchSpec
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -77,6 +81,8 @@ class SpecDiff(msgspec.Struct, frozen=True):
     """Daemon → the adopted unit or container and its count, if either is new."""
     needs: Mapping[str, Resources]
     """Daemon of the new spec → its resources, if it has any."""
+    windows: tuple[Preview, ...] = ()
+    """The next window of each `[[patch]]` of the new spec."""
 
     @property
     def changed(self) -> bool:
@@ -86,7 +92,8 @@ class SpecDiff(msgspec.Struct, frozen=True):
         """Returns the JSON form: `{"added", "removed", "changed", "unchanged"}` with entries as `{"table", "name"}` (changed
         ones with `keys`: `[{"key", "old", "new"}]`), `nodes`: `[{"node", "id", "starts", "stops", "restarts", …}]`,
         `shortfalls`: `[{"daemon", "wanted", "placed", "reason"}]`, `placed`: daemon → node names, `held`: daemon → node name
-        → reason, `stopped`: daemon → node name → operator."""
+        → reason, `stopped`: daemon → node name → operator,
+        `windows`: `[{"name", "hosts", "next_at_ms", "reboot", "text"}]`."""
         found: dict[str, Any] = {what: [] for what in ("added", "removed", "changed", "unchanged")}
         for entry in self.entries:
             row: dict[str, object] = {"table": entry.table, "name": entry.name}
@@ -112,6 +119,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
         found["placed"] = {name: list(nodes) for name, nodes in self.placed.items()}
         found["held"] = {name: dict(nodes) for name, nodes in self.held.items()}
         found["stopped"] = {name: dict(nodes) for name, nodes in self.stopped.items()}
+        found["windows"] = msgspec.to_builtins(list(self.windows))
         return found
 
     def lines(self) -> list[str]:
@@ -146,6 +154,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
                 if names
             ]
             lines.append(f"@ {node.name}: {'; '.join(effects)}")
+        lines += [f"@ {window.text}" for window in self.windows]
         short = {shortfall.daemon for shortfall in self.shortfalls}
         for name, nodes in self.held.items():
             if name not in short:  # the shortfall names the reason already

@@ -28,6 +28,7 @@ from agent.core.spec.spec_file import (
     DaemonSpec,
     FleetSpec,
     HealthCheck,
+    PatchSpec,
     Resources,
 )
 from agent.core.spec.unit_names import is_protected, unit_name
@@ -48,6 +49,7 @@ TABLES: Mapping[str, type[msgspec.Struct]] = {
     "chain": ChainSpec,
     "artifact": ArtifactSpec,
     "alert": AlertSpec,
+    "patch": PatchSpec,
 }
 _INNER: Mapping[str, type[msgspec.Struct]] = {
     "health": HealthCheck,
@@ -64,6 +66,7 @@ _CONTAINER = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 _T = TypeVar("_T", bound=msgspec.Struct)
 _AT = re.compile(r" - at `\$(.*)`$")
 _LIST_HINT = {"command", "exec", "after", "to", "run"}
+_REQUIRED = {"schedule": '"0 3 * * sun"', "timezone": '"Europe/Berlin"', "on": '"kind=compute"'}
 _WORDS = {"array": "a list", "object": "a table", "str": "text", "int": "a whole number", "float": "a number"}
 _SYNONYMS: Mapping[str, str] = {
     **dict.fromkeys(("args", "run", "exec_start", "program"), "command"),
@@ -112,6 +115,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
         check_complete(alert)
     artifacts = _entries("artifact", ArtifactSpec, tables)
     spec = FleetSpec(daemon=daemons, chain=chains, artifact=artifacts, alert=alerts)
+    spec = msgspec.structs.replace(spec, patch=_patch_entries(tables))
     if not in_force:
         if not tables:
             raise LocalError(
@@ -243,6 +247,10 @@ def _error_text(error: msgspec.ValidationError) -> str:
         )
     elif key == "readiness":
         message += "; use exec, sd_notify or none"
+    elif key == "reboot":
+        message += '; use "needed", "always" or "never"'
+    elif (lacking := message.rpartition("missing required field ")[2]) in _REQUIRED:
+        message = f"no `{lacking}`; add one, such as {lacking} = {_REQUIRED[lacking]}"
     elif key == "snapshot":
         message += '; write snapshot = "host", or leave it out'
     elif key == "resources":
@@ -347,6 +355,18 @@ def _check_chain(chain: ChainSpec) -> None:
     _checked(what, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
     if (age := chain.keep_for) is not None:
         _checked(what, "keep_for", lambda: parse_keep_ms(age))
+
+
+def _patch_entries(tables: Mapping[str, Any]) -> list[PatchSpec]:
+    if not tables.get("patch"):
+        return []
+    from agent.core.spec.patch_entries import key_checks  # late: few specs have one
+
+    entries = _entries("patch", PatchSpec, tables)
+    for entry in entries:
+        for key, check in key_checks(entry):
+            _checked(f"patch {entry.name}", key, check)
+    return entries
 
 
 def _check_health(what: str, health: HealthCheck) -> HealthCheck:

@@ -220,6 +220,31 @@ class AlertSpec(
     """`false` turns the alert off."""
 
 
+class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[patch]]`: a [window](patches.md#windows) in which hosts do by themselves what `qd patch` does."""
+
+    name: Name
+    """The name in `qd jobs` and in the report."""
+    schedule: Annotated[str, Meta(max_length=256)]
+    """When the window opens, as in a crontab: `"0 3 * * sun"`."""
+    timezone: Annotated[str, Meta(max_length=64)]
+    """The time zone of the schedule: `"Europe/Berlin"`."""
+    on: str
+    """The hosts, as a selector: `kind=compute,tag.zone=a`, or `node=*` for all. Never consoles and workstations."""
+    window: str | int | float = "3h"
+    """Time after which no further host begins; at most a week."""
+    security: bool = False
+    """`true`: only security fixes are installed."""
+    reboot: Literal["needed", "always", "never"] = "needed"
+    """When a host reboots after its upgrade."""
+    batch: int | str = 1
+    """Number of hosts at the same time, or their share: `"20%"`."""
+    apart: str | None = None
+    """A tag, such as `"tag.rack"`: hosts with the same value are never taken at the same time."""
+    settle: str | int | float = "20s"
+    """Time for which each service that was started has to run before the next host begins."""
+
+
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A whole spec file of one mesh."""
 
@@ -227,3 +252,4 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     chain: list[ChainSpec] = []
     artifact: list[ArtifactSpec] = []
     alert: list[AlertSpec] = []
+    patch: list[PatchSpec] = []

@@ -72,6 +72,7 @@ KIND_TEXTS = {
     "job.failed": "failed in a job",
     "job.reboot": "reboots for a job",
     "job.run": "runs the command of a job",
+    "job.waits": "can't begin a window yet",
     "journal.damaged": "found damaged records in its journal",
     "journal.refused": "can't write its journal",
     "keys.problem": "has a problem with its keys",

@@ -10,6 +10,7 @@ from agent.core.views.fleet import NodeRow, node_marks
 from agent.core.views.glyphs import GLYPH_SETS, UNSEEN, Glyphs, bar, spark
 from agent.core.views.locator import Kind, Value
 from agent.core.views.meshes import MeshRow
+from agent.core.views.patches import count_line, reboot_line
 from agent.core.views.safe_text import elide, pad, width
 from agent.core.views.spans import Line
 from agent.core.views.table import CellContext, Column, hidden
@@ -223,6 +224,20 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "recent failures", right=True, needs="failures",
     ),
     Column(
+        "patches", "PATCHES", "number", (7,), 7, lambda r, context, cells: count_line(r.figure("patches")),
+        lambda r, now: r.figure("patches"), "pending upgrades of its host", right=True, needs="patches",
+    ),
+    Column(
+        "security_patches", "SEC", "number", (3,), 5,
+        lambda r, context, cells: count_line(r.figure("security_patches"), "degraded"),
+        lambda r, now: r.figure("security_patches"), "pending upgrades that fix security faults", right=True,
+        needs="security_patches",
+    ),
+    Column(
+        "reboot_needed", "REBOOT", "flag", (6,), 5, lambda r, context, cells: reboot_line(r.data.get("reboot_needed")),
+        lambda r, now: r.flag("reboot_needed"), "whether its host needs a reboot", needs="reboot_needed",
+    ),
+    Column(
         "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.text("maintenance"),
         "maintenance state, with the time left", needs="maintenance",
     ),
@@ -280,6 +295,9 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     tests: dict[str, Callable[[NodeRow], object]] = {
         "daemons": lambda row: row.daemons and row.daemons[1],
         "failures": lambda row: row.figure("failures"),
+        "patches": lambda row: row.figure("patches"),
+        "security_patches": lambda row: row.figure("security_patches"),
+        "reboot_needed": lambda row: row.flag("reboot_needed"),
         "maintenance": lambda row: row.data.get("maintenance") not in (None, "", "active"),
         "notes": lambda row: node_marks(row, me, holders),
         "hosts": lambda row: row.host and row.host.partition(".")[0] not in row.name,

@@ -48,6 +48,11 @@ def output_lines(host: Row) -> list[str]:
     return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
 
 
+def host_outcome(host: Row) -> str:
+    """Returns what a host has installed, and its remarks."""
+    return "; ".join(filter(None, (clean(host.get("packages")), clean(host.get("reason")))))
+
+
 def is_busy(host: Row) -> bool:
     """Returns True for a host that is at work."""
     return host.get("stage") not in (None, "done", "failed")
@@ -64,6 +69,8 @@ class JobRow(ReportedRow):
         self.state = clean(data.get("state"))
         self.by = clean(data.get("by"))
         self.command = clean(data.get("command")) or clean(data.get("op"))
+        if window := clean(data.get("window")):
+            self.command += f" (window {window})"
         self.hosts = hosts_of(data)
 
     @property
@@ -75,6 +82,19 @@ class JobRow(ReportedRow):
     def has_trouble(self) -> bool:
         """True if it has failed, or waits because too few nodes can be reached."""
         return self.state == "failed" or self.data.get("no_majority") is True
+
+    @property
+    def is_report(self) -> bool:
+        """True for a window that has ended well, and has changed a host or has closed before the turn of one."""
+        is_news = any(
+            host.get("upgraded") or host.get("rebooted") or not host.get("stage") for host in self.hosts
+        )
+        return bool(self.text("window")) and self.state == "done" and not self.figure("failed") and is_news
+
+    @property
+    def at_ms(self) -> float | None:
+        """Returns when it was done."""
+        return self.figure("ended_at_ms")
 
     @property
     def progress(self) -> str:
@@ -154,6 +174,7 @@ VIEW = list_view(
     ),
     hidden=(
         hidden("trouble", "flag", "whether it has failed, or waits for a majority", lambda j, now: j.has_trouble),
+        hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
     ),
     model=lambda: FleetAnswers(JobRow),
     order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),
@@ -180,7 +201,7 @@ def hosts_lines(job: Row) -> list[list[str]]:
                 formatting.UNKNOWN if status is None else f"{status:.0f}",
                 "yes" if host.get("rebooted") else "",
                 formatting.age(number(host.get("took_ms"))),
-                clean(host.get("reason")),
+                clean(host.get("reason") if host.get("failed") else host_outcome(host)),
             ]
         )
     return lines

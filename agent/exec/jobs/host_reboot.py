@@ -6,22 +6,19 @@ started in any other way, as in a demo or a test, does so only with the setting 
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from agent.host.services.host_services import own_unit
 from agent.host.services.systemd_dbus import SILENT, is_systemd_silent
-from agent.process.host_text import host_text
+from agent.process.reader import Reader, ReaderFailed
 from agent.process.run_program import run_program
-from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused
 
 ASK_TIMEOUT_S = 60.0
-NEEDED_FILES = ("run/reboot-required", "var/run/reboot-required")
-"""Files by which Debian and Ubuntu ask for a reboot."""
+NEED_TIMEOUT_S = 300.0
+_REBOOT_NEED = Reader("agent.host.patches.reboot_need:find_reboot_reason", str, str)
 
 
 async def find_reboot_command(configured: Sequence[str]) -> Sequence[str]:
@@ -54,41 +51,11 @@ async def with_cause(failure: str) -> str:
 
 
 async def reboot_reason(root: Path = Path("/")) -> str | None:
-    """Returns the reason why the system needs a reboot, or None."""
-    for name in NEEDED_FILES:
-        if (root / name).exists():
-            return f"/{name} exists"
-    status, _ = await run_quietly(["needs-restarting", "-r"])
-    if status == 1:
-        return "needs-restarting asks for it"
-    running = os.uname().release
-    installed = []
-    with contextlib.suppress(OSError):
-        installed = await call_on_path(root / "boot", lambda: _installed_kernels(root))
-    newer = newer_kernel(running, installed)
-    return None if newer is None else host_text(f"kernel {newer} is installed, {running} runs")
-
-
-def _installed_kernels(root: Path) -> list[str]:
-    installed = [path.name.removeprefix("vmlinuz-") for path in (root / "boot").glob("vmlinuz-*")]
-    return installed + [path.parent.name for path in (root / "usr/lib/modules").glob("*/vmlinuz")]
-
-
-def newer_kernel(running: str, installed: Iterable[str]) -> str | None:
-    """Returns the newest installed kernel of the same flavour, such as `-amd64`, if it is newer than the running one."""
-    numbers, flavour = _kernel_version(running)
-    found = [
-        (other, name) for name in installed for other, kind in [_kernel_version(name)] if kind == flavour
-    ]
-    newest = max(found, default=(numbers, running))
-    return newest[1] if newest[0] > numbers else None
-
-
-def _kernel_version(release: str) -> tuple[tuple[int, ...], str]:
-    """Returns the numbers in a release such as `6.1.0-25-amd64`, and its flavour."""
-    parts = re.split(r"[.\-_+]", release)
-    numbers = [int(part) for part in parts if part.isdecimal()]
-    return tuple(numbers), "-".join(part for part in parts if not part[:1].isdigit())
+    """Returns the reason why the system needs a reboot, or None. Refused `no_reboot` if that can't be found out."""
+    try:
+        return await _REBOOT_NEED.run(str(root), NEED_TIMEOUT_S) or None
+    except ReaderFailed as why:
+        raise Refused("no_reboot", f"it is not known whether it needs a reboot: {why}") from why
 
 
 async def run_quietly(words: Sequence[str], timeout_s: float = ASK_TIMEOUT_S) -> tuple[int | None, str]:

@@ -17,7 +17,7 @@ import msgspec
 from agent.core.chain.admin.admin_state import Job
 from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
-from agent.core.ops.job_args import SETTLE_MS
+from agent.core.ops.job_args import SETTLE_MS, PatchArgs
 from agent.core.reconciler.inputs import AdminOp
 from agent.core.reconciler.node_lifecycle import refusal
 from agent.daemons.daemon_log import escaped
@@ -26,7 +26,8 @@ from agent.exec.jobs.as_before import NAMES_MAX, Lack, lacks_text
 from agent.exec.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
 from agent.exec.jobs.job_health import JobHealth
 from agent.exec.jobs.job_state import OUTPUT_CHARS, REASON_CHARS, HostStep, Progress, Stage, done_hosts
-from agent.exec.jobs.reboot_blockers import reboot_blockers
+from agent.exec.jobs.patch_round import PatchRound, packages_text
+from agent.exec.jobs.reboot_blockers import reboot_blockers, working_managers
 from agent.exec.jobs.round_state import COMMAND_FOLDER, STATE_FILE, Result, RoundFailed, RoundState
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output
 from agent.exec.running_commands import describe, keep_last_lines, node_variables
@@ -101,6 +102,8 @@ class HostRound:
             status=state.status,
             reason=state.reason[:REASON_CHARS] if state.reason else None,
             output=state.output if self.ended else None,
+            upgraded=len(state.packages) if self.ended else 0,
+            packages=packages_text(state.packages) if self.ended and state.packages else None,
             attempt=state.attempt,
             drained=state.drained,
             rebooted=state.rebooted,
@@ -142,6 +145,8 @@ class HostRound:
 
     def _fail(self, result: Result, reason: str) -> None:
         end = f"; it stays drained until `qd resume {self._context.name}`" if self._is_drained else ""
+        if self.state.packages:
+            end = f"; its upgrade: {packages_text(self.state.packages, reason, REASON_CHARS // 3)}{end}"
         self.state.stage, self.state.result = "failed", result
         self.state.reason = reason[: REASON_CHARS - len(end)] + end
 
@@ -164,7 +169,10 @@ class HostRound:
         args = job.args
         if args.reboot == "always":
             await find_reboot_command(self._context.settings.reboot_command)
-        if not args.argv and args.reboot == "needed" and await reboot_reason() is None:
+        if args.patch is not None:
+            if (reason := await self._prepare_patch(job, args.patch)) is not None:
+                return self._skip(reason)
+        elif not args.argv and args.reboot == "needed" and await reboot_reason() is None:
             return self._skip("no reboot is needed")
         try:
             await self._wait(self._lacks_of_done, self._check_s(job))
@@ -175,13 +183,37 @@ class HostRound:
             self.save()
         return "drain" if args.drain else self._stage_after_drain(job)
 
+    async def _prepare_patch(self, job: Job, args: PatchArgs) -> str | None:
+        """Downloads the upgrades. Returns why the host has nothing to do, or None."""
+        life = self._engine.loop.life
+        is_resting = life.maintenance.state != "active" or (life.drain is not None and not self._is_drained)
+        if job.window is not None and is_resting and not self.state.attempt:
+            return "left out: drained or in maintenance"
+        plan = await self._patch_round(job, args).prepare()
+        return None if plan.has_work or await self._is_reboot_due(job) else "nothing is pending"
+
+    def _patch_round(self, job: Job, args: PatchArgs) -> PatchRound:
+        async def run_command(argv: Sequence[str]) -> None:
+            if RemoteCommand.find(self._command_folder) is None:
+                await self._wait_for_blockers(working_managers, "not upgraded")
+            await self._say("downloading" if self.state.stage == "begin" else "upgrading")
+            await self._run_command(job, argv)
+            self.state.reason = None
+
+        return PatchRound(self._context, self._folder, self.state, args, run_command)
+
+    @staticmethod
+    async def _is_reboot_due(job: Job) -> bool:
+        wanted = job.args.reboot
+        return wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
+
     def _skip(self, reason: str) -> Stage:
         """Ends the round of a host that has nothing to do, unless an earlier attempt has changed it."""
         return self._end(reason) if self.state.services is None else "check"
 
     @staticmethod
     def _stage_after_drain(job: Job) -> Stage:
-        return "run" if job.args.argv else "reboot"
+        return "run" if job.args.has_command else "reboot"
 
     async def _drain(self, job: Job) -> Stage:
         engine = self._engine
@@ -201,10 +233,11 @@ class HostRound:
         return [Lack(name, "still running") for name in sorted(self._engine.daemons.names())]
 
     async def _run(self, job: Job) -> Stage:
-        await self._run_command(job, job.args.argv)
-        wanted = job.args.reboot
-        is_due = wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
-        return "reboot" if is_due else "check"
+        if job.args.patch is not None:
+            await self._patch_round(job, job.args.patch).upgrade()
+        else:
+            await self._run_command(job, job.args.argv)
+        return "reboot" if await self._is_reboot_due(job) else "check"
 
     async def _run_command(self, job: Job, argv: Sequence[str]) -> None:
         """Starts a command, or finds the one that the last agent started, and waits for its end. Raises RoundFailed."""
@@ -242,6 +275,8 @@ class HostRound:
     def _record(
         self, job: Job, op: str, result: str | None, reason: str | None = None, **ending: object
     ) -> None:
+        if self.state.stage == "begin":
+            return  # a download changes nothing
         command = str(job.args) if op == "run" else ""
         record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command, **ending)
 
@@ -256,7 +291,7 @@ class HostRound:
             self._record(job, "reboot", "done")
             return "check"
         words = await find_reboot_command(self._context.settings.reboot_command)
-        await self._wait_for_blockers()
+        await self._wait_for_blockers(reboot_blockers, "not rebooted")
         state.boot = boot_id()
         self.save()
         self._record(job, "reboot", None)
@@ -272,20 +307,16 @@ class HostRound:
         self._record(job, "reboot", "refused", str(failure))
         raise failure
 
-    async def _wait_for_blockers(self) -> None:
-        """Waits until no package manager runs and no inhibitor blocks. Raises RoundFailed after BLOCKED_S, and when the job
+    async def _wait_for_blockers(self, find: Callable[[], Awaitable[list[str]]], outcome: str) -> None:
+        """Waits until `find` names no program any more. Raises RoundFailed after BLOCKED_S, and when the job
         is cancelled meanwhile."""
         until = time.monotonic() + BLOCKED_S
-        while blockers := await reboot_blockers():
+        while blockers := await find():
             names, latest = some_names(blockers, NAMES_MAX), self._latest()
             if latest is not None and latest[0].wanted == "cancelled":
-                raise RoundFailed(
-                    "refused", f"not rebooted: the job was cancelled while it waited for {names}"
-                )
+                raise RoundFailed("refused", f"{outcome}: the job was cancelled while it waited for {names}")
             if time.monotonic() >= until:
-                raise RoundFailed(
-                    "timed_out", f"not rebooted: waited {span_text(BLOCKED_S * 1000)} for {names}"
-                )
+                raise RoundFailed("timed_out", f"{outcome}: waited {span_text(BLOCKED_S * 1000)} for {names}")
             await self._say(f"waits for {names}")
             await asyncio.sleep(2 * SLOW_POLL_S)
         await self._say(None)
@@ -308,7 +339,8 @@ class HostRound:
         )
 
     def _end(self, reason: str | None) -> Stage:
-        self.state.result, self.state.reason = "done", reason
+        self.state.result = "done"
+        self.state.reason = "; ".join(filter(None, (reason, self.state.remark))) or None
         return "done"
 
     # --- as well as before

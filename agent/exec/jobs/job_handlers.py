@@ -36,6 +36,8 @@ class JobHandlers:
         hosts = args.hosts
         if len(set(hosts)) != len(hosts):
             raise Refused("malformed", "a job can't have the same host twice")
+        if args.patch is not None and args.argv:
+            raise Refused("malformed", "a job can't both patch and run a command")
         if args.until_ms > wall_ms() + LONGEST_MS:
             raise Refused("too_long_lived", f"a job may last for {LONGEST_MS // 86_400_000} days at most")
         known = self._members()

@@ -23,6 +23,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.core.rights import ADMIN, require_max_role
+from agent.core.spec.spec_file import FleetSpec
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.exec.jobs.job_rows import MeshView, job_rows
@@ -52,6 +53,7 @@ if TYPE_CHECKING:  # loaded when this host begins a round
     from agent.exec.jobs.as_before import Lack
     from agent.exec.jobs.host_round import HostRound
     from agent.exec.jobs.job_health import JobHealth
+    from agent.exec.jobs.patch_windows import PatchWindows
     from agent.exec.jobs.round_state import RoundState
 
 TURN_S = 1.0
@@ -103,6 +105,8 @@ class JobManager:
         """Hosts that this node tells to begin now, each with its job."""
         self._absent_since: dict[str, float] = {}
         self._news = asyncio.Event()
+        self._watching: asyncio.Task[None] | None = None
+        self._spec_changed = asyncio.Event()
         self._tasks = Tasks("jobs")
 
     @property
@@ -131,6 +135,24 @@ class JobManager:
         self._news.set()
         if (self._carrying is None or self._carrying.done()) and state.jobs and self._unfinished():
             self._carrying = self._tasks.keep_running(self._follow)
+
+    def apply_spec(self, spec: FleetSpec) -> None:
+        """Starts to watch the clock when the spec has a `[[patch]]`."""
+        self._spec_changed.set()
+        me = self._swim.local.record
+        if (
+            spec.patch
+            and me.is_host
+            and me.max_role == ADMIN
+            and (self._watching is None or self._watching.done())
+        ):
+            self._watching = self._tasks.keep_running(lambda: self._patch_windows().run(self._spec_changed))
+
+    def _patch_windows(self) -> PatchWindows:
+        from agent.exec.jobs.patch_windows import PatchWindows
+
+        parts = (self._swim, self._fanout.inventory, self._engine, self._chains)
+        return PatchWindows(self._context, *parts, self._with_progress)
 
     async def close(self) -> None:
         """Leaves the round of this host to the next agent process."""
@@ -296,7 +318,11 @@ class JobManager:
             step = HostStep(
                 job=job_id, host=host, stage="failed", attempt=attempt, began_ms=at_ms, at_ms=at_ms
             )
-            await self._commit(msgspec.structs.replace(step, result=result, reason=reason[:REASON_CHARS]))
+            job = self.jobs().get(job_id)
+            away = job is not None and job.window is not None and not attempt and host not in self.present()
+            await self._commit(
+                msgspec.structs.replace(step, result=result, reason=reason[:REASON_CHARS], away=away)
+            )
         finally:
             self._beginning.discard((job_id, host))
 
@@ -317,9 +343,7 @@ class JobManager:
             return
         if self._id in progress.steps:
             raise Refused("repeated", f"{name} has had its turn in this job")
-        operator = self._chains.authority.judge_for_peer(job.signer, wall_ms())
-        if not role_suffices(operator.role, "admin"):
-            raise Refused("role", f"the job needs role admin, {operator.comment} has {operator.role}")
+        self._check_signer(job)
         require_max_role(name, self._context.settings.max_role, ADMIN, "a job")
         if self._id not in next_hosts(job, progress, wall_ms()):
             raise Refused("too_early", f"it is not the turn of {name}")
@@ -333,6 +357,14 @@ class JobManager:
         shutil.rmtree(self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
         before = RoundState(job=job_id, began_ms=0) if known is None else known.state
         self._start_round(job, before.next_attempt(own_attempt, wall_ms()))
+
+    def _check_signer(self, job: Job) -> None:
+        """Raises Refused unless a key that is an admin's now has signed the job, or the spec that wants it."""
+        if job.window is not None:
+            return self._patch_windows().check_turn(job)
+        operator = self._chains.authority.judge_for_peer(job.signer, wall_ms())
+        if not role_suffices(operator.role, "admin"):
+            raise Refused("role", f"the job needs role admin, {operator.comment} has {operator.role}")
 
     async def lacks(self, job_id: str) -> list[Lack]:
         """Returns what this host lacks of what it had before its turn in a job."""

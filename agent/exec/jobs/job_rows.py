@@ -52,8 +52,13 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         reason = "; ".join(
             f"{view.name_of(host)}: {progress.failed[host]}" for host in stopped_by(job, progress)
         )
+        if not any(progress.steps[host].packages for host in stopped_by(job, progress)):
+            reason += _last_upgrade(progress, view)
     elif state == "done":
         reason = "; ".join(filter(None, (reason, *_left_behind(job, progress, view)))) or None
+    ended_at_ms = max((step.at_ms for step in progress.steps.values()), default=job.at_ms)
+    if _not_reached(job, progress):
+        ended_at_ms = max(ended_at_ms, job.args.until_ms)
     return {
         "id": job_id,
         "mesh": view.mesh,
@@ -69,6 +74,10 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         "command": str(job.args) or None,
         "reason": reason,
         "hosts": hosts,
+        "window": job.window and job.window.name,
+        "left_out": _left_out(job, progress, view),
+        "ended_at_ms": ended_at_ms if state == "done" else None,
+        "age_ms": max(0, view.now_ms - ended_at_ms) if state == "done" else None,
     }
 
 
@@ -88,6 +97,34 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "began_at_ms": step and step.began_ms,
         "took_ms": step and max(0, step.at_ms - step.began_ms),
         "output": step and step.output,
+        "upgraded": step.upgraded if step else 0,
+        "packages": step and step.packages,
+    }
+
+
+def _last_upgrade(progress: Progress, view: MeshView) -> str:
+    """Names the packages of the last host that was upgraded. They may have harmed it after its turn."""
+    step = max(
+        (step for step in progress.steps.values() if step.packages), key=lambda step: step.at_ms, default=None
+    )
+    return "" if step is None else f"; the upgrade of {view.name_of(step.host)}: {step.packages}"
+
+
+def _not_reached(job: Job, progress: Progress) -> list[str]:
+    """Returns the hosts of a window whose turn has not come."""
+    others = {*progress.steps, *progress.away, *job.forgotten}
+    return [host for host in job.args.hosts if host not in others] if job.window is not None else []
+
+
+def _left_out(job: Job, progress: Progress, view: MeshView) -> dict[str, str]:
+    """Returns the names of the hosts that have no turn in a window, each with the reason."""
+    if job.window is None:
+        return {}
+    late = _not_reached(job, progress) if view.now_ms >= job.args.until_ms else []
+    return {
+        **job.window.left_out,
+        **{view.name_of(host): "away" for host in job.args.hosts if host in progress.away},
+        **{view.name_of(host): "the window had closed" for host in late},
     }
 
 
@@ -97,4 +134,7 @@ def _left_behind(job: Job, progress: Progress, view: MeshView) -> list[str]:
     drained = [host for host in failed if progress.steps[host].drained and host in view.drained]
     forgotten = [host for host in job.args.hosts if host in job.forgotten and host not in progress.steps]
     groups = {"failed and left out": failed, "still drained": drained, "forgotten and left out": forgotten}
-    return [f"{what}: {some_names(map(view.name_of, hosts))}" for what, hosts in groups.items() if hosts]
+    texts = [f"{what}: {some_names(map(view.name_of, hosts))}" for what, hosts in groups.items() if hosts]
+    if left_out := _left_out(job, progress, view):
+        texts.append(f"left out: {some_names(f'{name} ({why})' for name, why in left_out.items())}")
+    return texts

@@ -25,6 +25,7 @@ JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
 NOT_TRIED = "not_tried"
 REASON_CHARS, OUTPUT_CHARS = 500, 2_000
+PACKAGES_CHARS = 300
 RETRY_MS = 24 * 3_600_000
 """Time in which a host begins that is to try again, even if the job's own time is over."""
 
@@ -43,6 +44,12 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     output: Annotated[str, Meta(max_length=OUTPUT_CHARS)] | None = None
     """Last lines of the command, once the host has ended. Only admins may read them."""
     attempt: Annotated[int, Meta(ge=0)] = 0
+    upgraded: Annotated[int, Meta(ge=0)] = 0
+    """Number of packages that its upgrade was to install, once the host has ended."""
+    packages: Annotated[str, Meta(max_length=PACKAGES_CHARS)] | None = None
+    """The first of them."""
+    away: bool = False
+    """True in the report of another node that the host was away at its turn in a window."""
     drained: bool = False
     rebooted: bool = False
     began_ms: Annotated[int, Meta(ge=0, le=2**53)]
@@ -59,6 +66,8 @@ class Progress(msgspec.Struct):
     steps: dict[str, HostStep] = {}
     failed: dict[str, str] = {}
     """Hosts with which the job stopped, each with the reason, even if they have ended well since."""
+    away: set[str] = set()
+    """Hosts that a window has left out, because they were away at their turn."""
 
     def has_ended(self, host: str) -> bool:
         return host in self.failed or (host in self.steps and self.steps[host].ended)
@@ -121,10 +130,14 @@ class KnownJobs:
         """Returns the progress of a job. Of a host that was to try again, only its last attempt counts."""
         found = Progress()
         for (host, attempt), reports in self.jobs.get(job, {}).items():
-            if attempt == (retries or {}).get(host, 0):
-                found.steps[host] = reports.last_step()
-                if (failure := reports.failure()) is not None:
-                    found.failed[host] = failure.step.reason or ""
+            if attempt != (retries or {}).get(host, 0):
+                continue
+            if reports.last is None and reports.last_step().away:
+                found.away.add(host)
+                continue
+            found.steps[host] = reports.last_step()
+            if (failure := reports.failure()) is not None:
+                found.failed[host] = failure.step.reason or ""
         return found
 
     def apply(self, position: Position, body: Mapping[str, Any]) -> bool:
@@ -178,7 +191,8 @@ def stopped_by(job: Job, progress: Progress) -> list[str]:
 def _hosts_left(job: Job, progress: Progress, hosts: Iterable[str]) -> list[str]:
     """Returns those of the hosts that are at work, or whose turn is still to come."""
     left = (host for host in hosts if not progress.has_ended(host))
-    return [host for host in left if host in progress.steps or host not in job.forgotten]
+    gone = {*job.forgotten, *(progress.away if job.window is not None else ())}
+    return [host for host in left if host in progress.steps or host not in gone]
 
 
 def _has_time(job: Job, host: str, now_ms: int) -> bool:
@@ -201,7 +215,7 @@ def state_of(job: Job, progress: Progress, sight: Sight, now_ms: int) -> tuple[J
     if not left:
         return "done", None
     if not progress.busy() and not any(_has_time(job, host, now_ms) for host in left):
-        return "failed", "its time is over"
+        return ("failed", "its time is over") if job.window is None else ("done", None)
     if job.wanted == "paused":
         return "paused", f"paused by {job.wanted_by}"
     if not sight.is_majority:

@@ -24,10 +24,14 @@ TEXT_CHARS = 80
 
 async def reboot_blockers() -> list[str]:
     """Returns a few words for each program that the host has to wait for."""
-    managers: list[str] = []
+    return [*await working_managers(), *await _inhibitors()]
+
+
+async def working_managers() -> list[str]:
+    """Returns the result of `package_managers`, without blocking."""
     with contextlib.suppress(OSError):
-        managers = await call_on_path("/var/lib", package_managers)
-    return [*managers, *await _inhibitors()]
+        return await call_on_path("/var/lib", package_managers)
+    return []
 
 
 def package_managers(root: Path = Path("/"), proc: Path = Path("/proc")) -> list[str]:

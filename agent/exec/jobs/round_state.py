@@ -39,6 +39,10 @@ class RoundState(msgspec.Struct, kw_only=True):
     status: int | None = None
     output: str | None = None
     """Last lines of the command."""
+    packages: list[str] = []
+    """Upgrades of a job that patches, as texts."""
+    remark: str | None = None
+    """Says what such a job could not fetch or install."""
     rebooted: bool = False
     boot: str = ""
     """Boot in which the reboot was asked for."""
@@ -60,6 +64,7 @@ class RoundState(msgspec.Struct, kw_only=True):
             checks=self.checks,
             by_hand=self.by_hand,
             drained=self.drained,
+            packages=self.packages,
         )
 
 

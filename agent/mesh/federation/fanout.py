@@ -11,6 +11,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import AWAY, ROWS_PER_NODE, Note
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.federation import Federation
+from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import mapping
 from agent.mesh.network.router import Router
 from discovery.errors import QuarterdeckError, Refused
@@ -45,6 +46,11 @@ class Fanout:
         self._federation = federation
         self._router = router
         self._slots = asyncio.Semaphore(CONCURRENT_MAX)
+
+    @property
+    def inventory(self) -> Inventory:
+        """The nodes of this mesh that are away."""
+        return self._federation.inventory
 
     async def live_nodes(self, mesh: str | None = None) -> list[Member]:
         """Returns every other live node in view, or those of one mesh. Raises Refused `unknown_mesh`."""

@@ -46,3 +46,30 @@ def test_changes_are_listed_newest_first(size: tuple[int, int]) -> None:
 def test_paragraph_names_the_operator() -> None:
     printed = ChangeRow(CHANGES, ROWS[1], 0.0).paragraph(0.0)
     assert printed.startswith("restart web; on web-2; by ops1; ")
+
+
+def test_run_of_a_package_manager_is_one_row_that_opens_to_its_packages() -> None:
+    client = ChangedClient(first_frame())
+    late = 1_767_089_900_000
+    client.lists["changes"] += [
+        {
+            "mesh": "alpha",
+            "at_ms": late + at,
+            "node": "web-1",
+            "kind": "package",
+            "subject": name,
+            "text": f"{name} 1 → 2",
+        }
+        for at, name in enumerate(("curl", "libcurl4", "nginx"))
+    ]
+
+    async def main() -> None:
+        async with console(clients=[client]) as here:
+            await here.press("H")
+            await here.shows("changes  4 changes", "3 packages: curl, libcurl4, nginx", "libssl3 3.0.15")
+            await here.press("enter")
+            await here.shows("kind:package", "libcurl4 1 → 2", "nginx 1 → 2")
+            await here.press("escape")
+            await here.shows("changes  4 changes", "3 packages")
+
+    asyncio.run(main())

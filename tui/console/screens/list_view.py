@@ -76,11 +76,15 @@ class ListView(TableBased):
         """Returns the mesh to ask, if only one is shown."""
         return self.table.locator.mesh
 
+    def items(self) -> dict[str, Any]:
+        """Returns the rows for the table, by id."""
+        return dict(self.model.rows)
+
     def _fresh(self) -> None:
         """Called when an answer or an error has come."""
         if self._shown != self.model.version:
             self._shown = self.model.version
-            self.table.items = dict(self.model.rows)
+            self.table.items = self.items()
             self.table.rebuild(self.app.now())
             if self.grid.is_mounted:
                 self.grid.relayout()

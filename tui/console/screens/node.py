@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from textual.app import ComposeResult
 
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.core.views.daemons import DaemonRow
@@ -187,10 +188,11 @@ class NodeView(ConsoleView):
         found = await asyncio.gather(
             client.fetch(SERVICES, Query(nodes=(node,), all=self.everything)),
             client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
+            client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
             return_exceptions=True,
         )
         if node == self._node:
-            keys = ("services", "processes")
+            keys = ("services", "processes", "patches")
             self._host_rows = {
                 key: answer.rows
                 for key, answer in zip(keys, found, strict=True)

@@ -30,6 +30,7 @@ from agent.core.chain.admin.admin_state import (
 )
 from agent.core.chain.admin.orders import Order, with_end, with_order
 from agent.core.chain.admin.secrets import Contact, Secret, past_limit
+from agent.core.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.core.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import (
@@ -155,6 +156,7 @@ class Rules:
                     at_ms,
                     event.fingerprint or "",
                     args.confirm,
+                    signer=event.signer or b"",
                 ),
                 args.base,
                 counted,
@@ -179,8 +181,7 @@ class Rules:
         elif isinstance(args, Silencing):
             _add_silence(state, Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason))
         elif isinstance(args, JobArgs):
-            jobs = {**state.jobs, message.op_id: Job(args, by, at_ms, event.signer or b"")}
-            state.jobs = dict(list(jobs.items())[-JOBS_KEPT:])
+            _add_job(state, message.op_id, Job(args, by, at_ms, event.signer or b""))
         elif isinstance(args, JobRef):
             _change_job(state, op.verb, args, by, at_ms)
         elif isinstance(args, OrderArgs):
@@ -318,6 +319,24 @@ def _add_silence(state: Folded, new: Silence) -> None:
     state.silences = {each.locator: each for each in lasting[-SILENCES_MAX:]}
 
 
+def _add_job(state: Folded, job_id: str, job: Job) -> None:
+    state.jobs = dict(list({**state.jobs, job_id: job}.items())[-JOBS_KEPT:])
+
+
+def _begin_window(state: Folded, event: AdminEvent) -> None:
+    """Adds the job of a window, under the signature of the spec. Each host checks it against that spec."""
+    try:
+        record = msgspec.convert(event.fields, WindowRecord)
+    except msgspec.ValidationError as why:
+        raise VoidRecord("malformed", str(why)) from None
+    spec = next((each for each in reversed(state.specs) if each.op_id == record.spec), None)
+    if spec is None or spec.confirm is not None:
+        raise VoidRecord("malformed", "no such spec, or one that was not confirmed")
+    if (job_id := window_id(record.window.name, record.window.start_ms)) in state.jobs:
+        raise VoidRecord("repeated", "another host has begun this window")
+    _add_job(state, job_id, Job(record.args, spec.by, event.dated_ms, spec.signer, window=record.window))
+
+
 def _change_job(state: Folded, verb: str, args: JobRef, by: str, at_ms: int) -> None:
     """Pauses, resumes or cancels a job. One that was cancelled stays so."""
     job = state.jobs.get(args.job)
@@ -365,6 +384,8 @@ def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
 def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     if event.verb == "spec_undone":
         return _undo_spec(state, event)
+    if event.verb == WINDOW:
+        return _begin_window(state, event)
     if event.verb == "order":
         return _end_order(state, event)
     node = id_text(event.position.node)

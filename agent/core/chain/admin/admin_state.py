@@ -10,7 +10,7 @@ from agent.core.chain.admin.orders import Order
 from agent.core.chain.admin.secrets import Contact, Secret
 from agent.core.chain.hlc import BEGINNING, Position
 from agent.core.ops.exec_args import Confirm
-from agent.core.ops.job_args import JobArgs
+from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.operators_file import Line, parse_operators
 from discovery import levels
 from discovery.errors import LocalError
@@ -121,6 +121,8 @@ class Spec(msgspec.Struct, frozen=True):
     """With `confirm`: the spec that is in force again if nobody confirms."""
     undone: bool = False
     """True if nobody confirmed it in time."""
+    signer: bytes = b""
+    """The key or certificate that signed it. Hosts check its rights again before each turn in a window."""
 
 
 class Acked(msgspec.Struct, frozen=True):
@@ -160,6 +162,8 @@ class Job(msgspec.Struct, frozen=True):
     """Time of the last of these."""
     forgotten: tuple[str, ...] = ()
     """Nodes of the job that operators have forgotten since. They have no turn, and don't count for the majority."""
+    window: Window | None = None
+    """Given for a job that the hosts began by themselves. `by` and `signer` are then those of the spec."""
 
     @property
     def level(self) -> int:

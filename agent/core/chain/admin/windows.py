@@ -1,0 +1,25 @@
+"""The record with which a host begins a window of `[[patch]]`. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+from agent.core.ops.job_args import JobArgs, Window
+from agent.core.ops.message import new_ulid
+
+WINDOW = "window"
+"""Verb of the record."""
+
+
+class WindowRecord(msgspec.Struct, frozen=True):
+    spec: str
+    """Id of the spec that has the entry."""
+    window: Window
+    args: JobArgs
+
+
+def window_id(name: str, start_ms: int) -> str:
+    """Returns the id of a window's job, which is the same on all hosts."""
+    return new_ulid(start_ms, hashlib.sha256(f"{name} {start_ms}".encode()).digest()[:10])

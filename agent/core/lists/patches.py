@@ -1,0 +1,51 @@
+"""The list of the upgrades that are pending on hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+
+
+class Package(msgspec.Struct, frozen=True, rename={"before": "from"}):
+    """One upgrade. A package without a version `before` is new."""
+
+    name: str
+    before: str | None
+    to: str
+    security: bool
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.before} → {self.to}" if self.before else f"{self.name} {self.to} (new)"
+
+
+class ListedPatches(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    mesh: Mesh = None
+    manager: Annotated[str | None, Doc("its package manager, such as `apt` or `dnf`", kind="word")] = None
+    pending: Annotated[int | None, Doc("number of packages that have an upgrade; null: not known")] = None
+    security: Annotated[int | None, Doc("number of these upgrades that fix security faults")] = None
+    reboot_needed: Annotated[bool | None, Doc("true if the host needs a reboot; null: not known")] = None
+    reboot_reason: Annotated[str | None, Doc("why it needs one")] = None
+    lists_age_ms: Annotated[int | None, Doc("time since its lists of packages were fetched")] = None
+    reason: Annotated[
+        str | None, Doc("why the numbers aren't known, or which lists could not be fetched")
+    ] = None
+    packages: Annotated[
+        list[Package], Doc("an array, security fixes first: `name`, `from`, `to`, `security`")
+    ]
+    kept_back: Annotated[list[str], Doc("packages with an upgrade that apt holds back; they don't count")]
+    busy: Annotated[bool, Doc("true while the host still fetches or reads its lists")] = False
+    node_id: NodeId = None
+
+
+PATCHES = ListSpec(
+    "patches",
+    ListedPatches,
+    "pending upgrades of each host, and whether it needs a reboot",
+    identity=("node_id",),
+    for_alerts=True,
+    refresh_s=610,
+)

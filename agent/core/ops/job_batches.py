@@ -1,0 +1,51 @@
+"""Batches of a job: which hosts work at the same time, and in which order. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+TAG = "tag."
+
+
+def tag_key(apart: str) -> str:
+    """Returns `rack` for `tag.rack`. Raises ValueError."""
+    if not apart.startswith(TAG) or apart == TAG:
+        raise ValueError("name a tag, such as tag.rack")
+    return apart.removeprefix(TAG)
+
+
+def batch_size(text: str, hosts: int) -> int:
+    """Returns the number of hosts that `2` or `20%` allows at the same time, at least 1. Raises ValueError."""
+    digits = text.removesuffix("%")
+    if not digits.isascii() or not digits.isdigit() or not int(digits):
+        raise ValueError("use a number such as 2, or a share such as 20%")
+    if digits == text:
+        return int(text)
+    if int(digits) > 100:
+        raise ValueError("a share is at most 100%")
+    return max(1, hosts * int(digits) // 100)
+
+
+def plan_batches(
+    hosts: Sequence[str], size: int, group_of: Callable[[str], str] | None = None
+) -> list[list[str]]:
+    """Returns the hosts in batches of at most `size`, in their order, with no two of a group in one batch."""
+    groups: dict[str, list[str]] = {}
+    for host in hosts:
+        groups.setdefault(host if group_of is None else group_of(host), []).append(host)
+    batches: list[list[str]] = []
+    while left := [group for group, members in groups.items() if members]:
+        if group_of is not None:
+            left.sort(key=lambda group: -len(groups[group]))  # else the largest group would be left over
+        batches.append([groups[group].pop(0) for group in left[:size]])
+    return batches
+
+
+def plan_in_order(hosts: Sequence[str], size: int, group_of: Callable[[str], str]) -> list[list[str]]:
+    """Returns the hosts in batches of at most `size`, with no two of a group in one batch. No host overtakes another."""
+    batches: list[list[str]] = []
+    for host in hosts:
+        if not batches or len(batches[-1]) == size or group_of(host) in map(group_of, batches[-1]):
+            batches.append([])
+        batches[-1].append(host)
+    return batches

@@ -1,0 +1,128 @@
+"""`qd patches` and `qd patch`: which hosts need which upgrades, and the job that installs them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.listing import Listing
+from agent.core.lists.patches import PATCHES
+from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.lists import print_list, read_list, say_missing, some_nodes
+from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
+
+if TYPE_CHECKING:
+    from tui.ops.sender import Target
+
+READING_S = 120.0
+"""Time that hosts get to read their packages."""
+
+
+@click.command()
+@some_nodes
+@click.option(
+    "--refresh",
+    is_flag=True,
+    envvar="QD_REFRESH",
+    help="Fetch new lists of packages first. Your key needs role operate.",
+)
+@scoped()
+def patches(scope: Scope, nodes: tuple[str, ...], refresh: bool) -> int:
+    """List for each host how many upgrades are pending, how many of them fix security faults, and if it needs a reboot.
+
+    For one host it also lists the packages. `qd patch` installs them.
+
+    NODE: the name of a node, or a filter such as tag.zone=a.
+
+    \b
+    Example:
+      qd patches --refresh
+    """
+    found = run(read_patches(scope, nodes, refresh=refresh))
+    status = print_list(scope, PATCHES, found, by_name=bool(nodes))
+    if nodes and len(found.rows) == 1 and found.rows[0]["packages"] and not scope.json:
+        from tui.cli.text_table import table
+
+        cells = [
+            [p["name"], p["from"] or "", p["to"], "yes" * p["security"]] for p in found.rows[0]["packages"]
+        ]
+        out("\n" + table(["PACKAGE", "FROM", "TO", "SECURITY"], cells))
+    return status
+
+
+async def read_patches(scope: Scope, nodes: Sequence[str], *, refresh: bool = False) -> Listing:
+    """Returns the rows of the selected hosts, once all have read their packages."""
+    found = await read_list(scope, PATCHES, nodes, refresh=refresh)
+    notes, until = found.notes if refresh else [], time.monotonic() + READING_S
+    while (busy := [row["node"] for row in found.rows if row["busy"]]) and time.monotonic() < until:
+        await asyncio.sleep(0.5)
+        found = await read_list(scope, PATCHES, nodes)
+    if busy:
+        say(f"{', '.join(busy)}: still reading; these rows may be out of date")
+    found.notes = list(dict.fromkeys([*notes, *found.notes]))
+    return found
+
+
+@click.command()
+@click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
+@click.option("--security", is_flag=True, help="Only install security fixes, and what these need.")
+@click.option(
+    "--reboot",
+    type=click.Choice(["needed", "always", "never"]),
+    default="needed",
+    help="When a host reboots after its upgrade. Default: needed.",
+)
+@batch_options
+@settle_option
+@scoped("yes", "dry_run")
+def patch(
+    scope: Scope,
+    selectors: tuple[str, ...],
+    security: bool,
+    reboot: str,
+    batch: str | None,
+    apart: str | None,
+    settle: int | None,
+) -> int:
+    """Install the pending upgrades of hosts with apt or dnf, one host after the other.
+
+    Each host fetches its lists and packages. If there is something to do, it is drained, upgraded, rebooted if it needs
+    that, and resumed. When it is as healthy as before, the next host follows; after a failure none does. The mesh
+    continues this even if you close your laptop; `qd jobs` shows the progress. Your key needs role admin.
+
+    New dependencies and kernels are installed, held packages and edited files in /etc stay as they are, and no package is
+    removed.
+
+    SELECTOR: the name of a node, or a filter such as kind:compute or security_patches>0.
+
+    \b
+    Example:
+      qd patch kind:compute --dry-run
+    """
+    options = Rolling(batch or "1", apart, True, reboot, settle)
+    preview = partial(_preview, scope, security) if scope.more["dry_run"] else None
+    return run(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
+
+
+async def _preview(scope: Scope, security: bool, plan: str, batches: list[list[Target]]) -> int:
+    """Prints the plan, and what each host would install by the lists that it has."""
+    from tui.cli.text_table import list_table
+
+    numbers = {target.id: number for number, batch in enumerate(batches, 1) for target in batch}
+    found = await read_patches(scope, list(numbers))
+    rows = [row | {"batch": numbers[row["node_id"]], "dry_run": True} for row in found.rows]
+    rows.sort(key=lambda row: list(numbers).index(row["node_id"]))
+    for row in rows if security else ():
+        row.update(pending=row["security"], packages=[each for each in row["packages"] if each["security"]])
+    if scope.json:
+        document(rows)
+    else:
+        out(
+            f"{plan}\n{list_table(PATCHES.name, rows)}\nnothing was started; each host fetches new lists first"
+        )
+    return say_missing(found, by_name=True)
