@@ -54,6 +54,7 @@ class CauseCode(StrEnum):
     OTHER = "other"
     CLOCK = "clock"
     SERVICE = "service"
+    FILE_SYSTEM = "file_system"
     STOPPING = "stopping"
     DRAINED = "drained"
 

@@ -25,6 +25,7 @@ MAX_TAGS = 16
 MAX_KEEPS_BYTES = 132
 MAX_TELLS_BYTES = 48
 MAX_MAINTENANCE = 24
+MOUNT_MAX_BYTES = 128
 MAX_ROLES = ("observe", "operate", "admin")
 """Values of the setting `max_role`."""
 LONGEST_INT = 2**62
@@ -37,6 +38,7 @@ Addr = tuple[str, int]
 U64 = Annotated[int, Meta(ge=0, le=LONGEST_INT)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 Short = Annotated[str, Meta(max_length=64)]
+Permille = Annotated[int, Meta(ge=0, le=1000)]
 
 
 def addr_text(addr: Addr) -> str:
@@ -142,15 +144,30 @@ class PatchCounts(msgspec.Struct, frozen=True, array_like=True):
 class Vitals(msgspec.Struct, frozen=True, array_like=True):
     """Load of a node's host in permille (None: not measured yet), and its daemon and failure counts. Display only."""
 
-    cpu: Annotated[int, Meta(ge=0, le=1000)] | None = None
-    mem: Annotated[int, Meta(ge=0, le=1000)] | None = None
-    disk: Annotated[int, Meta(ge=0, le=1000)] | None = None
+    cpu: Permille | None = None
+    mem: Permille | None = None
+    disk: Permille | None = None
+    """Use of the file system with the node's state, which decides whether it takes copies."""
     daemons_running: Annotated[int, Meta(ge=0, le=65535)] = 0
     daemons_total: Annotated[int, Meta(ge=0, le=65535)] = 0
     failures: Annotated[int, Meta(ge=0, le=2**31)] = 0
-    disk_budget: Annotated[int, Meta(ge=0, le=1000)] | None = None
+    disk_budget: Permille | None = None
     """Disk use above which the node takes no copies; None if its version doesn't report that."""
     patches: PatchCounts | None = None
+    fullest_disk: Permille | None = None
+    """Use of the fullest local file system. This and all further fields are None up to 0.3.0."""
+    fullest_mount: Annotated[str, Meta(max_length=MOUNT_MAX_BYTES)] | None = None
+    load: U64 | None = None
+    """This and the following fields are declared in `agent.core.host_figures`."""
+    swap: Permille | None = None
+    pressure_cpu: Permille | None = None
+    pressure_mem: Permille | None = None
+    pressure_io: Permille | None = None
+    temperature: Annotated[int, Meta(ge=-1000, le=2500)] | None = None
+    net_in_bytes_s: U64 | None = None
+    net_out_bytes_s: U64 | None = None
+    read_bytes_s: U64 | None = None
+    write_bytes_s: U64 | None = None
 
 
 _encode = msgspec.msgpack.Encoder()

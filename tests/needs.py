@@ -24,11 +24,17 @@ PACKAGES = {
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",
     "faketime": "faketime",
+    "free": "procps",
     "git": "git",
+    "htop": "htop",
     "ip": "iproute2",
     "make": "make",
+    "mkfs.btrfs": "btrfs-progs",
+    "mkfs.ext4": "e2fsprogs",
+    "mkfs.xfs": "xfsprogs",
     "nats-server": "nats-server",
     "nft": "nftables",
+    "prometheus-node-exporter": "prometheus-node-exporter",
     "promtool": "prometheus",
     "ssh": "openssh-client",
     "ssh-agent": "openssh-client",
@@ -96,6 +102,23 @@ def small_disk(place: Path, size: str) -> Iterator[Path]:
         yield place
     finally:
         subprocess.run(["umount", "-l", str(place)], check=True)
+
+
+@contextlib.contextmanager
+def loop_disk(place: Path, kind: str, megabytes: int) -> Iterator[Path]:
+    """Mounts a new ext4, xfs or btrfs in a file beside a folder. Skips the test if the kernel can't."""
+    need(f"mkfs.{kind}", root=True)
+    place.mkdir(parents=True)
+    with (image := place.with_suffix(".img")).open("wb") as file:
+        file.truncate(megabytes << 20)
+    subprocess.run([str(find(f"mkfs.{kind}")), "-q", image], check=True, capture_output=True)
+    if subprocess.run(["mount", "-o", "loop", image, place], capture_output=True).returncode != 0:
+        pytest.skip(f"may not mount {kind} here")
+    try:
+        yield place
+    finally:
+        subprocess.run(["umount", "-l", place], check=True)
+        image.unlink()
 
 
 def summary(reasons: Iterable[str]) -> str:

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
+from agent.alerts.disk_alerts import DISK_ENDS, largest_lines, sharing_lines
 from agent.alerts.row_matches import FAILED
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.disks import DISKS, DU, FILLING, FULL
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
@@ -73,7 +75,23 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
         line = await sources.last_line(int(node, 16), f"container:{alert.subject}") if is_service else ""
         return [f"Last line: {line}"] if line.strip() and line not in alert.text else []
 
-    own = (reported,) if alert.cause == DEAD else (killed, logged)
+    async def largest() -> list[str]:
+        if alert.state not in (FULL, FILLING):
+            return []
+        return largest_lines(
+            (await sources.gather(DU, Query(nodes=(node,), path=alert.subject, brief=True))).rows
+        )
+
+    async def shared() -> list[str]:
+        return sharing_lines((await sources.gather(DISKS, Query(brief=True))).rows, alert)
+
+    own = (
+        (reported,)
+        if alert.cause == DEAD
+        else (largest, shared)
+        if alert.state in DISK_ENDS
+        else (killed, logged)
+    )
     asking = [asyncio.ensure_future(ask()) for ask in (*own, changed, waiting)]
     try:
         done, _ = await asyncio.wait(asking, timeout=DEAD_WAIT_S if alert.cause == DEAD else WAIT_S)

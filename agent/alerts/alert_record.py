@@ -144,6 +144,8 @@ class Match(NamedTuple):
     more: str = ""
     causes: tuple[str, ...] = ()
     is_event: bool = False
+    group: str = ""
+    """Rows with the same group are one alert, as those of all hosts about one network share are."""
 
 
 def with_news(alert: Alert, other: Alert) -> Alert:

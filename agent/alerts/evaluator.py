@@ -335,6 +335,8 @@ class Evaluator:
         hidden = dead.id in self.sight.verdict.out_of_sight if dead is not None else not self._sees(match)
         if self.sight.is_cut_off and hidden and not firing(own) and self._seat.is_host:
             return (key[0], f"{CUT_OFF} {self._node_id}"), self._cut_off_match()
+        if dead is None and match.group:
+            return (key[0], match.group), match
         if dead is None:
             return key, self._blamed_on_deaths(match) if match.cause == PAUSED else match
         whole = match if own == key else make_match(dead, now.s)

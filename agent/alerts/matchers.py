@@ -16,6 +16,7 @@ import msgspec
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, AlertKey, Match
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.causes import same_row
+from agent.alerts.disk_alerts import disk_cause
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.row_matches import end_text, lasted_text, make_match
@@ -25,10 +26,12 @@ from agent.core.views import formatting
 from agent.core.views.alerts import AlertRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
+from agent.core.views.figure_columns import UNITS
 from agent.core.views.fleet import NodeRow
 from agent.core.views.jobs import JobRow
-from agent.core.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, parse
+from agent.core.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, figure_of, parse
 from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
+from agent.host.disks.space import FULL_FROM
 from discovery.lifecycle import CauseCode
 from discovery.wording import some_names
 
@@ -50,11 +53,11 @@ STATE_COLUMNS = frozenset(
     }
 )
 """Columns that don't change while a row's state lasts, so that a match is as old as that state."""
-FIGURE_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "daemons", "failures"})
+FIGURE_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "daemons", "failures", *UNITS})
 """Columns of the fleet that change without news of their node."""
 TEXT_CHARS_MAX = 980
 """Length of an alert's text with the names of daemons, which leaves room for their number."""
-LOAD_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "errors"})
+LOAD_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "errors", *UNITS})
 """Columns of which an alert about a failed daemon says nothing."""
 SHARE_MARGIN, LOAD_MARGIN = 5.0, 0.1
 """Distance from its threshold at which a figure ends an alert at once: percentage points for shares, and for other loads a
@@ -91,7 +94,7 @@ def _with_margin(term: Term, schema: Schema) -> Term:
     is_share = schema[term.column].kind == "share"
     if not is_share and term.column not in LOAD_COLUMNS:
         return term
-    threshold = float(term.value.rstrip("%"))
+    threshold = figure_of(term, schema[term.column].kind) * (100 if is_share else 1)
     is_upper = term.op.startswith(">") != term.negated
     room = threshold if is_upper else 100 - threshold
     margin = min(SHARE_MARGIN, room / 2) if is_share else abs(threshold) * LOAD_MARGIN
@@ -170,6 +173,8 @@ class RuleMatcher:
                 found = found._replace(cause="", daemons=())
             else:  # only an alert with the same condition reports the same
                 found = found._replace(daemons=(f"{found.subject} {self._about or self._condition}"[:256],))
+        if not found.cause and "disk" in self._figures and self._means_disk_full(row, now):
+            found = found._replace(causes=(disk_cause(f"{row.id}/{row.text('disk_mount')}"),))
         if not found.cause and not found.causes:
             found = found._replace(causes=(same_row(self.view, row.id, self._about or found.state),))
         if figures := self._figures_text(row, now):
@@ -180,6 +185,11 @@ class RuleMatcher:
             found = found._replace(text=f"{found.text}, but {self._condition}")
         has_failed = self._asks_failing and isinstance(row, DaemonRow) and row.state == "failed"
         return found if self._has_state_age or has_failed or found.is_event else found._replace(since_s=0.0)
+
+    def _means_disk_full(self, row: NodeRow, now: float) -> bool:
+        """Returns True if the condition begins to match where a file system counts as full, as `disk>90` does."""
+        below, above = (NodeRow({**row.data, "disk": FULL_FROM + by}, row.received) for by in (-0.005, 0.005))
+        return self.matches(above, now) and not self.matches(below, now)
 
     def _is_about_failure(self, row: object, now: float) -> bool:
         """Returns False if the condition asks for something else than the failure of a daemon that the row shows."""
@@ -192,7 +202,7 @@ class RuleMatcher:
         return not self.matches(NodeRow({**row.data, "state": "alive", "reason": None}, row.received), now)
 
     def _figures_text(self, row: Any, now: float) -> str:
-        return ", ".join(f"{c} {figure_text(of, row, now)}" for c, of in self._figures.items())
+        return ", ".join(f"{c} {figure_text(c, of, row, now)}" for c, of in self._figures.items())
 
     def end_text(self, alert: Alert, row: Any, now: float) -> str:
         """Returns the sentence about the end of an alert. `row` is its row now, or that of its node; None if it has
@@ -206,11 +216,15 @@ class RuleMatcher:
         return end_text(alert, row)
 
 
-def figure_text(column: Field, row: Any, now: float) -> str:
+def figure_text(key: str, column: Field, row: Any, now: float) -> str:
     """Returns a figure of a row as text."""
     value = column.value(row, now)
     if value is None or isinstance(value, str):
         return value or formatting.UNKNOWN
+    if key in UNITS:
+        return formatting.figure_text(value, UNITS[key])
+    if key == "disk" and row.text("disk_mount"):
+        return f"{formatting.share(value)} ({row.text('disk_mount')})"
     return formatting.share(value) if column.kind == "share" else f"{value:g}"
 
 

@@ -7,7 +7,9 @@ from typing import Any
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED, Alert, Match
 from agent.alerts.causes import ailment, death, same_row
+from agent.alerts.disk_alerts import DISK_ENDS, disk_match
 from agent.core.views.daemons import DaemonRow
+from agent.core.views.disks import DiskRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
 from agent.core.views.formatting import mappings
@@ -37,6 +39,8 @@ def make_match(row: Any, now: float) -> Match:
         match = _of_failure(row, now)
     elif isinstance(row, JobRow):
         match = _of_window(row, now) if row.is_report else _of_job(row, now)
+    elif isinstance(row, DiskRow):
+        match = disk_match(row)
     elif isinstance(row, MeshRow):
         text = _with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
         match = Match(row.name, None, None, text, _seconds(row.expired_ms(now)), more="qd meshes")
@@ -243,6 +247,8 @@ def end_text(alert: Alert, row: Any) -> str:
         return f"{row.name} on {row.node} runs again {after}"
     if isinstance(row, DaemonRow) and row.state == "stopped":
         return f"{place} is stopped now, {after}"
+    if alert.state in DISK_ENDS:
+        return f"{place} {DISK_ENDS[alert.state]} {after}"
     if isinstance(row, JobRow):
         return f"job {row.id} is {row.state} now, {after}; {row.progress} hosts done"
     return f"{place} no longer fails, {after}" if alert.cause == DAEMON else f"{place}: over {after}"

@@ -143,7 +143,7 @@ class Engine:
         self._published_counts = (0, 0, 0)
         self._failed_services: tuple[tuple[str, str], ...] = ()
         """Services of this host that failed, and that no daemon of the spec is."""
-        self._clock_trouble = ""
+        self._marks: dict[str, tuple[Cause, str]] = {}
         self._history = HistoryWriter(
             context.journal,
             counts=lambda: self._daemon_counts(self.loop.snapshot)[:2],
@@ -394,7 +394,12 @@ class Engine:
 
     def set_clock_trouble(self, text: str) -> None:
         """Marks this node with a sentence about its wrong clock; an empty one ends that."""
-        self._clock_trouble = text
+        self.set_mark(Cause(CauseCode.CLOCK, text), text)
+
+    def set_mark(self, cause: Cause, text: str) -> None:
+        """Adds a few words about trouble of its host to this node's reason, in place of earlier ones with that code; none
+        end that. Its state stays as it is."""
+        self._marks[cause.code] = cause, text
         self.update_record()
 
     def _save_backoffs(self) -> None:
@@ -435,9 +440,7 @@ class Engine:
         reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
         causes = list(state.causes) if life.state is State.DEGRADED else []
         if life.state in (State.ALIVE, State.DEGRADED):
-            marks = {}
-            if self._clock_trouble:
-                marks[Cause(CauseCode.CLOCK, self._clock_trouble)] = self._clock_trouble
+            marks = {cause: text for cause, text in self._marks.values() if text}
             if failed := self._failed_services:
                 (kind, name), more = failed[0], f" and {len(failed) - 1} more" if failed[1:] else ""
                 name = name if kind == "unit" else f"{kind} {name}"

@@ -9,8 +9,8 @@ from pathlib import Path
 from agent.core.reconciler.inputs import DiskFreed
 from agent.core.reconciler.state import EngineState
 from agent.core.spec.spec_file import DaemonSpec
-from agent.host.disk_usage import on_local_disks
 from agent.process.system.full_disk import FullDisk, is_full, mount_of, nearest_folder
+from agent.process.system.mounts import on_local_disks
 from agent.process.system.path_calls import call_on_path, visit
 
 

@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from agent.core.chain.journal.journal import Journal
-from agent.core.chain.journal.load_records import sample_of
+from agent.core.chain.journal.load_records import FIGURES_KEY, sample_of
 from agent.core.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
 from agent.core.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.core.chain.record import FAILURE_KIND_PREFIX, Failed
+from agent.core.host_figures import figures_of, shown_disk
 from agent.core.reconciler.failure_record import FailureRecord
 from agent.core.reconciler.snapshot import Snapshot
 from agent.process.event_log import wall_ms
@@ -27,6 +28,11 @@ RECORDS_AN_HOUR = 256
 MAX_RECORDS_READ = 4_096
 REPEAT_DAEMONS_EVERY_H = 6
 """Holders of the history read its last records only, so the state of a calm daemon is repeated."""
+
+
+def _mean(values: Sequence[int | None]) -> int | None:
+    known = [value for value in values if value is not None]
+    return round(sum(known) / len(known)) if known else None
 
 
 class HistoryWriter:
@@ -42,6 +48,8 @@ class HistoryWriter:
         self._vitals_stored_at = float("-inf")
         self._vitals: tuple[int, Vitals] | None = None
         """The last sample with its wall time; None if it is stored already."""
+        self._unstored: list[Vitals] = []
+        """The samples since the last stored one. Traffic comes in bursts, so their mean is stored."""
         self._hour = 0
         """Hour of the last stored sample."""
         self._last_rollup: Rollup | None = None
@@ -54,6 +62,7 @@ class HistoryWriter:
     def record_vitals(self, vitals: Vitals) -> None:
         """Takes a sample of this host's load; stores one per minute."""
         self._vitals = (wall_ms(), vitals)
+        self._unstored.append(vitals)
         if time.monotonic() - self._vitals_stored_at >= STORE_VITALS_EVERY_S:
             self.store_vitals()
 
@@ -63,8 +72,12 @@ class HistoryWriter:
             return
         (at_ms, vitals), self._vitals = self._vitals, None
         self._vitals_stored_at = time.monotonic()
-        shares = {key: getattr(vitals, key) for key in ("cpu", "mem", "disk")}
-        body = {key: None if value is None else value / 1000 for key, value in shares.items()}
+        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
+        body: dict[str, object] = {
+            key: None if value is None else value / 1000 for key, value in shares.items()
+        }
+        body[FIGURES_KEY] = [_mean(values) for values in zip(*map(figures_of, self._unstored), strict=True)]
+        self._unstored.clear()
         running, total = self._counts()
         self._journal.append(VITALS_KIND, {**body, "running": running, "total": total}, at_ms=at_ms)
         if self._hour != at_ms // HOUR_MS:

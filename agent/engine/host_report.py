@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypedDict
 
 import msgspec
 
+from agent.core.host_figures import shown_disk
 from agent.daemons.log_query import LogQuery
-from agent.host.disk_usage import DiskUse, fullest_disks
+from agent.host.disks.disk_watch import DiskWatch
 from agent.host.kernel_log import KernelLog
 from agent.host.services.host_services import HostServices
 from agent.host.services.largest_processes import LargestProcesses
@@ -35,12 +35,19 @@ TIGHT_INTERVAL_S = 10.0
 """Time between two reports while memory is nearly full: the host may be about to die."""
 MEMORY_TIGHT, DISK_TIGHT = 900, 950
 """Permille from which memory or a disk counts as nearly full."""
+DISKS_MAX = 6
 SERVICES_MAX, LINES_A_SERVICE = 5, 8
 LINE_MAX_CHARS = 240
 LOG_TIMEOUT_S = 3.0
 PROCESSES_EVERY_S = 300.0
 LOAD_CHANGE = 100
 """Change of the host's memory or processor load, in permille, after which the largest processes may be others."""
+
+
+class DiskUse(TypedDict):
+    path: str
+    used: float
+    """Share from 0 to 1, of its space or its inodes."""
 
 
 class ReportedLine(TypedDict):
@@ -88,6 +95,7 @@ class HostReporter:
         self,
         host_services: HostServices,
         kernel: KernelLog,
+        disks: DiskWatch,
         put: Callable[[str, bytes], Awaitable[None]],
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
@@ -100,6 +108,7 @@ class HostReporter:
         self._on_kernel_error = on_kernel_error
         self._began_ms = wall_ms()
         self._kernel = kernel
+        self._disks = disks
         self._processes = LargestProcesses()
         self._process_rows: list[dict[str, Any]] = []
         self._processes_at, self._processes_load = float("-inf"), Vitals()
@@ -135,21 +144,25 @@ class HostReporter:
             found.add(f"kernel {self._kernel.count}")
         if (vitals.mem or 0) >= MEMORY_TIGHT:
             found.add("memory")
-        if (vitals.disk or 0) >= DISK_TIGHT:
+        if (shown_disk(vitals) or 0) >= DISK_TIGHT:
             found.add("disk")
         return frozenset(found)
 
     async def _send(self, vitals: Vitals) -> None:
         if self._lines_of != self._failed and not self._figures_only:
             self._lines_of, self._service_lines = self._failed, await self._read_services(self._failed)
-        shares = {key: getattr(vitals, key) for key in ("cpu", "mem", "disk")}
+        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
         kernel: list[ReportedLine] = [
             {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
         ]
         report = HostReport(
             at_ms=wall_ms(),
-            load=round(os.getloadavg()[0], 2),
-            disks=await fullest_disks(),
+            load=None if vitals.load is None else vitals.load / 100,
+            disks=[
+                {"path": each.row.mount, "used": round(each.level, 3)}
+                for each in self._disks.disks[:DISKS_MAX]
+                if each.level is not None
+            ],
             processes=[] if self._figures_only else await self._largest_processes(vitals),
             lines=[]
             if self._figures_only

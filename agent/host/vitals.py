@@ -1,4 +1,5 @@
-"""Load of this host, sampled every 5 seconds: CPU, memory, and the disk of the home. The process table is not read.
+"""Load of this host, sampled every 5 seconds: CPU, memory, the disk of the home, and the figures of `host_figures`. The
+process table is not read.
 
 In a container or another limited control group, the group's CPU and memory count if they are fuller than the host's:
 programs there reach the limit of the group first.
@@ -10,6 +11,7 @@ is None, never a guess.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Callable
@@ -17,6 +19,8 @@ from pathlib import Path
 
 from agent.host import host_load
 from agent.host.control_groups import CGROUPS, OWN_CGROUPS, Limit, cpu_limits, memory_limits
+from agent.host.temperature import ProcessorTemperature
+from agent.host.traffic import Traffic
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks, contained
 from agent.process.ticker import tick
@@ -38,7 +42,8 @@ def permille(percent: float) -> int:
 
 
 class VitalsSampler:
-    """Passes each sample to `deliver`, from `start()` to `close()`. `latest` has only None before the first sample."""
+    """Passes each sample to `deliver`, from `start()` to `close()`. `latest` has only None before the first sample.
+    `fullest()`: permille in use and folder of the fullest file system."""
 
     def __init__(
         self,
@@ -47,6 +52,7 @@ class VitalsSampler:
         interval_s: float = SAMPLE_INTERVAL_S,
         *,
         disk_budget: int | None = None,
+        fullest: Callable[[], tuple[int, str] | None] = lambda: None,
     ) -> None:
         self._deliver = deliver
         self._disk_of = disk_of
@@ -58,6 +64,9 @@ class VitalsSampler:
         self._tasks = Tasks("vitals")
         self._processors = ProcessorLoad()
         self._memory = LimitReader(memory_limits, CGROUPS, OWN_CGROUPS)
+        self._traffic = Traffic()
+        self._sensor = ProcessorTemperature()
+        self._fullest = fullest
         self.latest = Vitals()
 
     def start(self) -> None:
@@ -69,20 +78,40 @@ class VitalsSampler:
         await self._tasks.close()
 
     async def _run(self) -> None:
-        self._processors.permille()
         self._begin_disk()
+        self._sample()
         await asyncio.sleep(max(CPU_FIRST_MIN_S, min(FIRST_SAMPLE_S, self._interval_s)))
         while True:
             await self._look_at_disk()
-            self.latest = Vitals(
-                cpu=self._processors.permille(),
-                mem=_memory_permille(self._memory),
-                disk=self._disk,
-                disk_budget=self._disk_budget,
-            )
+            self.latest = self._sample()
             with contained("vitals"):
                 self._deliver(self.latest)
             await tick(self._interval_s)
+
+    def _sample(self) -> Vitals:
+        """Returns the present figures. Processor load and traffic are those since the last call."""
+        mem, swap = _memory_permille(self._memory)
+        fullest_disk, fullest_mount = self._fullest() or (None, None)
+        (received, sent), (read, written) = self._traffic.network(), self._traffic.drives()
+        celsius = self._sensor.read()
+        return Vitals(
+            cpu=self._processors.permille(),
+            mem=mem,
+            disk=self._disk,
+            disk_budget=self._disk_budget,
+            fullest_disk=fullest_disk,
+            fullest_mount=fullest_mount,
+            load=_load_hundredths(),
+            swap=swap,
+            pressure_cpu=_pressure_permille("cpu"),
+            pressure_mem=_pressure_permille("memory"),
+            pressure_io=_pressure_permille("io"),
+            temperature=None if celsius is None else round(10 * celsius),
+            net_in_bytes_s=received,
+            net_out_bytes_s=sent,
+            read_bytes_s=read,
+            write_bytes_s=written,
+        )
 
     def _begin_disk(self) -> None:
         """Starts to read the disk usage, one reading at a time."""
@@ -149,20 +178,32 @@ class ProcessorLoad:
         self._used, self._read_at = used, now
         try:
             each = self._processors.loads()
-            allowed = [each[cpu] for cpu in os.sched_getaffinity(0) if cpu < len(each)]
+            allowed = self._processors.only(each, os.sched_getaffinity(0))
         except (OSError, ValueError, LookupError):
             return None
         shares += [sum(some) / len(some) for some in (each, allowed) if some]
         return permille(max(shares)) if shares else None
 
 
-def _memory_permille(limits: LimitReader) -> int | None:
+def _memory_permille(limits: LimitReader) -> tuple[int | None, int | None]:
+    """Returns the used shares of memory and of swap space."""
     try:
-        host = host_load.used_memory()
+        host = host_load.memory_use()
     except (OSError, ValueError, LookupError):
-        return None
+        return None, None
     groups = [100 * limit.used / limit.most for limit in limits.now() if limit.used is not None]
-    return permille(max([host, *groups]))
+    return permille(max([host.memory, *groups])), None if host.swap is None else permille(host.swap)
+
+
+def _load_hundredths() -> int | None:
+    with contextlib.suppress(OSError):
+        return round(100 * os.getloadavg()[0])
+    return None
+
+
+def _pressure_permille(resource: str) -> int | None:
+    percent = host_load.pressure(resource)
+    return None if percent is None else permille(percent)
 
 
 def _disk_permille(path: Path) -> int | None:

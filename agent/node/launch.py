@@ -76,6 +76,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         ("secrets", workload.secrets.run),
         ("services", workload.failed_services.run),
         ("patches", workload.patches.run),
+        ("disks", workload.disks.run),
         ("changes", parts.api.methods.changes.tracker.run),
     ):
         base.tasks.of(name).keep_running(work)

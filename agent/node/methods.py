@@ -13,6 +13,7 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.disks import DISKS, DU, ListedDisk
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
@@ -186,7 +187,7 @@ class NodeMethods:
         """Makes the methods that gather rows from all nodes."""
         context, swim, workload = self._context, self._gossip.swim, self._workload
         fanout, chains, name_of = self._fanout, workload.chains, self._name_of
-        trouble = NodeTrouble(self._local_node, workload.failed_services)
+        trouble = NodeTrouble(self._local_node, workload.failed_services, workload.disks.trouble_began_ms)
         self.changes = ChangeMethods(
             context,
             swim,
@@ -240,6 +241,13 @@ class NodeMethods:
                 return workload.host_services.brief(await workload.failed_services.services())
             return await workload.host_services.services(query.all)
 
+        async def disks(query: Query) -> Report[ListedDisk]:
+            if query.brief:
+                workload.folders.prepare_alerts()
+            return await workload.disks.report(query)
+
+        serve(DISKS, disks)
+        serve(DU, workload.folders.report)
         serve(SERVICES, services, fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)

@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 
 from agent.alerts.new_contact import check_new_contact
+from agent.core.node_context import NodeContext
 from agent.core.rights import OBSERVE
 from agent.engine.assignments import Assignments
 from agent.engine.build_support import BuildSupport
@@ -33,6 +34,8 @@ from agent.engine.secret_sync import SecretSync
 from agent.exec.jobs.job_handlers import JobHandlers
 from agent.exec.jobs.job_manager import JobManager
 from agent.exec.patch_watch import PatchWatch
+from agent.host.disks.disk_watch import DiskWatch
+from agent.host.disks.folder_walks import FolderWalks
 from agent.host.kernel_log import KernelLog
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
@@ -46,6 +49,8 @@ from agent.node.network import Network
 from agent.node.part_stack import PartStack
 from agent.process.tasks import contained
 from agent.rpc.service_methods import make_host_services
+from discovery.identity import id_text
+from discovery.lifecycle import Cause, CauseCode
 from discovery.member import Vitals
 from discovery.swim import Swim
 
@@ -66,6 +71,8 @@ class Workload(msgspec.Struct, frozen=True):
     snapshots: SnapshotCopies
     vitals: VitalsSampler
     patches: PatchWatch
+    disks: DiskWatch
+    folders: FolderWalks
     jobs: JobManager
     secrets: SecretSync
 
@@ -96,10 +103,12 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         if _reports_host(swim, context.settings.kind):
             context.events.emit("host.problem", source="kernel", reason=text if gives_logs else None)
 
+    disks, folders = _make_disks(context, swim, engine, stack)
     kernel = KernelLog()
     host_reporter = HostReporter(
         host_services,
         kernel,
+        disks,
         last_copies.put,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
@@ -165,18 +174,45 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         last_copies,
         log_copies,
         snapshots,
-        VitalsSampler(record_vitals, context.home.state, disk_budget=permille(context.settings.disk_budget)),
+        VitalsSampler(
+            record_vitals,
+            context.home.state,
+            disk_budget=permille(context.settings.disk_budget),
+            fullest=disks.fullest,
+        ),
         patches,
+        disks,
+        folders,
         jobs,
         secrets,
     )
 
 
+def _make_disks(
+    context: NodeContext, swim: Swim, engine: Engine, stack: PartStack
+) -> tuple[DiskWatch, FolderWalks]:
+    """Returns the watch of the host's file systems, and what adds up their folders."""
+    settings = context.settings
+
+    def mark(text: str) -> None:
+        if swim.local.record.is_host:
+            engine.set_mark(Cause(CauseCode.FILE_SYSTEM), text)
+
+    disks = DiskWatch(context.journal, settings.ignore_disks, lambda: id_text(_reporter(swim)), mark)
+    folders = FolderWalks(disks, context.name, settings.max_role)
+    stack.add(disks)
+    stack.add(folders)
+    return disks, folders
+
+
+def _reporter(swim: Swim) -> int:
+    """Returns the id of the node that reports what fails on this host, of all nodes of the mesh that share it."""
+    me = swim.local.record
+    others = (member.record for member in swim.members.values() if member.present)
+    return min([me.id, *(other.id for other in others if other.host == me.host and other.kind != "console")])
+
+
 def _reports_host(swim: Swim, kind: str) -> bool:
     """Returns True if this node reports what fails on its host. Of several nodes of a mesh on one host only one does, and
     no console."""
-    me = swim.local.record
-    others = (member.record for member in swim.members.values() if member.present)
-    return kind != "console" and not any(
-        other.host == me.host and other.id < me.id and other.kind != "console" for other in others
-    )
+    return kind != "console" and _reporter(swim) == swim.local.id

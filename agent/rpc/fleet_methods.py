@@ -25,7 +25,7 @@ from agent.rpc.missing_daemons import MissingDaemons
 from discovery.identity import id_text
 from discovery.links import Link
 
-LOADS_PER_FRAME = 40
+LOADS_PER_FRAME = 20
 CHANGED_BEFORE_MS = 3_600_000
 SERVICE_KINDS = ("unit", "container")
 

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.core.chain.admin.admin_state import AdminState, Planned
+from agent.core.host_figures import figure_keys, figures_of, shown_disk
 from agent.core.lists.list_spec import Row
 from agent.mesh.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text
 from agent.process.event_log import wall_ms
@@ -97,7 +98,9 @@ class MemberRows(msgspec.Struct):
             "source": "self" if mine else "gossip",
             "cpu": _share(vitals.cpu if vitals else None),
             "mem": _share(vitals.mem if vitals else None),
-            "disk": _share(vitals.disk if vitals else None),
+            "disk": _share(shown_disk(vitals) if vitals else None),
+            "disk_mount": vitals.fullest_mount if vitals else None,
+            **figure_keys(figures_of(vitals) if vitals else ()),
             "rtt_ms": None if mine or gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
             "addr": addr_text(addr) if addr else None,
             "build": record.build or None,
@@ -193,6 +196,8 @@ class MemberRows(msgspec.Struct):
                 reason=f"unreachable: no message from mesh {member.record.mesh}",
                 **dict.fromkeys(("cpu", "mem", "disk", "failures", "deadline_ms", "vitals_age_ms")),
                 **_patches(None),
+                **figure_keys(),
+                disk_mount=None,
                 daemons={"running": None, "total": None},
             )
         return row
@@ -245,7 +250,8 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "state": State.JOINING.word,
         "since_ms": _ms(age_s),
         "source": "spawned",
-        **dict.fromkeys(("cpu", "mem", "disk", "rtt_ms")),
+        **dict.fromkeys(("cpu", "mem", "disk", "disk_mount", "rtt_ms")),
+        **figure_keys(),
         "addr": addr,
         **dict.fromkeys(("build", "fresh", "wire", "maintenance", "maintenance_until_ms", "cordoned")),
         "planned": None,

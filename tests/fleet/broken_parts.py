@@ -26,6 +26,7 @@ BROKEN = {
     "agent.exec.running_commands:RunningCommands.adopt": "commands",
     "agent.exec.jobs.job_manager:JobManager.begin": "jobs",
     "agent.host.changes.tracker:ChangeTracker.run": "changes",
+    "agent.host.disks.disk_watch:DiskWatch.run": "disks",
     "agent.host.services.failed_services:FailedServices.run": "services",
     "agent.mesh.admission.key_rotation:KeyRotation.run": "keys",
     "agent.mesh.federation.name_conflict:NameConflicts.run": "names",

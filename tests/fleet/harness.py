@@ -168,6 +168,7 @@ class Fleet:
         self.env |= {
             "QD_CPU_BUDGET": "100",
             "QD_MEM_BUDGET": "100",
+            "QD_IGNORE_DISKS": "*",
             "QD_REBOOT_COMMAND": "false",
             "HOME": str(home),
             "NO_COLOR": "1",

@@ -44,7 +44,14 @@ class Demo:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
-            env={**kept, "TMPDIR": str(self.folder), "QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100", **env},
+            env={
+                **kept,
+                "TMPDIR": str(self.folder),
+                "QD_CPU_BUDGET": "100",
+                "QD_MEM_BUDGET": "100",
+                "QD_IGNORE_DISKS": "*",
+                **env,
+            },
             cwd=tmp_path,
         )
         self.ready: dict[str, Any] = {}
@@ -187,7 +194,13 @@ def test_default_plan_is_unbalanced_and_has_a_console() -> None:
 
 def test_demo_has_a_life_to_look_at_and_leaves_nothing_when_it_is_killed(tmp_path: Path) -> None:
     kept = {k: v for k, v in os.environ.items() if not k.startswith("QD_")}
-    env = {**kept, "TMPDIR": str(tmp_path), "QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100"}
+    env = {
+        **kept,
+        "TMPDIR": str(tmp_path),
+        "QD_CPU_BUDGET": "100",
+        "QD_MEM_BUDGET": "100",
+        "QD_IGNORE_DISKS": "*",
+    }
     with Terminal([sys.executable, str(ROOT / "demo_fleet.py")], env) as screen:
         screen.shows("fleet  9 nodes")
         screen.shows("✕ beta.broker", "process has exited")

@@ -164,6 +164,26 @@ def test_failed_unit_reaches_the_phone_with_its_cause(
     hosts[1].output("systemctl reset-failed")
 
 
+def test_full_disk_reaches_the_phone_with_what_fills_it(
+    user: User, operator: Operator, hosts: list[NspawnHost], receivers: Receivers
+) -> None:
+    rule = '[[alert]]\nname = "disk full"\nwhen = "disks mount=/mnt state:full"\nfor = "1s"\n'
+    operator.write("fleet.toml", rule)
+    user.types("qd apply fleet.toml")
+    hosts[0].output(
+        "mount -t tmpfs -o size=10m data /mnt && mkdir /mnt/logs && fallocate -l 9500k /mnt/logs/a"
+    )
+    assert re.search(r"web-1 +/mnt +full +93%", user.types("qd disks"))
+    assert "/var/lib/" in user.types("qd du web-1:/var")
+    (message,) = wait_for(
+        lambda: [each for each in receivers.on_phone(TOPIC) if each["title"] == "disk full: /mnt on web-1"],
+        "the phone has the alert",
+        90,
+    )
+    assert "740K of 10M free" in message["message"] and "Largest: /mnt/logs 9M" in message["message"]
+    hosts[0].output("umount /mnt")
+
+
 def test_command_runs_on_all_hosts(user: User) -> None:
     assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
     with user.opens("qd ssh web-1") as shell:

@@ -33,7 +33,8 @@ KEYS = ("cpu", "cpu_most", "mem", "mem_most", "disk")
 )
 @scoped()
 def history(scope: Scope, node: str, span: str) -> None:
-    """Show how much CPU, memory and disk the host of NODE used over time, even if the node is gone.
+    """Show CPU, memory, disk, load, swap, pressure, temperature and traffic of the host of NODE over time, even if the
+    node is gone.
 
     \b
     Example:
@@ -73,16 +74,19 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
 
 def document_of(meant: dict[str, Any], answer: dict[str, Any]) -> dict[str, Any]:
     """Returns the answer for scripts: a sample for each step, dated by the step's end."""
-    from agent.core.views.graph import read_shares
+    from agent.core.host_figures import FIGURES, figure_keys
+    from agent.core.views.graph import read_figure, read_shares
 
     course = answer["course"]
     columns = {key: read_shares(course.get(key)) for key in KEYS}
     count = min(map(len, columns.values()))
+    figures = [read_figure(course, figure) for figure in FIGURES]
     step_ms = (course["to_ms"] - course["from_ms"]) / max(1, count)
     samples = [
         {
             "at_ms": round(course["from_ms"] + (at + 1) * step_ms),
             **{name: of[at] for name, of in columns.items()},
+            **figure_keys([of[at] if at < len(of) else None for of in figures]),
         }
         for at in range(count)
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from agent.core.host_figures import FIGURES
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
@@ -72,8 +73,8 @@ ANSWERS: dict[str, Answer] = {
             "reason": "why it is in this state, or which services of its host have failed",
             "causes": (
                 "the same for scripts: an array of `code` (`daemon_down`, `daemon_unhealthy`, `disk`, `memory`, `cpu`, "
-                "`clock`, `service`, `stopping`, `drained` …) and `detail`, such as the daemon's name; null: an older "
-                "version, or its tags leave no room"
+                "`clock`, `service`, `file_system`, `stopping`, `drained` …) and `detail`, such as the daemon's name; "
+                "null: an older version, or its tags leave no room"
             ),
             "source": (
                 "how the answering node knows: `self`, `gossip`, `directory` (of another mesh), `spawned`"
@@ -81,8 +82,10 @@ ANSWERS: dict[str, Answer] = {
             "evidence": "how it was lost: `kind` (`exited`, `silent`, `left`), `by` (the nodes that noticed it), `text`",
             "cpu": "CPU use of its host, 0 to 1",
             "mem": "memory use of its host, 0 to 1",
-            "disk": "disk use of its host, 0 to 1",
-            "vitals_age_ms": "age of `cpu`, `mem` and `disk`",
+            "disk": "use of the fullest local file system of its host, by space or inodes, 0 to 1",
+            "disk_mount": "the folder of that file system; null: `disk` is that of the node's state, as up to 0.3.0",
+            **{each.key: each.about + ", 0 to 1" * (each.unit == "share") for each in FIGURES},
+            "vitals_age_ms": "age of these figures",
             "capacity.cpu": "cores for daemons",
             "capacity.memory": "bytes of memory for daemons",
             "daemons.running": "number of daemons that run",
@@ -506,7 +509,8 @@ ANSWERS: dict[str, Answer] = {
             "step_ms": "time that each sample covers",
             "samples": (
                 "one per step, the oldest first: `at_ms`, its end; `cpu`, `mem` and `disk` use of the host, 0 to "
-                "1; `cpu_most` and `mem_most`, the highest in that time; null: nothing was recorded"
+                "1; `cpu_most` and `mem_most`, the highest in that time; the means of `load`, `swap`, `pressure`, "
+                "`temperature` and the traffic, as in `qd nodes`; null: nothing was recorded"
             ),
         },
     ),

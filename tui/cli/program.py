@@ -34,18 +34,20 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "daemons": ("tui.cli.lists:daemons", "List the programs that the mesh runs (daemons)."),
     "demo": ("demo_fleet:command", "Try the console on a demo fleet on this machine."),
     "deploy": ("tui.cli.deploy:deploy", "Add hosts to a mesh over ssh, or upgrade them."),
+    "disks": ("tui.cli.disks:disks", "List the file systems of hosts, and how full they are."),
     "doctor": ("tui.cli.doctor:doctor", "Find common problems and say how to fix them."),
     "drain": ("tui.cli.node_ops:drain", "Stop the daemons of nodes, or move them to others."),
     "drop-replicas": (
         "tui.cli.node_ops:drop_replicas",
         "Remove copies of chains and files from a node.",
     ),
+    "du": ("tui.cli.disks:du", "Show what fills a folder of a host."),
     "events": ("tui.cli.show:events", "Show what happened in the fleet."),
     "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
     "forget": ("tui.cli.forget:forget", "Remove nodes that are gone for good."),
     "get": ("tui.cli.artifacts:get", "Download a file that `qd put` stored."),
     "help": ("tui.cli.program:help_", "List all commands, or explain one."),
-    "history": ("tui.cli.history:history", "Show CPU, memory and disk use of a node over time."),
+    "history": ("tui.cli.history:history", "Show the load and traffic of a host over time."),
     "incident": ("tui.cli.incident:incident", "Save what happened in the fleet to a file, and open one."),
     "init": ("tui.cli.home_commands:init", "Create a mesh on this machine."),
     "invalidate-placement": (
@@ -100,6 +102,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
     "See what is going on": (
         "status",
         *("nodes", "node", "services", "daemons", "top", "logs", "changes", "events", "failures", "history"),
+        *("disks", "du"),
         *("alerts", "meshes", "chains", "audit", "search", "view", "incident"),
     ),
     "Reach hosts": (

@@ -10,6 +10,7 @@ import click
 
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.disks import DISKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
@@ -137,7 +138,11 @@ async def _node(scope: Scope, text: str) -> None:
         if scope.json:
             document(page)
         else:
-            out(node_page({**page, "patches": await _patches(resolver, page["node"])}))
+            lists = {
+                "patches": await _patches(resolver, page["node"]),
+                "disks": await _disks(resolver, page["node"]),
+            }
+            out(node_page({**page, **lists}))
 
 
 async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row]:
@@ -145,6 +150,14 @@ async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row
     if row.get("reboot_needed") is not None:
         with contextlib.suppress(QuarterdeckError):
             return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row["id"],), brief=True))).rows
+    return []
+
+
+async def _disks(resolver: TargetResolver, node: Row) -> list[Row]:
+    """Returns the file systems of a node for its page; none if it doesn't tell them."""
+    with contextlib.suppress(QuarterdeckError):
+        target = await resolver.resolve(node["id"])
+        return (await target.client.fetch(DISKS, Query(nodes=(target.id,)))).rows
     return []
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,6 +27,8 @@ Row = Mapping[str, Any]
 
 PAGE_CELLS = 100
 """Width of a node's page, on a terminal or not."""
+NODES_CELLS = 72
+"""Width of `qd nodes` without the texts of name, kind and address, and without the figures behind SEEN."""
 STATE_COLOURS = {
     "joining": "cyan",
     "alive": "green",
@@ -67,13 +70,15 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
 def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
     from agent.core.views.fleet import NodeRow as Whole
+    from agent.core.views.table import CellContext
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
         return "no nodes"
-    ordered = [whole.data for whole in wholes]
+    ordered, figures = [whole.data for whole in wholes], _figure_columns(wholes)
     text = table(
-        ["NODE", "STATE", "FOR>", "KIND", "CPU>", "MEM>", "DISK>", "RTT>", "ADDR", "BUILD", "SEEN>"],
+        ["NODE", "STATE", "FOR>", "KIND", "CPU>", "MEM>", "DISK>", "RTT>", "ADDR", "BUILD", "SEEN>"]
+        + [f"{column.title}>" for column in figures],
         [
             [
                 _text(row, "name"),
@@ -87,6 +92,7 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
                 _text(row, "addr") or UNKNOWN,
                 build_words(row),
                 age(number(row.get("last_seen_ms"))),
+                *(column.cell(whole, CellContext(), 0)[0][0] for column in figures),
             ]
             for whole, row in zip(wholes, ordered, strict=True)
         ],
@@ -99,6 +105,22 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
         if note := row_note(row):
             lines.append(f"    {note}")
     return "\n".join(lines)
+
+
+def _figure_columns(rows: list[NodeRow]) -> list[Column[NodeRow]]:
+    """Returns the columns for load, traffic and the like: all for a pipe, and on a terminal those that have something to say
+    and room."""
+    from agent.core.views.figure_columns import SHOWN, figure_facts
+
+    if not is_terminal(sys.stdout):
+        return list(SHOWN)
+    facts = figure_facts(rows)
+    texts = (max(len(row.text(key)) for row in rows) for key in ("name", "kind", "addr"))
+    room, found = shutil.get_terminal_size().columns - NODES_CELLS - sum(texts), []
+    for column in SHOWN:
+        if column.key in facts and (room := room - column.widths[0] - 2) >= 0:
+            found.append(column)
+    return found
 
 
 def first_lines(text: str, lines: int) -> str:

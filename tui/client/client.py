@@ -122,7 +122,10 @@ class Client:
             answer = await self.ask(spec.name, query.params())
             parts = [{"rows": answer.pop(spec.single_key, None), **answer}]
         else:
-            parts = await self.parts(spec.name, query.params(), CALL_LIMIT_S + spec.refresh_s * query.refresh)
+            limit_s = (
+                max(CALL_LIMIT_S, spec.timeout_s + 2 if query.path else 0) + spec.refresh_s * query.refresh
+            )
+            parts = await self.parts(spec.name, query.params(), limit_s)
         found = _joined([*parts, {"rows": [], "answered_by": self.name}])
         own = {"mesh": self.mesh} if spec.other_meshes is None else {}
         found.rows = [

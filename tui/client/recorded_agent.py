@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.journal.load_rollup import LoadSpread, Part
+from agent.core.chain.journal.load_rollup import LoadSpread, Part, values_of
 from agent.core.lists import LISTS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.list_spec import ListSpec, Row
@@ -142,8 +142,8 @@ class RecordedLink:
         if row is None or not samples:
             raise Refused("not_held", "the file has no loads of this node")
         spread = LoadSpread(incident.from_ms, incident.to_ms, steps)
-        for at_ms, cpu, mem, disk, *_ in samples:
-            spread.add(Part(at_ms - SAMPLE_MS, at_ms, (cpu, cpu, mem, mem, disk)))
+        for sample in samples:
+            spread.add(Part(sample[0] - SAMPLE_MS, sample[0], values_of(sample)))
         course = msgspec.structs.asdict(spread.course())
         last_ms = samples[-1][0]
         return {

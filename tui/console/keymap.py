@@ -191,8 +191,8 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "open", ("enter",), "open",
         "Open the node's page; in Meshes its nodes, in Services the log, in Chains the nodes with a copy, in Jobs the "
-        "job's hosts; on an apply in Audit and Events what it changed",
-        "Move", VIEWS | {"service"}, None, 40,
+        "job's hosts, in Disks what fills it; on an apply in Audit and Events what it changed",
+        "Move", VIEWS | PAGE, None, 40,
     ),
     Action(
         "everything", ("a",), "all",

@@ -16,7 +16,7 @@ from agent.core.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.core.views.graph import load_graph, load_graphs, read_shares
 from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
 from agent.core.views.spans import Line
-from tui.model import node_sections, service_sections
+from tui.model import disk_section, node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.last_seen import last_seen, section_title
 from tui.model.page_rows import RowLine
@@ -85,6 +85,8 @@ def load_lines(
 ) -> list[Line]:
     """Returns the present loads, and graphs over time: recorded ones if there are any, else those seen from here."""
     lines = gauges(row, now, cells, glyphs)
+    for label, text in disk_section.figure_facts(row):
+        lines += fact(label, text, cells, "dim" if row.is_stale(now) else "text")
     course = document.get("course")
     if (
         isinstance(course, Mapping)
@@ -359,6 +361,7 @@ def _reported_sections(
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
         ("units and containers", service_sections.services(document, cells, glyphs)),
         ("patches", patch_lines(document, cells)),
+        ("disks", disk_section.disks(document, cells, glyphs)),
         ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )
     deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from agent.core.host_figures import FIGURES
 from discovery.lifecycle import State
 
 Row = Mapping[str, Any]
@@ -66,14 +67,15 @@ def _daemon_count(key: str) -> Callable[[Row], float | None]:
     return lambda row: (row.get("daemons") or {}).get(key)
 
 
-_NODE_METRICS: tuple[tuple[str, str, Callable[[Row], float | None]], ...] = (
+_NODE_METRICS: tuple[tuple[str, str, Callable[[Row], object]], ...] = (
     ("node_up", "1 if the node is present, 0 after it left or died.", lambda r: not _is_gone(r)),
     ("node_degraded", "1 if the node reports a problem with itself.", _is_degraded),
     ("node_maintenance", "1 if an operator has taken the node out of service.", _in_maintenance),
     ("node_stale", "1 if the node runs another version than the installed one.", _is_stale),
     ("node_cpu_ratio", "CPU usage of the host, 0 to 1.", lambda row: row.get("cpu")),
     ("node_memory_ratio", "Memory usage of the host, 0 to 1.", lambda row: row.get("mem")),
-    ("node_disk_ratio", "Usage of the disk with the node's state, 0 to 1.", lambda row: row.get("disk")),
+    ("node_disk_ratio", "Usage of the fullest local file system of the host, 0 to 1.", lambda row: row.get("disk")),
+    *((f"node_{each.metric}", f"{each.about[0].upper()}{each.about[1:]}.", each.of) for each in FIGURES),
     ("node_daemons", "Daemons assigned to the node.", _daemon_count("total")),
     ("node_daemons_running", "Daemons that run on the node.", _daemon_count("running")),
     ("node_rtt_seconds", "Round-trip time to the node, from the node that is scraped.", _seconds_of("rtt_ms")),

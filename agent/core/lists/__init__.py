@@ -13,6 +13,7 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.disks import DISKS, DU
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
@@ -31,6 +32,8 @@ LISTS: dict[str, ListSpec[Any]] = {
         DAEMONS,
         SERVICES,
         PROCESSES,
+        DISKS,
+        DU,
         CHAINS,
         FAILURES,
         ALERTS,

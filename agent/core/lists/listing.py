@@ -44,6 +44,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     limit: Count | None = None
     by: str | None = None
     """The figure that decides which rows are within `limit`."""
+    path: Annotated[str, msgspec.Meta(max_length=16_384)] | None = None
+    """The folder whose entries are listed."""
     same: tuple[tuple[str, str, str | None], ...] | None = None
     """Only changes with one of these values of `kind`, `subject` and `to`."""
 

@@ -59,6 +59,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     max_role: str = "admin"
     ignore_services: tuple[str, ...] = ()
     refresh_patches: bool = True
+    ignore_disks: tuple[str, ...] = ()
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

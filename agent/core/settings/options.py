@@ -237,6 +237,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="true|false",
     ),
     Option(
+        "ignore_disks",
+        parse.text,
+        "File system of this host that is neither watched nor listed, by its folder or device, such as /mnt/archive or "
+        "/media/*.",
+        many=True,
+        metavar="PATH",
+    ),
+    Option(
         "metrics",
         parse.listen_at,
         "Serve metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",

@@ -22,6 +22,7 @@ BUILTIN: Mapping[str, AlertRule] = {
         ("unplanned reboot", "failures source:boot", 0),
         ("service failed", "daemons failing:yes", "1m"),
         ("out of memory", "failures source:oom", 0),
+        ("disk full", "disks state:full,read_only,hanging", "1m"),
         ("job failed", "jobs trouble:yes", "10s"),
         ("patch report", "jobs report:yes", 0),
     )

@@ -143,6 +143,12 @@ class FleetAnswers(Generic[T]):
         self.fold({"rows": list(documents)}, now)
         return list(self.rows.values())
 
+    def clear(self) -> None:
+        """Drops the answer, because another question follows."""
+        self.rows, self.silent, self._gaps = {}, (), Listing()
+        self.answered_at, self.error = None, ""
+        self.version += 1
+
     def failed(self, why: str) -> None:
         """Notes that a request failed. The rows stay, and age."""
         self.error = clean(why) or "no answer"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 
-from agent.core.views import formatting
+from agent.core.views import figure_columns, formatting
 from agent.core.views.fleet import NodeRow, node_marks
 from agent.core.views.glyphs import GLYPH_SETS, UNSEEN, Glyphs, bar, spark
 from agent.core.views.locator import Kind, Value
@@ -210,7 +210,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "CPU load of its host, with the last 60 samples", right=True, grows=(3, 7, 8),
     ),
     _load("mem", "MEM", 3, "memory in use on its host"),
-    _load("disk", "DISK", 7, "disk in use on its host", urgent="full"),
+    _load("disk", "DISK", 7, "use of the fullest local file system of its host", urgent="full"),
     Column(
         "rtt", "RTT", "number", (5,), 5, _rtt, lambda r, now: r.figure("rtt_ms"),
         "round-trip time from the node that the console is connected to, in milliseconds", right=True,
@@ -252,6 +252,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "notes: STALE, no answer, cordoned, INCOMPATIBLE, CLOCK, publisher, you",
         ideal=_notes_ideal, needs="notes",
     ),
+    *figure_columns.SHOWN,
 )  # fmt: skip
 
 
@@ -278,6 +279,8 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     _hidden("workstation", "flag", "whether it is an operator's own machine"),
     _hidden("behind_nat", "flag", "whether it is behind a NAT router"),
     _hidden("max_role", "text", "the highest role that anybody has there"),
+    _hidden("disk_mount", "text", "the folder of the fullest local file system"),
+    *figure_columns.HIDDEN,
     _hidden("os", "text", "the operating system of its host"),
     hidden("uptime", "duration", "how long its host has been up", lambda r, now: r.figure("uptime_ms")),
     _hidden("source", "word", "how the answering node knows it"),
@@ -310,7 +313,7 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     facts |= {fact for fact, test in tests.items() if any(map(test, rows))}
     if len({row.host for row in rows}) < 2:
         facts.discard("hosts")
-    return frozenset(facts)
+    return frozenset(facts | figure_columns.figure_facts(rows))
 
 
 def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:

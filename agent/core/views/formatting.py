@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from agent.core.host_figures import Unit
 
 UNKNOWN = "–"
 HALF_DAY_MS = 12 * 3_600_000
@@ -77,6 +80,26 @@ def size(amount: float | None) -> str:
             break
         amount /= 1024
     return f"{amount:.0f} B" if unit == "B" else f"{amount:.1f} {unit}"
+
+
+def rate(bytes_s: float | None) -> str:
+    """Returns bytes a second in at most six cells: `812B/s`, `1.4K/s`, `120M/s`."""
+    if bytes_s is None:
+        return UNKNOWN
+    for unit in "BKMGT":
+        if bytes_s < 999.5 or unit == "T":
+            break
+        bytes_s /= 1024
+    return f"{bytes_s:.{int(unit != 'B' and bytes_s < 9.95)}f}{unit}/s"
+
+
+def figure_text(value: float | None, unit: Unit) -> str:
+    """Returns a figure of a host in at most six cells."""
+    if value is None or unit == "share":
+        return share(value)
+    if unit == "bytes_s":
+        return rate(value)
+    return f"{value:.0f}°C" if unit == "celsius" else f"{value:.{2 if value < 100 else 0}f}"
 
 
 def date(at_ms: float | None, year: bool = True) -> str:

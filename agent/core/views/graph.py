@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
-from agent.core.views.formatting import number, share
+from agent.core.host_figures import FIGURES, Figure
+from agent.core.views.formatting import figure_text, list_of, number, share
 from agent.core.views.glyphs import UNICODE, Glyphs
 from agent.core.views.safe_text import width
 from agent.core.views.spans import Line
@@ -22,6 +23,9 @@ LABEL_CELLS = 5
 CELLS_MIN, LINES_MIN = LABEL_CELLS + 8, 3
 """Smallest size of a graph. With less room none is drawn."""
 AXIS_LINES = 2
+FIGURE_LINES = 5
+FLAT_SHARE = 0.01
+"""Share below which swap and pressure get a line of text and no graph."""
 _DOTS = ((0x40, 0x04, 0x02, 0x01), (0x80, 0x20, 0x10, 0x08))
 """Bits of a braille cell: left and right column, from the bottom."""
 _AXES: dict[Style, tuple[str, str, str, str]] = {
@@ -49,12 +53,14 @@ def load_graph(
     glyphs: Glyphs = UNICODE,
     style: Style | None = None,
     role: str = "text",
+    scale: tuple[str, str, str] = ("100%", "50%", "0%"),
 ) -> list[Line]:
     """Draws one load in exactly `lines` lines of at most `cells`, the last two for the time axis. Empty
     without enough room.
 
     `values` are shares of 1 at even steps between two Unix times, oldest first. `peaks` are the highest
-    values within each step, drawn above the mean. Without `style` the glyphs decide.
+    values within each step, drawn above the mean. Without `style` the glyphs decide. `scale`: the labels
+    of top, middle and bottom.
     """
     if cells < CELLS_MIN or lines < LINES_MIN or not to_ms > from_ms:
         return []
@@ -66,7 +72,7 @@ def load_graph(
     side, corner, floor, tick = _AXES[style]
     drawn: list[Line] = []
     for at, row in enumerate(plot):
-        label = "100%" if at == 0 else "0%" if at == high - 1 else "50%" if at * 2 == high else ""
+        label = scale[0] if at == 0 else scale[2] if at == high - 1 else scale[1] if at * 2 == high else ""
         drawn.append([(label.rjust(LABEL_CELLS - 1) + side, "soft"), (row, role)])
     marks = time_ticks(from_ms, to_ms, wide)
     line, below = [floor] * wide, ""
@@ -110,7 +116,41 @@ def load_graphs(
             )
         else:
             drawn.append([(f" {name}", "title"), ("  nothing recorded", "soft")])
+    for figure in FIGURES:
+        values = [None if value is None else value / figure.scale for value in read_figure(course, figure)]
+        if not (known := [value for value in values if value is not None]):
+            continue
+        caption = (
+            f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} at most"
+        )
+        drawn.append([(f" {figure.name}", "title"), (f"  {caption}", "soft")])
+        if figure.unit != "share" or max(known) >= FLAT_SHARE:
+            top, label = _top(figure, max(known))
+            drawn += load_graph(
+                [None if value is None else value / top for value in values], from_ms, to_ms, cells,
+                min(lines - 1, FIGURE_LINES), glyphs=glyphs, style=style, role=role, scale=(label, "", "0"),
+            )  # fmt: skip
     return drawn
+
+
+def _top(figure: Figure, highest: float) -> tuple[float, str]:
+    """Returns a round value for the top of a figure's graph, with its label in four cells."""
+    if figure.unit == "share":
+        return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)
+    base = 1024 if figure.unit == "bytes_s" else 1000
+    tops = (
+        (count * base**power, f"{count}{letter.strip()}")
+        for power, letter in enumerate(" KMGTP")
+        for count in (1, 2, 5, 10, 20, 50, 100, 200, 500)
+    )
+    return next((top for top in tops if highest <= top[0]), (highest, ""))
+
+
+def read_figure(course: Mapping[str, Any], figure: Figure) -> list[float | None]:
+    """Returns the values of a figure in a `LoadCurve`, as nodes send them; none if it wasn't recorded."""
+    given = course.get("figures")
+    values = list_of(given.get(figure.key)) if isinstance(given, Mapping) else []
+    return [None if number(value) is None else value for value in values]
 
 
 def read_shares(permille: object) -> list[Share]:

@@ -19,12 +19,13 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from agent.core.lists.listing import ROWS_PER_NODE, Query
-from agent.core.quantities import duration_ms
+from agent.core.quantities import SUFFIXES, duration_ms
 
 Kind = Literal["text", "word", "number", "share", "duration", "flag"]
 """Type of a column's values. `word` matches from the start (states, kinds, ids), `text` anywhere.
 
-Shares are typed in percent; durations are typed as `30s`, `5m` or `2d` and stored in milliseconds.
+Shares are typed in percent; durations are typed as `30s`, `5m` or `2d` and stored in milliseconds. Numbers may end in K, M,
+G or T.
 """
 FIGURE_KINDS = ("number", "share", "duration")
 Value = str | float | bool | None
@@ -70,7 +71,11 @@ class Locator:
 
     def query(self, mesh: str | None) -> Query:
         """Returns the question for the rows that this selects from. A filter needs all that nodes can list."""
-        return Query(mesh=mesh, limit=ROWS_PER_NODE if self.terms else None)
+        return Query(mesh=mesh, limit=ROWS_PER_NODE if self.terms else None, path=self.value_of("folder"))
+
+    def value_of(self, column: str) -> str | None:
+        """Returns the value that a condition asks of a column; None if none does."""
+        return next((term.value for term in self.terms if term.column == column and not term.negated), None)
 
     def filter_text(self) -> str:
         """Returns the conditions alone, as `/` edits them."""
@@ -441,11 +446,18 @@ _FLAGS: dict[str, bool | None] = {"yes": True, "true": True, "no": False, "false
 _FLAGS |= dict.fromkeys(_NOTHING)
 
 
+def figure_of(term: Term, kind: Kind) -> float:
+    """Returns the figure of a comparison, as the values of its column are. Raises LocatorError."""
+    return _figure(term.value, kind, term)
+
+
 def _figure(text: str, kind: Kind, term: Term) -> float:
     figure: float | None
     try:
         if kind == "duration":
             figure = duration_ms(text, None)
+        elif kind == "number" and text[-1:].upper() in SUFFIXES:
+            figure = float(text[:-1]) * SUFFIXES[text[-1].upper()]
         else:
             figure = float(text.rstrip("%") if kind == "share" else text)
     except ValueError:

@@ -9,12 +9,11 @@ import select
 import socket
 from pathlib import Path
 
-from agent.host.disk_usage import NETWORK_TYPES
 from agent.process.host_text import host_text
 from agent.process.process_id import boot_id, stat_of
 from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
 from agent.process.system.interfaces import interface_addresses
-from agent.process.system.mounts import MOUNTS, read_mounts
+from agent.process.system.mounts import MOUNTS, NETWORK_KINDS, read_mounts
 from agent.process.system.os_info import uptime_ms
 
 CONTAINER_INTERFACES = re.compile(
@@ -48,9 +47,9 @@ def disks(table: Path = MOUNTS) -> dict[str, str]:
             sectors = int(Path(BLOCK, name, "size").read_text())
             if sectors:
                 found[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
-    for place, kind, device in read_mounts(table):
+    for place, kind, device, *_ in read_mounts(table):
         is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
-        if (is_disk or kind in NETWORK_TYPES) and CONTAINER_MOUNTS.fullmatch(place) is None:
+        if (is_disk or kind in NETWORK_KINDS) and CONTAINER_MOUNTS.fullmatch(place) is None:
             found[host_text(place)] = host_text(device)
     return found
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from agent.core.host_figures import shown_disk
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.directory_frame import Frame
 from agent.mesh.federation.missing_nodes import MISSING_MAX, encode_missing, from_inventory
@@ -354,7 +355,7 @@ def _load_changed(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: f
         old.failures,
     ):
         return True
-    pairs = ((vitals.cpu, old.cpu), (vitals.mem, old.mem), (vitals.disk, old.disk))
+    pairs = ((vitals.cpu, old.cpu), (vitals.mem, old.mem), (shown_disk(vitals), shown_disk(old)))
     return any(
         (new is None) != (was is None)
         or (new is not None and was is not None and abs(new - was) >= LOAD_STEP_PERMILLE)

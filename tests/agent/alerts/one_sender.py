@@ -49,6 +49,7 @@ class Mesh:
         """Further keys of the rows of nodes."""
         self.daemons: list[dict[str, Any]] = []
         self.failures: list[dict[str, Any]] = []
+        self.disks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
@@ -175,7 +176,12 @@ class Mesh:
         evaluator.put_fleet([self._row(node) for node in nodes], (), self.planned, now)
         self._changed = set()
         failures = [{**row, "age_ms": now.ms - row["at_ms"]} for row in self.failures]
-        for name, rows in (("daemons", self.daemons), ("failures", failures), ("jobs", self.jobs)):
+        for name, rows in (
+            ("daemons", self.daemons),
+            ("disks", self.disks),
+            ("failures", failures),
+            ("jobs", self.jobs),
+        ):
             if name in evaluator.views:
                 found = VIEWS[name].items(rows, now.s)
                 if name == "failures":

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from agent.core.chain.journal.postmortem import DAEMON_KIND
 from agent.core.chain.record import DISPATCHED, Record
+from agent.core.host_figures import figure_keys
 from agent.core.reconciler.failure_record import FailureRecord
 from agent.core.reconciler.snapshot import SnapshotBuilder
 from agent.engine.history_writer import HistoryWriter
@@ -38,6 +39,15 @@ def test_load_is_stored_once_a_minute_and_once_before_a_state_change() -> None:
         (0.1, None, 1),
         (0.3, None, 1),
     ]
+
+
+def test_stored_load_has_the_fullest_disk_and_the_mean_traffic_of_its_minute() -> None:
+    history = RecordedHistory()
+    for sent in (0, 9000, None, 0, 0):
+        history.writer.record_vitals(Vitals(disk=10, fullest_disk=950, net_out_bytes_s=sent))
+    history.writer.store_vitals()
+    body = history.records[-1][1]
+    assert body["disk"] == 0.95 and figure_keys(body["figures"])["net_out_bytes_s"] == 3000
 
 
 def test_daemon_is_stored_only_when_its_state_changed() -> None:

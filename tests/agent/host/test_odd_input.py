@@ -31,7 +31,8 @@ from agent.host.changes.package_lists import apk_packages, compare_packages, rpm
 from agent.host.changes.package_logs import dpkg_changes, pacman_changes
 from agent.host.changes.rotated_log import read_new
 from agent.host.control_groups import memory_limits
-from agent.host.disk_usage import disk_use
+from agent.host.disks.folder_sizes import read_sizes
+from agent.host.disks.walk_request import SizesRequest
 from agent.host.kernel_log import parse_record
 from agent.host.services.container_state import container_state, end_event, parse_time_ms
 from agent.host.services.containers import parse_log_line
@@ -41,7 +42,7 @@ from agent.process.event_log import wall_ms
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import LATEST_MS
 from agent.process.process_id import name_of
-from agent.process.system.mounts import Mount, read_mounts
+from agent.process.system.mounts import read_mounts
 from agent.process.system.os_info import host_facts, system_name
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_lines, odd_names, odd_seconds, odd_times
 
@@ -113,11 +114,13 @@ def test_mount_is_listed_whatever_its_name_and_options(name: bytes, options: byt
     with new_folder() as top:
         table = top / "mountinfo"
         table.write_bytes(b"36 35 8:1 / /mnt/%b rw shared:1 - ext4 /dev/%b %b\n" % (field, field, options))
-        assert read_mounts(table) == [Mount(f"/mnt/{os.fsdecode(name)}", "ext4", f"/dev/{os.fsdecode(name)}")]
+        assert [each[:3] for each in read_mounts(table)] == [
+            (f"/mnt/{os.fsdecode(name)}", "ext4", f"/dev/{os.fsdecode(name)}")
+        ]
         assert disks(table)[f"/mnt/{host_text(name)}"] == f"/dev/{host_text(name)}"
-        (top / os.fsdecode(name)).mkdir()
-        assert [row["path"] for row in disk_use([f"{top}/{os.fsdecode(name)}"])] == [
-            f"{top}/{host_text(name)}"
+        (top / os.fsdecode(name)).mkdir(exist_ok=True)
+        assert f"{top}/{host_text(name)}" in [
+            row.path for row in read_sizes(SizesRequest(str(top), 5, 60)).entries
         ]
 
 

@@ -76,8 +76,8 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(
         ("daemon_log", "service_log", "service_named", "connect", "sshd"), OPERATING | NODES_THAT_OPERATE
     ),
-    **dict.fromkeys(("own_services", "own_processes", "own_alerts"), NODES_THAT_OPERATE),
-    **dict.fromkeys(("processes", "reach"), OPERATING),
+    **dict.fromkeys(("own_services", "own_processes", "own_du", "own_alerts"), NODES_THAT_OPERATE),
+    **dict.fromkeys(("processes", "du", "reach"), OPERATING),
     **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),
     "own_unsendable": MEMBER,
     "own_search": MEMBER | MESHES,
@@ -86,7 +86,9 @@ METHODS: dict[str, set[str]] = {
     "test_contact": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
-    **dict.fromkeys(("daemons", "failures", "others_events", "past", "history", "chains", "holders"), PEOPLE),
+    **dict.fromkeys(
+        ("daemons", "disks", "failures", "others_events", "past", "history", "chains", "holders"), PEOPLE
+    ),
     **dict.fromkeys(("specs", "spec_text", "changes", "jobs"), PEOPLE),
     **dict.fromkeys(("own_reach", "own_changes", "own_unconfirmed"), MEMBER),
     **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
@@ -98,6 +100,7 @@ METHODS: dict[str, set[str]] = {
             "directory",
             "own_daemons",
             "own_failures",
+            "own_disks",
             "dead_failures",
             "own_past",
             "own_history",

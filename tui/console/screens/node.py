@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
+from agent.core.lists.disks import DISKS
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.core.views.daemons import DaemonRow
+from agent.core.views.disks import DiskRow
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.locator import Locator
 from agent.core.views.logs import sources_locator
@@ -24,7 +26,7 @@ from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
-from tui.model import node_page, service_sections
+from tui.model import disk_section, node_page, service_sections
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -61,8 +63,8 @@ class NodeView(ConsoleView):
         self._node = ""
         self._request: asyncio.Task[None] | None = None
         self._host_rows: dict[str, Any] = {}
-        """Services and busiest processes of the host. They are loaded separately, so that the page doesn't wait for
-        them."""
+        """Services, disks and busiest processes of the host. They are loaded separately, so that the page doesn't wait
+        for them."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = float("-inf")
 
@@ -96,6 +98,15 @@ class NodeView(ConsoleView):
         """Returns the daemon, unit or container of the selected row; for a process, the one it belongs to."""
         return service_sections.service_at({**(self._doc or {}), **self._host_rows}, self.sheet.cursor)
 
+    def _disk(self) -> DiskRow | None:
+        return next(
+            (each for each in disk_section.disks_of(self._host_rows) if each.id == self.sheet.cursor), None
+        )
+
+    def do_open(self) -> None:
+        if self._disk() or self.service():
+            super().do_open()
+
     def scope(self) -> str:
         return "node" if self.service() is None else "service"
 
@@ -108,10 +119,14 @@ class NodeView(ConsoleView):
         return super().log_here() if service is None else f"{service.node}/{service.op_name}"
 
     def opens(self) -> Locator | None:
+        if disk := self._disk():
+            return disk.opens()
         return sources_locator([name]) if (name := self.log_here()) else None
 
     def label(self, action: Action) -> str:
         service = self.service()
+        if action.id == "open" and service is None:
+            return "folders" if self._disk() else ""
         return super().label(action) if service is None else action_labels.of_service(action, service)
 
     def log_names(self) -> list[str]:
@@ -189,10 +204,11 @@ class NodeView(ConsoleView):
             client.fetch(SERVICES, Query(nodes=(node,), all=self.everything)),
             client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
             client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
+            client.fetch(DISKS, Query(nodes=(node,))),
             return_exceptions=True,
         )
         if node == self._node:
-            keys = ("services", "processes", "patches")
+            keys = ("services", "processes", "patches", "disks")
             self._host_rows = {
                 key: answer.rows
                 for key, answer in zip(keys, found, strict=True)

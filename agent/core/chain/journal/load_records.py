@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from agent.core.chain.journal.postmortem import VITALS_KIND
 from agent.core.chain.record import Record, decode
 from agent.core.chain.verify import Link, RecordRun, Span
+from agent.core.host_figures import FIGURES
 from discovery.errors import RemoteError
 
 PROBE_RECORDS = 16
@@ -19,9 +20,11 @@ READ_RECORDS_MAX = 100_000
 """Limit of one search; a node keeps fewer records of its own chain."""
 SAMPLES_MAX = 512
 COUNT_MAX = 100_000
+FIGURES_KEY = "figures"
+"""Key of a load record with the means of `FIGURES` since the record before, as nodes send them. New in 0.4.0."""
 
-Sample = tuple[int, int | None, int | None, int | None, int | None, int | None]
-"""`(at_ms, cpu, mem, disk, running, total)`: time in Unix milliseconds by the node's clock, load in permille of
+Sample = tuple[int, *tuple[int | None, ...]]
+"""`(at_ms, cpu, mem, disk, running, total, *figures)`: time in Unix milliseconds by the node's clock, load in permille of
 the host, number of running daemons, and number of daemons that run or should run. None if the value was not
 recorded."""
 
@@ -144,7 +147,15 @@ def sample_of(record: Record) -> Sample:
     """Returns the sample in a load record."""
     body = record.body or {}
     cpu, mem, disk = (_permille(body.get(key)) for key in ("cpu", "mem", "disk"))
-    return (record.emitted_at_ms, cpu, mem, disk, _count(body.get("running")), _count(body.get("total")))
+    running, total = _count(body.get("running")), _count(body.get("total"))
+    values = (cpu, mem, disk, running, total, *figures_in(body.get(FIGURES_KEY)))
+    return (record.emitted_at_ms, *values)
+
+
+def figures_in(given: object) -> list[int | None]:
+    """Returns the stored values of `FIGURES`, as many as there are."""
+    values = given[: len(FIGURES)] if isinstance(given, list | tuple) else ()
+    return [value if type(value) is int and abs(value) < 2**53 else None for value in values]
 
 
 def _permille(value: Any) -> int | None:

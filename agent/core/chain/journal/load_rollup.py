@@ -1,13 +1,13 @@
 """Load history of a node over days and months: its samples by the minute, summarised by hour and by day. Pure.
 
 Once an hour a node writes a record to its own chain with the hours of the last week and the days of the last
-year, five bytes each. So a reader needs only the newest of these records, whatever was deleted at the old end.
+year, a byte for each figure. So a reader needs only the newest of these records, whatever was deleted at the old end.
 Each node with a copy of the chain can show the history when the node itself is gone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from math import ceil, floor
 from operator import or_
@@ -15,9 +15,18 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.core.chain.journal.load_records import Sample, Source, newest_ms, oldest_ms, records, sample_of
+from agent.core.chain.journal.load_records import (
+    Sample,
+    Source,
+    figures_in,
+    newest_ms,
+    oldest_ms,
+    records,
+    sample_of,
+)
 from agent.core.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.core.chain.verify import Link
+from agent.core.host_figures import FIGURES, UNKNOWN_BYTE
 
 ROLLUP_KIND = "node.loads"
 """Kind of the record with a `Rollup` as its body."""
@@ -33,10 +42,12 @@ STEPS_MOST = 2_000
 EIGHTHS = 8
 """Parts of an hour or a day for which a rollup says whether anything was measured."""
 _VALUES_PER_SLOT = 5
-_UNKNOWN = 255
+_VALUES = _VALUES_PER_SLOT + len(FIGURES)
+_ALL = slice(None)
 
 Values = Sequence[int | None]
-"""Average and maximum CPU, average and maximum memory, and disk, in permille. None if a value is unknown."""
+"""Average and maximum CPU, average and maximum memory, and disk, in permille; then the averages of `FIGURES`, if
+any were recorded. None if a value is unknown."""
 
 
 class Part(NamedTuple):
@@ -60,6 +71,9 @@ class Rollup(msgspec.Struct, frozen=True):
     0.2.0 lack it; their hours count as measured throughout."""
     in_days: bytes = b""
     """The same per day."""
+    figures_by_hour: dict[str, bytes] = {}
+    """For each of `FIGURES`, a byte for each of the last hours, from the first in which it was measured. New in 0.4.0."""
+    figures_by_day: dict[str, bytes] = {}
 
     @property
     def from_ms(self) -> int:
@@ -78,17 +92,15 @@ class LoadCurve(msgspec.Struct, frozen=True):
     mem: list[int | None]
     mem_most: list[int | None]
     disk: list[int | None]
+    figures: dict[str, list[int | None]] = {}
+    """The averages of those `FIGURES` that were recorded, by their keys, as nodes send them."""
 
 
 class RollupBuilder:
     """Averages and maxima of several loads."""
 
     def __init__(self) -> None:
-        self._sums, self._counts, self._most = (
-            [0] * _VALUES_PER_SLOT,
-            [0] * _VALUES_PER_SLOT,
-            [0] * _VALUES_PER_SLOT,
-        )
+        self._sums, self._counts, self._most = [0] * _VALUES, [0] * _VALUES, [0] * _VALUES
 
     def add(self, values: Values) -> None:
         for at, value in enumerate(values):
@@ -114,7 +126,8 @@ def parse_rollup(body: Any) -> Rollup | None:
         len(slots) % _VALUES_PER_SLOT == 0 and len(slots) <= most * _VALUES_PER_SLOT and 0 <= end < 2**31
         for slots, most, end in ((found.hours, HOURS_KEPT, found.hour), (found.days, DAYS_KEPT, found.day))
     ) and (len(found.in_hours) <= HOURS_KEPT and len(found.in_days) <= DAYS_KEPT)
-    return found if sound else None
+    figures = (*found.figures_by_hour.values(), *found.figures_by_day.values())
+    return found if sound and all(len(each) <= DAYS_KEPT for each in figures) else None
 
 
 def extend_rollup(before: Rollup, found: Iterable[Sample], now_ms: int) -> Rollup | None:
@@ -128,19 +141,24 @@ def extend_rollup(before: Rollup, found: Iterable[Sample], now_ms: int) -> Rollu
     measured: dict[int, int] = {}
     for sample in found:
         if end - (hour := sample[0] // HOUR_MS) <= DAYS_KEPT * 24:
-            by_hour.setdefault(hour, RollupBuilder()).add(_values(sample))
+            by_hour.setdefault(hour, RollupBuilder()).add(values_of(sample))
             measured[hour] = measured.get(hour, 0) | 1 << sample[0] % HOUR_MS * EIGHTHS // HOUR_MS
     first = before.hour or min(by_hour, default=end)
     if first >= end:
         return None
     empty = RollupBuilder()
-    hours = before.hours + b"".join(_pack_slot(by_hour.get(hour, empty)) for hour in range(first, end))
+    new_hours = [by_hour.get(hour, empty).values() for hour in range(first, end)]
+    hours, figures_by_hour = _with_slots(before.hours, before.figures_by_hour, new_hours)
     in_hours = _masks(before.in_hours, before.hours) + bytes(
         measured.get(hour, 0) for hour in range(first, end)
     )
     begin, today = end - len(in_hours), end // 24
     new_days = range(before.day or begin // 24, today)
-    days = before.days + b"".join(_pack_day(hours, 24 * day - begin) for day in new_days)
+    days, figures_by_day = _with_slots(
+        before.days,
+        before.figures_by_day,
+        [_of_day(hours, figures_by_hour, 24 * day - begin) for day in new_days],
+    )
     in_days = _masks(before.in_days, before.days) + bytes(
         _measured_in_day(in_hours, 24 * day - begin) for day in new_days
     )
@@ -151,17 +169,19 @@ def extend_rollup(before: Rollup, found: Iterable[Sample], now_ms: int) -> Rollu
         days[-DAYS_KEPT * _VALUES_PER_SLOT :],
         in_hours[-HOURS_KEPT:],
         in_days[-DAYS_KEPT:],
+        _latest(figures_by_hour, HOURS_KEPT),
+        _latest(figures_by_day, DAYS_KEPT),
     )
 
 
 def parts(rolled: Rollup) -> Iterator[Part]:
     """Yields the parts of a rollup, oldest first: days, then hours from the point where the hours begin. Leaves out
     the time in which nothing was measured."""
-    for day, values, mask in _unpack_slots(rolled.days, rolled.day, rolled.in_days):
+    for day, values, mask in _numbered(rolled.days, rolled.figures_by_day, rolled.day, rolled.in_days):
         for part in _measured_parts(day * DAY_MS, DAY_MS, values, mask):
             if part.from_ms < rolled.from_ms:
                 yield part._replace(to_ms=min(part.to_ms, rolled.from_ms))
-    for hour, values, mask in _unpack_slots(rolled.hours, rolled.hour, rolled.in_hours):
+    for hour, values, mask in _numbered(rolled.hours, rolled.figures_by_hour, rolled.hour, rolled.in_hours):
         yield from _measured_parts(hour * HOUR_MS, HOUR_MS, values, mask)
 
 
@@ -220,7 +240,9 @@ def _read_minutes(
             at_ms = record.emitted_at_ms
             if at_ms >= from_ms:
                 yield Part(
-                    before_ms if 0 < at_ms - before_ms <= GAP_MS else at_ms, at_ms, _values(sample_of(record))
+                    before_ms if 0 < at_ms - before_ms <= GAP_MS else at_ms,
+                    at_ms,
+                    values_of(sample_of(record)),
                 )
             before_ms = at_ms
         elif record.kind == STATE_CHANGED_KIND and (record.body or {}).get("from") is None:
@@ -249,17 +271,48 @@ class LoadSpread:
     def course(self, shift_ms: int = 0) -> LoadCurve:
         """Returns the result. `shift_ms` is how far the clock of the requester is behind that of the node."""
         pile_values = [pile.values() for pile in self._piles]
-        columns = ([values[at] for values in pile_values] for at in range(_VALUES_PER_SLOT))
-        return LoadCurve(self._from_ms - shift_ms, self._to_ms - shift_ms, *columns)
+        cpu, cpu_most, mem, mem_most, disk, *more = (
+            [each[at] for each in pile_values] for at in range(_VALUES)
+        )
+        figures = {
+            figure.key: column for figure, column in zip(FIGURES, more, strict=True) if set(column) != {None}
+        }
+        return LoadCurve(
+            self._from_ms - shift_ms, self._to_ms - shift_ms, cpu, cpu_most, mem, mem_most, disk, figures
+        )
 
 
-def _values(sample: Sample) -> Values:
-    _, cpu, mem, disk, *_ = sample
-    return cpu, cpu, mem, mem, disk
+def values_of(sample: Sequence[int | None]) -> Values:
+    """Returns the values of a `Sample`."""
+    _, cpu, mem, disk = sample[:4]
+    return cpu, cpu, mem, mem, disk, *figures_in(sample[6:])
 
 
-def _pack_slot(pile: RollupBuilder) -> bytes:
-    return bytes(_UNKNOWN if value is None else min(200, round(value / 5)) for value in pile.values())
+def _with_slots(
+    slots: bytes, figures: Mapping[str, bytes], new: Sequence[Values]
+) -> tuple[bytes, dict[str, bytes]]:
+    """Returns packed hours or days and their figures, with further ones at their end."""
+    loads = (value for values in new for value in values[:_VALUES_PER_SLOT])
+    return slots + bytes(UNKNOWN_BYTE if value is None else min(200, round(value / 5)) for value in loads), {
+        figure.key: figures.get(figure.key, b"") + bytes(figure.to_byte(values[at]) for values in new)
+        for at, figure in enumerate(FIGURES, _VALUES_PER_SLOT)
+    }
+
+
+def _latest(figures: Mapping[str, bytes], count: int) -> dict[str, bytes]:
+    """Returns the last slots of each figure, from the first in which it is known."""
+    kept = {key: slots[-count:].lstrip(bytes([UNKNOWN_BYTE])) for key, slots in figures.items()}
+    return {key: slots for key, slots in kept.items() if slots}
+
+
+def _slots(slots: bytes, figures: Mapping[str, bytes], some: slice = _ALL) -> Iterator[Values]:
+    """Yields the values of each packed hour or day."""
+    count = len(slots) // _VALUES_PER_SLOT
+    columns = [figures.get(each.key, b"").rjust(count, bytes([UNKNOWN_BYTE])) for each in FIGURES]
+    for at in range(count)[some]:
+        loads = slots[at * _VALUES_PER_SLOT : (at + 1) * _VALUES_PER_SLOT]
+        more = (each.from_byte(column[at - count]) for each, column in zip(FIGURES, columns, strict=True))
+        yield [*(None if value > 200 else 5 * value for value in loads), *(more if figures else ())]
 
 
 def _masks(masks: bytes, slots: bytes) -> bytes:
@@ -267,24 +320,20 @@ def _masks(masks: bytes, slots: bytes) -> bytes:
     return masks.rjust(len(slots) // _VALUES_PER_SLOT, b"\xff")
 
 
-def _unpack_slots(slots: bytes, end: int, masks: bytes = b"") -> Iterator[tuple[int, Values, int]]:
-    """Yields the number, the values and the mask of each slot; the last slot is the one before `end`."""
-    masks = _masks(masks, slots)
-    first = end - len(slots) // _VALUES_PER_SLOT
-    for at in range(0, len(slots), _VALUES_PER_SLOT):
-        values = [None if value > 200 else 5 * value for value in slots[at : at + _VALUES_PER_SLOT]]
-        yield first + at // _VALUES_PER_SLOT, values, masks[at // _VALUES_PER_SLOT]
+def _numbered(
+    slots: bytes, figures: Mapping[str, bytes], end: int, masks: bytes
+) -> Iterator[tuple[int, Values, int]]:
+    """Returns the number, the values and the mask of each slot; the last slot is the one before `end`."""
+    numbers = range(end - len(slots) // _VALUES_PER_SLOT, end)
+    return zip(numbers, _slots(slots, figures), _masks(masks, slots), strict=False)
 
 
-def _pack_day(hours: bytes, first: int) -> bytes:
-    """Returns the packed values of the day that begins at hour `first` of `hours`. The day may have begun
-    before them."""
+def _of_day(hours: bytes, figures: Mapping[str, bytes], first: int) -> Values:
+    """Returns the values of the day that begins at hour `first` of `hours`. The day may have begun before them."""
     pile = RollupBuilder()
-    for _, values, _ in _unpack_slots(
-        hours[max(0, first) * _VALUES_PER_SLOT : max(0, first + 24) * _VALUES_PER_SLOT], 0
-    ):
+    for values in _slots(hours, figures, slice(max(0, first), max(0, first + 24))):
         pile.add(values)
-    return _pack_slot(pile)
+    return pile.values()
 
 
 def _measured_in_day(in_hours: bytes, first: int) -> int:

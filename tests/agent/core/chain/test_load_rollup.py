@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import msgspec
+import pytest
 
 from agent.core.chain.journal.load_records import Sample
 from agent.core.chain.journal.load_rollup import (
@@ -23,6 +24,7 @@ from agent.core.chain.journal.load_rollup import (
 )
 from agent.core.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.core.chain.record import DISPATCHED, Record
+from agent.core.host_figures import FIGURES
 from tests.agent.core.chain.test_load_records import NONE, Chain, record
 
 MINUTE_MS = 60_000
@@ -93,6 +95,24 @@ def test_hours_of_version_0_2_0_count_as_measured_throughout() -> None:
     before = run(2)
     released = Rollup(before.hour, before.hours, before.day, before.days)
     assert hours_of(run(1, released, first_hour=3)) == [(0, 1), (1, 2), (3, 4)]
+
+
+def test_figures_begin_with_the_upgrade_and_are_kept_by_hour_and_day() -> None:
+    measured, rolled = [150, 250, 10, 0, 1000, None, 5_000_000, 0, 17, 2**36], run(24)
+    for day in range(1, 10):
+        ended = BEGIN_MS + (day + 1) * DAY_MS
+        samples: list[Sample] = [
+            (at, 1, 1, 1, 1, 1, *measured) for at in range(ended - DAY_MS, ended, HOUR_MS // 2)
+        ]
+        body = msgspec.structs.asdict(extend_rollup(rolled, samples, ended) or rolled)
+        rolled = parse_rollup(body) or Rollup()
+    assert "temperature" not in rolled.figures_by_hour and len(rolled.figures_by_day["load"]) == 9
+    spread = LoadSpread(BEGIN_MS, ended, 10)
+    for part in parts(rolled):
+        spread.add(part)
+    for figure, value in zip(FIGURES, measured, strict=True):
+        wanted = None if value is None else [None, *[pytest.approx(value, rel=0.05)] * 9]
+        assert spread.course().figures.get(figure.key) == wanted
 
 
 def test_what_a_clock_in_the_future_wrote_is_dropped() -> None:

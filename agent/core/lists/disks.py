@@ -1,0 +1,81 @@
+"""The lists of file systems on hosts, and of what fills a folder."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+
+STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
+"""States of a file system, the worst first."""
+STATE_WORDS = {
+    HANGING: "hangs",
+    READ_ONLY: "has turned read-only",
+    FULL: "is full",
+    FILLING: "is filling up",
+    OK: "is well",
+}
+"""The words for each state that follow the name of a file system."""
+ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
+WALK_LIMIT_S = 20
+"""Time for which a host adds up the sizes in a folder."""
+ENTRIES, ENTRIES_MAX = 20, 500
+"""Number of the largest entries of a folder that a host lists by default, and at most."""
+
+
+class ListedDisk(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    mesh: Mesh = None
+    mount: Annotated[str, Doc("the folder at which it is mounted; of several, the main one")]
+    device: Annotated[str | None, Doc("its device, its pool, or its server and folder")] = None
+    fstype: Annotated[str | None, Doc("its type, such as `ext4`", kind="word")] = None
+    size_bytes: Annotated[int | None, Doc("its size")] = None
+    free_bytes: Annotated[int | None, Doc("space that is left, without what is kept for root")] = None
+    used: Annotated[float | None, Doc("its space in use, as `df` counts", kind="share")] = None
+    inodes_used: Annotated[
+        float | None, Doc("its inodes in use; null: their number has no limit", kind="share")
+    ] = None
+    full_in_ms: Annotated[int | None, Doc("time until it is full; null unless it grows steadily")] = None
+    state: Annotated[str, Doc("its state", words=STATES)]
+    reason: Annotated[str | None, Doc("why it is in this state")] = None
+    since_ms: Annotated[int | None, Doc("time in this state")] = None
+    share: Annotated[bool | None, Doc("true for a network share")] = None
+    node_id: NodeId = None
+    machine: Annotated[
+        str | None, Doc("the same for all nodes of a mesh that share a machine", kind="word")
+    ] = None
+
+
+DISKS = ListSpec(
+    "disks",
+    ListedDisk,
+    "the file systems of each host, and how full they are",
+    identity=("node_id", "mount"),
+    other_meshes="observe",
+    for_alerts=True,
+)
+
+
+class ListedEntry(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    path: Annotated[str, Doc("its path; of a deleted file the one that it had")]
+    size_bytes: Annotated[int | None, Doc("space that it takes on the disk, with all that is in it")] = None
+    kind: Annotated[
+        str | None, Doc("what it is; `deleted`: a file that is deleted, but still open", words=ENTRY_KINDS)
+    ] = None
+    mostly: Annotated[str | None, Doc("the deepest folder in it that takes most of this space")] = None
+    held_by: Annotated[str | None, Doc("of a deleted file: a process that has it open")] = None
+    partial: Annotated[bool | None, Doc("true if not all of it was counted, so that it may be larger")] = None
+    folder: Annotated[str | None, Doc("the path that was asked for")] = None
+    node_id: NodeId = None
+    mesh: Mesh = None
+
+
+DU = ListSpec(
+    "du",
+    ListedEntry,
+    "the largest folders and files in a folder of a host",
+    identity=("node_id", "kind", "held_by", "path"),
+    role="operate",
+    timeout_s=WALK_LIMIT_S + 8.0,
+)

@@ -1,0 +1,1 @@
+"""File systems of this host: which there are, how full each is and will be, and what fills it."""

@@ -1,0 +1,122 @@
+"""Turns readings of file systems into rows of `qd disks`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES, ListedDisk
+from agent.core.quantities import size_text
+from agent.host.disks.file_systems import FileSystem
+from agent.host.disks.forecast import DAY_S, Trend
+from agent.host.disks.space import Shortage, Space, shortage
+from agent.process.host_text import host_text
+from discovery.wording import span_text
+
+
+class Reading(NamedTuple):
+    """One look at a file system. Without `space` it gave none, and `problem` says why."""
+
+    file_system: FileSystem
+    space: Space | None
+    problem: str = ""
+    is_read_only: bool = False
+    is_wanted_writable: bool = False
+    """True if fstab wants it writable."""
+
+
+class DiskMemory(msgspec.Struct, array_like=True):
+    """All that the state of a file system depends on beside its last reading. It outlives the agent."""
+
+    state: str = OK
+    since_ms: int = 0
+    short: Shortage = Shortage()
+    writable_in: str = ""
+    """The boot in which it was last seen writable."""
+    trend: Trend = msgspec.field(default_factory=Trend)
+
+
+class Disk(NamedTuple):
+    """The verdict on a file system. `level` is None unless it is local and can fill up."""
+
+    row: ListedDisk
+    since_ms: int
+    level: float | None
+
+
+def judge(reading: Reading, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None:
+    """Returns the verdict on a file system, and updates its memory. None for one that can't fill up."""
+    file_system, space = reading.file_system, reading.space
+    is_stopped = reading.is_read_only and not file_system.is_share
+    if not is_stopped:
+        memory.writable_in = boot
+    has_turned = (
+        is_stopped and file_system.is_local and (memory.writable_in == boot or reading.is_wanted_writable)
+    )
+    is_image = file_system.is_image_if_read_only or not file_system.is_local
+    if (is_stopped and not has_turned and is_image) or (space is not None and space.used is None):
+        return None
+    full_in_s = None
+    if space is not None and not is_stopped:
+        memory.short = shortage(space, memory.short)
+        memory.trend.add(now_ms // 1000, space.level)
+        full_in_s = memory.trend.full_in_s(now_ms // 1000, space.level)
+    if space is None:
+        state, reason = HANGING, reading.problem
+    elif has_turned:
+        why = "was writable before" if memory.writable_in == boot else "fstab wants it writable"
+        state, reason = READ_ONLY, f"{why}; see `dmesg` for errors of its disk"
+    elif is_stopped:
+        state, reason = OK, "mounted read-only"
+    else:
+        state, reason = _by_space(space, memory.short, full_in_s)
+    if state != memory.state or not 0 < memory.since_ms <= now_ms:
+        memory.state, memory.since_ms = state, now_ms
+    row = ListedDisk(
+        mount=host_text(file_system.path),
+        device=host_text(file_system.device),
+        fstype=host_text(file_system.kind),
+        size_bytes=None if space is None else space.size_bytes,
+        free_bytes=None if space is None else space.free_bytes,
+        used=_rounded(space.used if space else None),
+        inodes_used=_rounded(space.inodes_used if space else None),
+        full_in_ms=None if full_in_s is None else round(full_in_s * 1000),
+        state=state,
+        reason=reason or None,
+        share=file_system.is_share,
+    )
+    counts = file_system.is_local and (has_turned or not is_stopped)
+    return Disk(row, memory.since_ms, space.level if space and counts else None)
+
+
+def _by_space(space: Space, short: Shortage, full_in_s: float | None) -> tuple[str, str]:
+    free = f"{size_text(space.free_bytes)} of {size_text(space.size_bytes)} free"
+    used, inodes = f"{space.used or 0:.0%} used, {free}", f"{space.inodes_used or 0:.0%} of its inodes used"
+    if short.inodes:
+        return FULL, f"{used}, {inodes}" if short.space else f"{inodes}, {free}"
+    if short.space:
+        return FULL, used
+    if full_in_s is not None and full_in_s <= DAY_S:
+        return FILLING, f"full in {span_text(full_in_s * 1000)} at its pace, {free}"
+    return OK, ""
+
+
+def _rounded(share: float | None) -> float | None:
+    return None if share is None else round(share, 4)
+
+
+def trouble_text(rows: Iterable[ListedDisk]) -> str:
+    """Returns the worst trouble in a few words, for the reason of a node; empty without any."""
+    ailing = sorted((row for row in rows if row.state != OK), key=lambda row: STATES.index(row.state))
+    if not ailing:
+        return ""
+    more = f", and {len(ailing) - 1} more" if ailing[1:] else ""
+    return f"{shortened(ailing[0].mount, 48)} {STATE_WORDS[ailing[0].state]}{more}"
+
+
+def shortened(path: str, most_bytes: int) -> str:
+    """Returns a path without its beginning, if it is too long."""
+    encoded = path.encode()
+    return path if len(encoded) <= most_bytes else "…" + encoded[3 - most_bytes :].decode("utf-8", "ignore")

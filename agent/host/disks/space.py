@@ -1,0 +1,76 @@
+"""Space and inodes of a file system as `df` counts them, and the rule that says when it is full. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+GIB = 1 << 30
+FULL_FROM, FULL_UNTIL = 0.90, 0.85
+FREE_FROM_BYTES, FREE_UNTIL_BYTES = 100 * GIB, 150 * GIB
+"""Free space with which a large file system is not full, whatever share is used."""
+
+
+class Space(NamedTuple):
+    """`free_bytes` is without the blocks that are kept for root. A file system without a fixed number of inodes has 0."""
+
+    size_bytes: int
+    used_bytes: int
+    free_bytes: int
+    inodes: int = 0
+    free_inodes: int = 0
+
+    @classmethod
+    def of(cls, unit: int, blocks: int, free: int, available: int, inodes: int, free_inodes: int) -> Space:
+        """Returns the space for the figures of statvfs(3). Servers make some up, so each is kept in its range."""
+        size, free, available = (min(2**62, max(0, unit * count)) for count in (blocks, free, available))
+        known = (inodes, free_inodes) if 0 <= free_inodes <= inodes < 2**62 else (0, 0)
+        return cls(size, max(0, size - free), min(size, available), *known)
+
+    @property
+    def used(self) -> float | None:
+        usable = self.used_bytes + self.free_bytes
+        return self.used_bytes / usable if usable else None
+
+    @property
+    def inodes_used(self) -> float | None:
+        return 1 - self.free_inodes / self.inodes if self.inodes else None
+
+    @property
+    def level(self) -> float:
+        """The used share of what runs out first."""
+        return max(self.used or 0.0, self.inodes_used or 0.0)
+
+
+class Shortage(NamedTuple):
+    """Says what a file system is short of."""
+
+    space: bool = False
+    inodes: bool = False
+
+
+def shortage(now: Space, before: Shortage) -> Shortage:
+    """Returns what is short. A shortage ends well clear of where it began, so that a disk at the limit has one state."""
+    used, inodes = round(now.used or 0.0, 6), round(now.inodes_used or 0.0, 6)
+    if before.space:
+        lacks_space = used >= FULL_UNTIL and now.free_bytes <= FREE_UNTIL_BYTES
+    else:
+        lacks_space = used >= FULL_FROM and now.free_bytes < FREE_FROM_BYTES
+    return Shortage(lacks_space, inodes >= (FULL_UNTIL if before.inodes else FULL_FROM))
+
+
+def sum_of_datasets(datasets: Sequence[Space]) -> Space:
+    """Returns the space of a pool of ZFS as far as its mounted datasets show it: each has its own use, and all share what is
+    free. Snapshots and volumes are missing."""
+    used, free = sum(each.used_bytes for each in datasets), max(each.free_bytes for each in datasets)
+    return Space(used + free, used, free)
+
+
+def parse_pools(output: str) -> dict[str, Space]:
+    """Returns the space of each pool in the output of `zfs list -Hp -d 0 -o name,used,available`."""
+    found = {}
+    for line in output.splitlines():
+        match line.split("\t"):
+            case [name, used, free] if used.isdecimal() and free.isdecimal() and len(used + free) < 38:
+                found[name] = Space.of(1, int(used) + int(free), int(free), int(free), 0, 0)
+    return found

@@ -1,0 +1,91 @@
+"""Messages about file systems, and alerts on the figures of a host."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agent.alerts.disk_alerts import largest_lines
+from agent.core.lists.disks import DU
+from tests.agent.alerts.one_sender import Mesh, about, rule
+
+
+def disk(node: int, mount: str = "/srv", state: str = "full", **more: Any) -> dict[str, Any]:
+    reason = "97% used, 3.0G of 100.0G free"
+    return {
+        **about(node),
+        "mount": mount,
+        "state": state,
+        "fstype": "ext4",
+        "device": "/dev/sdb",
+        "reason": reason,
+        **more,
+    }
+
+
+def watched(spec: str = "") -> Mesh:
+    mesh = Mesh(spec, contacts="a")
+    mesh.run(5)
+    return mesh
+
+
+def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2), disk(2, "/var", "filling")]
+    assert mesh.titles(55) == []
+    ((_, message),) = mesh.notifications()
+    assert message.title == "disk full: /srv on n2"
+    assert message.text.splitlines()[:3] == [
+        "/srv on n2 (ext4, /dev/sdb) is full: 97% used, 3.0G of 100.0G free",
+        'If it doesn\'t matter: ignore_disks = ["/srv"] in config.toml on n2',
+        "More: qd du n2:/srv",
+    ]
+    mesh.disks = []
+    assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full, after 75 s")]
+
+
+def test_network_share_is_one_message_until_the_last_host_sees_it_well() -> None:
+    mesh = watched()
+    for node, device in ((2, "ops@nas:/all"), (3, "root@nas:/all/"), (4, "nas:/all")):
+        mesh.disks.append(disk(node, f"/mnt/{node}", "hanging", device=device, share=True))
+        mesh.run(25)
+    assert len(mesh.titles(90)) == 1
+    while mesh.disks[1:]:
+        mesh.disks.pop(0)
+        assert mesh.titles(400) == []
+    mesh.disks = []
+    assert [state for _, state, _ in mesh.messages(400)] == ["over"]
+
+
+def test_hosts_have_a_message_each_but_nodes_of_one_machine_share_one() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2), *(disk(node, machine=about(3)["node_id"]) for node in (3, 4))]
+    assert len(mesh.titles(90)) == 2
+
+
+def test_own_rule_for_the_same_threshold_adds_no_message_but_an_early_warning_does() -> None:
+    for threshold, count in ((90, 1), (80, 2)):
+        mesh = watched(rule("disk", f"fleet disk>{threshold}"))
+        mesh.more[2], mesh.disks = {"disk": 0.97, "disk_mount": "/srv"}, [disk(2)]
+        texts = [text for _, _, text in mesh.messages(120)]
+        assert len(texts) == count and texts[0] == "n2: disk 97% (/srv)"
+
+
+def test_alert_on_traffic_has_a_margin_and_names_the_figure() -> None:
+    mesh = watched(rule("busy", "fleet net_out>10M pressure.io>20"))
+    mesh.more[2] = {"net_out_bytes_s": 12 << 20, "pressure": {"io": 0.5}}
+    assert mesh.messages(90) == [("a", "firing", "n2: net_out 12M/s, pressure.io 50%")]
+    mesh.more[2]["net_out_bytes_s"] = 9.5 * 2**20
+    assert mesh.messages(400) == []
+
+
+def test_largest_folders_and_a_deleted_file_are_named() -> None:
+    rows = [
+        {"path": "/var", "size_bytes": 30 << 30, "mostly": "/var/log/nginx", "partial": True},
+        {"path": "/tmp/x", "size_bytes": 2 << 30, "kind": "deleted", "held_by": "java (pid 7)"},
+        {"path": "/usr", "size_bytes": 5 << 20},
+        {"path": "/empty", "size_bytes": 0},
+    ]
+    assert largest_lines([DU.complete(row) for row in rows]) == [
+        "Largest: /var over 30.0G (mostly /var/log/nginx), /usr 5M",
+        "Deleted, but still open in java (pid 7): /tmp/x 2.0G",
+    ]

@@ -1,0 +1,154 @@
+"""States of file systems, and their forecasts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+
+from agent.core.lists.disks import ListedDisk
+from agent.host.disks.disk_states import DiskMemory, Reading, judge, shortened, trouble_text
+from agent.host.disks.file_systems import FileSystem
+from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
+from agent.host.disks.space import GIB, Space, parse_pools, sum_of_datasets
+from agent.process.system.mounts import Mount
+
+BEGIN_S = 20_000 * DAY_S
+DATA = FileSystem((Mount("/data", "ext4", "/dev/sdb1"),), may_hang=False)
+
+
+def space(used: float, gib: int = 100, inodes: float = 0.0) -> Space:
+    taken = round(used * gib * GIB)
+    return Space(gib * GIB, taken, gib * GIB - taken, 1000, round(1000 * (1 - inodes)))
+
+
+def rows(*readings: Reading, boot: str = "a", memory: DiskMemory | None = None) -> list[ListedDisk | None]:
+    memory = memory or DiskMemory()
+    found = (judge(each, memory, boot, 1000 * (BEGIN_S + 30 * at)) for at, each in enumerate(readings))
+    return [each.row if each else None for each in found]
+
+
+def states(*spaces: Space) -> str:
+    return " ".join(row.state for row in rows(*(Reading(DATA, each) for each in spaces)) if row)
+
+
+def test_disk_is_full_from_90_percent_until_below_85() -> None:
+    assert states(*map(space, (0.899, 0.9, 0.85, 0.849, 0.89))) == "ok full full ok ok"
+    assert states(*(space(0.1, inodes=each) for each in (0.899, 0.9, 0.85, 0.849))) == "ok full full ok"
+
+
+def test_large_disk_is_full_only_with_little_room() -> None:
+    assert (
+        states(*(space(1 - free / 10_000, 10_000) for free in (500, 100, 99, 150, 151)))
+        == "ok ok full full ok"
+    )
+
+
+def test_blocks_kept_for_root_count_as_df_counts_them() -> None:
+    ext4 = Space.of(4096, 1000, 100, 50, 0, 0)
+    assert (ext4.size_bytes, ext4.free_bytes, ext4.used, ext4.inodes_used) == (
+        4096_000,
+        204_800,
+        900 / 950,
+        None,
+    )
+
+
+def test_reason_says_what_is_short() -> None:
+    (no_space,), (no_inodes,) = rows(Reading(DATA, space(0.95))), rows(Reading(DATA, space(0.5, inodes=1.0)))
+    assert no_space and no_space.reason == "95% used, 5.0G of 100.0G free"
+    assert no_inodes and no_inodes.reason == "100% of its inodes used, 50.0G of 100.0G free"
+
+
+def test_disk_that_was_writable_in_this_boot_is_read_only_also_for_the_next_agent() -> None:
+    memory, stopped = DiskMemory(), Reading(DATA, space(0.5), is_read_only=True)
+    rows(Reading(DATA, space(0.5)), memory=memory)
+    memory = msgspec.json.decode(msgspec.json.encode(memory), type=DiskMemory)
+    (same_boot,), (next_boot,) = rows(stopped, memory=memory), rows(stopped, boot="b", memory=memory)
+    (by_fstab,) = rows(stopped._replace(is_wanted_writable=True))
+    assert [row and row.state for row in (same_boot, next_boot, by_fstab)] == ["read_only", "ok", "read_only"]
+
+
+@pytest.mark.parametrize("mount", [Mount("/", "overlay", "composefs"), Mount("/mnt", "ext4", "/dev/loop3")])
+def test_read_only_image_is_left_out(mount: Mount) -> None:
+    assert rows(Reading(FileSystem((mount,), may_hang=False), space(1.0), is_read_only=True)) == [None]
+
+
+def test_only_local_disks_that_can_fill_up_count_for_the_host() -> None:
+    share = FileSystem((Mount("/nas", "nfs4", "nas:/all"),), may_hang=True)
+    readings = Reading(share, space(1.0), is_read_only=True), Reading(DATA, space(1.0), is_read_only=True)
+    found = [judge(each, DiskMemory(), "a", 1) for each in (*readings, Reading(DATA, space(0.2, inodes=0.5)))]
+    assert [each and (each.row.state, each.level) for each in found] == [
+        ("full", None),
+        ("ok", None),
+        ("ok", 0.5),
+    ]
+
+
+def test_dataset_in_a_full_pool_shows_the_use_of_the_pool() -> None:
+    small, large = Space(53 * GIB, 3 * GIB, 50 * GIB), Space(997 * GIB, 947 * GIB, 50 * GIB)
+    assert sum_of_datasets([small, large]).used == 0.95
+    assert parse_pools("tank\t950\t50\nno pools available\nodd\t-\t5\n") == {"tank": Space(1000, 950, 50)}
+
+
+def test_trouble_names_the_worst() -> None:
+    found = [
+        ListedDisk(mount=mount, state=state)
+        for mount, state in (("/", "ok"), ("/a", "full"), ("/b", "hanging"))
+    ]
+    assert (trouble_text(found), trouble_text(found[:1])) == ("/b hangs, and 1 more", "")
+    assert shortened("/mnt/" + "é" * 20, 10) == "…ééé"
+
+
+def forecasts(level: Callable[[int], float], for_s: int, every_s: int = 60) -> dict[int, float]:
+    """Returns each forecast by the time at which it was made."""
+    trend, found = Trend(), {}
+    for at_s in range(0, for_s, every_s):
+        trend.add(BEGIN_S + at_s, level(at_s))
+        if (full_in_s := trend.full_in_s(BEGIN_S + at_s, level(at_s))) is not None:
+            found[at_s] = full_in_s
+    return found
+
+
+@pytest.mark.parametrize(("start", "full_at_s", "known_after_s"), [
+    (0.8, 500, 120), (0.8, 3 * HOUR_S, HOUR_S), (0.2, 20 * HOUR_S, 6 * HOUR_S), (0.2, 30 * DAY_S, 3 * DAY_S),
+])  # fmt: skip
+def test_steady_growth_gives_the_time_at_which_it_is_full(
+    start: float, full_at_s: int, known_after_s: int
+) -> None:
+    found = forecasts(
+        lambda at_s: start + (1 - start) * at_s / full_at_s, known_after_s + 1, known_after_s // 360 or 20
+    )
+    assert found[known_after_s] == pytest.approx(full_at_s - known_after_s, rel=0.01)
+
+
+@pytest.mark.parametrize(("base", "size", "hours"), [(0.4, 0.35, 1), (0.3, 0.4, 4), (0.6, 0.19, 0.2)])
+def test_nightly_job_that_writes_and_deletes_raises_no_forecast(
+    base: float, size: float, hours: float
+) -> None:
+    def level(at_s: int) -> float:
+        into_job = (at_s - 5 * HOUR_S) % DAY_S / (hours * HOUR_S)
+        return base + 0.001 * at_s / DAY_S + (size * into_job if into_job < 1 else 0)
+
+    assert forecasts(level, 4 * DAY_S, 120) == {}
+
+
+def test_nightly_job_that_runs_away_raises_a_forecast() -> None:
+    def level(at_s: int) -> float:
+        return 0.4 + 0.1 * (at_s % DAY_S) / HOUR_S if at_s % DAY_S < 2 * HOUR_S or at_s > DAY_S else 0.4
+
+    assert DAY_S + 2 * HOUR_S < min(forecasts(level, DAY_S + 4 * HOUR_S)) < DAY_S + 3 * HOUR_S
+
+
+def test_one_large_file_and_growth_that_has_ended_raise_no_forecast() -> None:
+    assert forecasts(lambda at_s: 0.5 if at_s < 7 * HOUR_S else 0.88, 14 * HOUR_S) == {}
+    assert max(forecasts(lambda at_s: 0.8 + min(at_s, 200) / 2500, HOUR_S, 20)) < 300
+
+
+def test_clock_that_is_set_back_begins_the_trend_again() -> None:
+    trend = Trend()
+    for at_s in range(0, 200, 20):
+        trend.add(BEGIN_S + at_s, 0.8 + at_s / 4000)
+    trend.add(BEGIN_S - DAY_S, 0.86)
+    assert trend.full_in_s(BEGIN_S - DAY_S, 0.86) is None

@@ -1,0 +1,54 @@
+"""`qd disks`, `qd du`: the file systems of hosts, and what fills them."""
+
+from __future__ import annotations
+
+import click
+
+from agent.core.lists.disks import DISKS, DU, ENTRIES, ENTRIES_MAX
+from agent.core.lists.listing import Listing
+from agent.process.host_text import host_text
+from discovery.errors import Refused
+from discovery.levels import too_old
+from tui.cli.common import Scope, run, scoped
+from tui.cli.lists import list_command, print_list, read_list
+from tui.exit_codes import USAGE, Fail
+
+disks = list_command(
+    DISKS,
+    "List the file systems of hosts: how full they are, when they will be full, and which hang or have turned read-only.",
+)
+
+
+@click.command()
+@click.argument("place", metavar="NODE:/PATH")
+@scoped("limit", limit=f"How many entries to show, up to {ENTRIES_MAX}. Default: {ENTRIES}.")
+def du(scope: Scope, place: str) -> int:
+    """List the largest folders and files in a folder of a host, and deleted files that are still open.
+
+    It stays on the file system of PATH, runs at idle priority, and stops after 20 s.
+
+    \b
+    Example:
+      qd du web-1:/var
+    """
+    node, colon, rest = place.partition(":/")
+    if not node or not colon:
+        raise Fail(USAGE, f"du {place!r}: give a node and a whole path, such as web-1:/var")
+    most = min(ENTRIES_MAX, scope.more["limit"] or ENTRIES)
+    found = run(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
+    _raise_refusal(found)
+    found.rows.sort(key=lambda row: -(row["size_bytes"] or 0))
+    if found.missing.names and not found.rows and not scope.json:
+        return print_list(scope, DU, found, by_name=True, empty="du: no answer")
+    return print_list(scope, DU, found, by_name=True)
+
+
+def _raise_refusal(found: Listing) -> None:
+    """Raises the refusal of the only node that was asked, so that its code decides the exit status."""
+    if found.rows or len(found.missing.names) != 1:
+        return
+    (name,) = found.missing.names
+    if name in found.missing.old:
+        raise Refused("old_build", too_old(name))
+    if (why := found.missing.refused.get(name)) is not None:
+        raise why

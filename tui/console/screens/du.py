@@ -1,0 +1,91 @@
+"""The view of what fills a folder. Enter goes down into the selected folder, and Esc back up."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from agent.core.lists.disks import DU
+from agent.core.lists.listing import Listing, Query
+from agent.core.views.du import EntryRow
+from agent.core.views.fleet import FleetChange
+from agent.core.views.locator import Locator
+from agent.core.views.spans import Line
+from tui.client.mesh_clients import client_for
+from tui.console.screens.base_view import ConsoleView
+from tui.console.screens.list_view import ListView
+
+if TYPE_CHECKING:
+    from tui.console.app import QuarterdeckApp
+
+ENTRIES_SHOWN = 100
+KEPT_S = 300.0
+"""Time for which going back shows a folder as it was, without another walk."""
+
+Place = tuple[str, str]
+"""Name of a node, and a folder."""
+
+
+class FoldersView(ListView):
+    """Asks one host once for each folder: a walk is too heavy to repeat."""
+
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app, DU.name)
+        self._seen: dict[Place, tuple[float, Listing]] = {}
+        self._has_moved = False
+
+    def _place(self) -> Place:
+        return self.table.locator.value_of("node") or "", self.table.locator.value_of("folder") or ""
+
+    async def ask(self, client: Any) -> Listing:
+        name, folder = place = self._place()
+        node = next((row for row in self.app.fleet.rows.values() if row.name == name and row.present), None)
+        if not name or not folder:
+            return Listing()
+        if node is None:
+            return Listing.join({"silent": [name]})
+        client = await client_for(self.app, client, node.mesh)
+        found: Listing = await client.fetch(DU, Query(nodes=(node.id,), path=folder, limit=ENTRIES_SHOWN))
+        self._seen[place] = self.app.now(), found
+        return found
+
+    def set_locator(self, locator: Locator) -> None:
+        before = self._place()
+        super().set_locator(locator)
+        now = self.app.now()
+        self._seen = {place: seen for place, seen in self._seen.items() if now - seen[0] <= KEPT_S}
+        if before == self._place():
+            return
+        self.poll.stop()
+        self.model.clear()
+        if (seen := self._seen.get(self._place())) is not None:
+            self.model.fold(seen[1], seen[0])
+        self._has_moved = True
+        self._fresh()
+
+    def folded(self, change: FleetChange) -> None:
+        """A view that is opened gets a full change, as it does from F5. Only F5 repeats a walk that is known."""
+        if change.full and not (self._has_moved and self._place() in self._seen):
+            self.poll.beat(now_please=True)
+        self._has_moved &= not change.full
+        self.grid.repaint()
+        self.whole.remake()
+
+    def tick(self) -> None:
+        self.grid.repaint()
+
+    def do_open(self) -> None:
+        entry: EntryRow | None = self.table.current
+        if entry is None or (place := entry.opens()) is None:
+            self.app.say("only a folder can be opened")
+        else:
+            self.app.visit(self.view, place)
+
+    def _empty(self) -> list[Line]:
+        if self.model.answered_at is None and not self.model.error and all(self._place()):
+            return [[(f"   adding up {self._place()[1]} on {self._place()[0]}…", "soft")]]
+        return super()._empty()
+
+
+def make(app: QuarterdeckApp) -> ConsoleView:
+    """Makes the view."""
+    return FoldersView(app)
