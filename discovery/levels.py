@@ -26,6 +26,7 @@ SECRETS = 4
 PATCHING = 4
 SETTLING = 4
 """Jobs have `--settle` and `--retry`."""
+CHECKS = 4
 RELAYING = 4
 """A node of any kind relays; before it, only gateways and consoles."""
 

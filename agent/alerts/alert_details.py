@@ -11,9 +11,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
+from agent.alerts.check_matches import owned_lines
 from agent.alerts.disk_alerts import DISK_ENDS, largest_lines, sharing_lines
 from agent.alerts.row_matches import FAILED
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import DISKS, DU, FILLING, FULL
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
@@ -69,6 +71,9 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     async def reported() -> list[str]:
         return report_lines(await sources.last_seen(int(node, 16)), now_ms)
 
+    async def checked() -> list[str]:
+        return owned_lines((await sources.gather(CHECKS, Query(nodes=(node,)))).rows, node)
+
     async def logged() -> list[str]:
         """The reason of a unit or daemon has its last line already, but not that of a container."""
         is_service = alert.subject != alert.node and (alert.cause == DAEMON or alert.state == FAILED)
@@ -86,7 +91,7 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
         return sharing_lines((await sources.gather(DISKS, Query(brief=True))).rows, alert)
 
     own = (
-        (reported,)
+        (checked, reported)
         if alert.cause == DEAD
         else (largest, shared)
         if alert.state in DISK_ENDS

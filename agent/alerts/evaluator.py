@@ -310,7 +310,9 @@ class Evaluator:
 
     def daemons_behind(self, alert: Alert) -> set[str]:
         """Returns the names of the daemons whose rows belong to an alert about a dead node."""
-        return {self._groups.rows[key].subject for key in self._groups.rows_of(alert.key) if key != alert.key}
+        matcher = self._matchers.get(alert.name)
+        keys = self._groups.rows_of(alert.key) if matcher is not None and matcher.view != "checks" else ()
+        return {self._groups.rows[key].subject for key in keys if key != alert.key}
 
     # --- causes
 

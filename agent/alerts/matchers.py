@@ -16,14 +16,17 @@ import msgspec
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, AlertKey, Match
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.causes import same_row
+from agent.alerts.check_matches import match_of_certificate
 from agent.alerts.disk_alerts import disk_cause
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.row_matches import end_text, lasted_text, make_match
 from agent.core.chain.admin.admin_state import Silence
+from agent.core.lists.checks import PENDING, UNKNOWN
 from agent.core.spec.alert_rules import AlertRule, with_view
 from agent.core.views import formatting
 from agent.core.views.alerts import AlertRow
+from agent.core.views.checks import CheckRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.figure_columns import UNITS
@@ -138,6 +141,7 @@ class RuleMatcher:
         ]
         self._about = Locator(None, tuple(about)).filter_text()
         """The part of the condition that says what is wrong, and not where."""
+        self._asks_certificate = not columns.isdisjoint(("expiring", "cert_left", "cert_expires"))
         self._asks_load = bool(columns & LOAD_COLUMNS)
         self.needs_recheck = any(c in FIGURE_COLUMNS or table.schema[c].kind == "duration" for c in columns)
         """True if the result may change while the row doesn't."""
@@ -167,6 +171,8 @@ class RuleMatcher:
 
     def make_match(self, row: Any, now: float) -> Match:
         """Returns the match of a row, with the figures that the condition uses."""
+        if self._asks_certificate and isinstance(row, CheckRow) and row.figure("cert_left_ms") is not None:
+            return match_of_certificate(row)
         found, is_well = make_match(row, now), isinstance(row, NodeRow) and row.state == "alive"
         if found.cause == DAEMON and not self._is_about_failure(row, now):
             if isinstance(row, NodeRow):
@@ -304,6 +310,8 @@ def has_current_state(row: Any) -> bool:
     """Returns False for a node that is gone, and for a daemon on such a node: they may be down or well, nobody knows."""
     if isinstance(row, NodeRow):
         return row.present
+    if isinstance(row, CheckRow):
+        return row.state not in (PENDING, UNKNOWN)
     if isinstance(row, FailureRow):
         return not row.is_event  # the hosts of an outage share an id, and an event has no end
     return not (isinstance(row, DaemonRow) and row.is_lost)

@@ -8,8 +8,10 @@ from typing import Any
 
 from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
+from agent.alerts.check_matches import with_line_row
 from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
@@ -92,6 +94,8 @@ class RemoteRows:
             found.rows = [
                 row for row in found.rows if row.get("node") not in unjudged or row["state"] != "running"
             ]
+        if spec is CHECKS:
+            found.rows = with_line_row(found, self._mesh)
         rows = VIEWS[view].items(found.rows, now)
         if spec is FAILURES:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()

@@ -7,7 +7,9 @@ from typing import Any
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED, Alert, Match
 from agent.alerts.causes import ailment, death, same_row
+from agent.alerts.check_matches import end_of_check, match_of_check
 from agent.alerts.disk_alerts import DISK_ENDS, disk_match
+from agent.core.views.checks import CheckRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.disks import DiskRow
 from agent.core.views.failures import FailureRow
@@ -41,6 +43,8 @@ def make_match(row: Any, now: float) -> Match:
         match = _of_window(row, now) if row.is_report else _of_job(row, now)
     elif isinstance(row, DiskRow):
         match = disk_match(row)
+    elif isinstance(row, CheckRow):
+        match = match_of_check(row, now)
     elif isinstance(row, MeshRow):
         text = _with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
         match = Match(row.name, None, None, text, _seconds(row.expired_ms(now)), more="qd meshes")
@@ -237,6 +241,8 @@ def end_text(alert: Alert, row: Any) -> str:
     if alert.cause == DEAD:
         here = isinstance(row, NodeRow) and row.present
         return f"{alert.subject} is back {after}" if here else f"{alert.subject} is no longer missed, {after}"
+    if text := end_of_check(alert, row, after):
+        return text
     if isinstance(row, MeshRow) and not row.expired:
         return f"mesh {row.name} is back {after}"
     if isinstance(row, NodeRow) and alert.state not in ("", FAILED, row.word):

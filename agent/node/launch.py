@@ -131,6 +131,7 @@ async def _begin_work(parts: Parts, stack: PartStack) -> None:
         data,
         assignments,
         parts.api.methods.alerts,
+        workload.checks,
         workload.jobs,
     ):
         stack.add(part)

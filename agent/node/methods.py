@@ -11,6 +11,7 @@ from agent.alerts.contact_methods import ContactMethods
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS, DU, ListedDisk
@@ -256,6 +257,7 @@ class NodeMethods:
         serve(CHANGES, self.changes.own_changes, self.changes.changes)
         serve(ALERTS, gather=self._alert_methods.alerts)
         serve(CHAINS, gather=self._audit_methods.chains)
+        serve(CHECKS, gather=workload.checks.gather)
         serve(JOBS, gather=self._job_methods.jobs)
         serve(PATCHES, workload.patches.patches)
         serve(OPERATORS, gather=self._chain_methods.operators)
@@ -343,6 +345,7 @@ class NodeMethods:
             local_node=self._local_node,
             missing_daemons=self._missing_daemons,
             fanout=self._fanout,
+            checks=self._workload.checks,
         )
 
     def table(self) -> dict[str, Handler]:
@@ -379,6 +382,7 @@ class NodeMethods:
             **workload.last_copies.methods(),
             **workload.snapshots.methods(),
             **workload.secrets.methods(),
+            **workload.checks.methods(),
         }
 
     def _for_people(self) -> dict[str, Handler]:

@@ -24,6 +24,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     network, federation, seeds = parts.network, parts.network.federation, parts.network.seeds
     engine, assignments, data = parts.workload.engine, parts.workload.assignments, parts.workload.data
     alerts, topics = parts.api.methods.alerts, context.topics
+    checks = parts.workload.checks
     snapshots, restore = parts.workload.snapshots, assignments.restore
 
     def report_refused_write(why: Refused) -> None:
@@ -94,6 +95,12 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("placement", topics.spec_accepted, assignments.apply_spec)
     latest("jobs", topics.spec_accepted, parts.workload.jobs.apply_spec)
     latest("alerts", topics.spec_accepted, alerts.apply_spec)
+    latest("checks", topics.spec_accepted, checks.apply_spec)
+    latest("checks", topics.members_changed, checks.members_changed)
+    latest("checks", topics.own_record_changed, checks.members_changed)
+    latest(
+        "checks", topics.admin_state_changed, lambda state: checks.members_changed()
+    )  # a host may be forgotten
     latest("copies", topics.replica_counts_changed, data.set_replica_counts)
     latest("alerts", topics.alert_records_changed, alerts.chain_changed)
 

@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 
 from agent.alerts.new_contact import check_new_contact
+from agent.checks.check_manager import CheckManager
 from agent.core.node_context import NodeContext
 from agent.core.rights import OBSERVE
 from agent.engine.assignments import Assignments
@@ -75,6 +76,7 @@ class Workload(msgspec.Struct, frozen=True):
     folders: FolderWalks
     jobs: JobManager
     secrets: SecretSync
+    checks: CheckManager
 
 
 def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack) -> Workload:
@@ -133,6 +135,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
+    checks = CheckManager(context, swim, network.federation.inventory, fanout)
     jobs = JobManager(context, swim, router, fanout, engine, chains, host_services, name_of)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
@@ -185,6 +188,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         folders,
         jobs,
         secrets,
+        checks,
     )
 
 

@@ -15,6 +15,7 @@ BROKEN = {
     "agent.alerts.alert_manager:AlertManager.apply_spec": "alerts",
     "agent.alerts.alert_manager:AlertManager.members_changed": "alerts",
     "agent.alerts.metrics.exporter:Exporter.serve": "metrics",
+    "agent.checks.check_manager:CheckManager.members_changed": "checks",
     "agent.core.chain.admin.admin_chain:AdminChain.load": "chains",
     "agent.core.chain.replication.replicator:Replicator.members_changed": "chains",
     "agent.engine.copies.data_service:DataService.start": "copies",

@@ -23,6 +23,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "audit": ("tui.cli.audit:audit", "List signed commands, and those that were refused."),
     "chains": ("tui.cli.lists:chains", "List chains and stored files, with their copies."),
     "changes": ("tui.cli.lists:changes", "Show what changed on hosts: packages, files, units and more."),
+    "check": ("tui.cli.checks:check", "Show one check: what each host sees, and its last 30 days."),
+    "checks": ("tui.cli.checks:checks", "List checks of web sites, certificates and scheduled jobs."),
     "clear-avoid": ("tui.cli.node_ops:clear_avoid", "Clear the list of slow nodes that a node avoids."),
     "completion": ("tui.cli.home_commands:completion", "Print the completion script for your shell."),
     "confirm": ("tui.cli.confirm:confirm", "Keep changes that were made with --confirm."),
@@ -103,7 +105,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "status",
         *("nodes", "node", "services", "daemons", "top", "logs", "changes", "events", "failures", "history"),
         *("disks", "du"),
-        *("alerts", "meshes", "chains", "audit", "search", "view", "incident"),
+        *("checks", "check", "alerts", "meshes", "chains", "audit", "search", "view", "incident"),
     ),
     "Reach hosts": (
         "ssh",

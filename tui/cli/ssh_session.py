@@ -44,6 +44,7 @@ ASKING = frozenset(
     {
         *(spec.command_name for spec in LISTS.values() if spec.command_name),
         "status",
+        "check",
         *("nodes", "node", "meshes", "logs", "events", "audit", "view", "history", "tail", "search"),
     }
 )

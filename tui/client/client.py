@@ -132,6 +132,7 @@ class Client:
             spec.complete({**own, **row})
             for row in found.rows
             if query.nodes is None
+            or "node_id" not in spec.fields
             or row.get("node_id") in query.nodes  # 0.3.0 selects nodes in some lists only
         ]
         return found

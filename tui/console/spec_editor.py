@@ -252,14 +252,14 @@ class SpecEditor:
         """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
         error in the spec."""
         from agent.core.spec.parser import read_spec
-        from tui.ops.apply_spec import change_lines, dead_alerts, diff_with_current, receiver_warnings
+        from tui.ops.apply_spec import change_lines, dead_alerts, diff_with_current, spec_warnings
 
         app = self._app
         spec = read_spec(text)
         if why := dead_alerts(spec, now):
             raise LocalError(why)
         diff = diff_with_current(now, spec, goal.rows)
-        preview = change_lines(now, diff, await receiver_warnings(goal, spec, text))
+        preview = change_lines(now, diff, await spec_warnings(goal, spec, text))
         if not may_open("spec loaded"):
             return
         app.message = None

@@ -14,8 +14,8 @@ from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import clean
 from agent.core.views.spans import Line
 from tui.model.blast import forecast
-from tui.model.node_page import section
 from tui.model.node_sections import wrapped
+from tui.model.page_parts import section
 
 Pages = Mapping[str, Mapping[str, Any]]
 """Page of each node, by node id."""

@@ -9,7 +9,8 @@ from agent.core.views.mesh_columns import mesh_lead, state_counts
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import elide, pad, wrap
 from agent.core.views.spans import Line
-from tui.model.node_page import LABEL_CELLS, fact, gauge, section
+from tui.model.node_page import gauge
+from tui.model.page_parts import LABEL_CELLS, fact, section
 
 
 def mesh_pane(mesh: MeshRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs = UNICODE) -> list[Line]:

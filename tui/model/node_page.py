@@ -18,31 +18,18 @@ from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reaso
 from agent.core.views.spans import Line
 from tui.model import disk_section, node_sections, service_sections
 from tui.model.change_section import changes_before
+from tui.model.check_page import checks_of_node
 from tui.model.last_seen import last_seen, section_title
+from tui.model.page_parts import LABEL_CELLS, fact, section
 from tui.model.page_rows import RowLine
 from tui.model.patch_section import patch_lines
 
-LABEL_CELLS = 12
 GRAPH_LINES = 6
 """Height of a graph, including its title and axis."""
 GRAPH_SAMPLES_MIN = 6
 """Number of known samples from which on a graph is drawn."""
 _ELSEWHERE = ("lease.", "mesh.")
 """Kinds of events that don't explain a node's state."""
-
-
-def fact(label: str, value: str, cells: int, role: str = "text") -> list[Line]:
-    """Returns a labelled value, wrapped; `–` if it is empty."""
-    parts = wrap(value or formatting.UNKNOWN, max(8, cells - LABEL_CELLS - 2))
-    lines: list[Line] = [[(" " + pad(label, LABEL_CELLS), "soft"), (parts[0], role)]]
-    lines += [[(" " * (LABEL_CELLS + 1), "text"), (part, role)] for part in parts[1:]]
-    return lines
-
-
-def section(title: str, cells: int, glyphs: Glyphs) -> Line:
-    """Returns the title line of a section."""
-    heading = f" {title} "
-    return [(heading, "title"), (glyphs.rule * max(0, cells - width(heading) - 1), "frame")]
 
 
 def node_head(row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
@@ -362,6 +349,7 @@ def _reported_sections(
         ("units and containers", service_sections.services(document, cells, glyphs)),
         ("patches", patch_lines(document, cells)),
         ("disks", disk_section.disks(document, cells, glyphs)),
+        ("checks", checks_of_node(document, row.id, cells, glyphs)),
         ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )
     deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]

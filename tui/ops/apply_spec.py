@@ -216,7 +216,17 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
     )
 
 
-async def receiver_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
+async def spec_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
+    """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
+    from agent.core.spec.check_rules import check_warnings
+
+    return [
+        *(f"! {line}" for line in check_warnings(spec.check)),
+        *await _receiver_warnings(goal, spec, text),
+    ]
+
+
+async def _receiver_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each alert of a new spec that no node could send, or that leaves out contacts. None where
     the mesh can't say."""
     if not spec.alert or goal.client.mesh != goal.mesh:

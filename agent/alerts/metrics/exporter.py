@@ -14,8 +14,10 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_methods import alert_row
+from agent.alerts.metrics.check_samples import check_samples
 from agent.alerts.metrics.http_server import PageServer
 from agent.alerts.metrics.samples import Sample, build_samples
+from agent.checks.check_manager import CheckManager
 from agent.core.lists.list_spec import Row
 from agent.core.node_context import NodeContext
 from agent.mesh.federation.fanout import Fanout
@@ -31,8 +33,8 @@ NODES_ASKED_MAX = 256
 node.
 """
 
-NODES_ON_LOOP_MAX = 100
-"""Most nodes whose page is rendered on the event loop. A larger page is rendered in a thread: 1,000 nodes take a third
+VALUES_ON_LOOP_MAX = 1_500
+"""Most values of a page that is rendered on the event loop. A larger page is rendered in a thread: 1,000 nodes take a third
 of a second.
 """
 
@@ -87,6 +89,12 @@ def render_page(found: Iterable[Sample], accepted: str) -> tuple[str, bytes]:
     return f"{kind}; version={version}; charset=utf-8", text
 
 
+async def _rendered(found: list[Sample], accepted: str) -> tuple[str, bytes]:
+    if sum(len(sample.values) for sample in found) > VALUES_ON_LOOP_MAX:
+        return await asyncio.to_thread(render_page, found, accepted)
+    return render_page(found, accepted)
+
+
 class Exporter:
     """Serves `/metrics` about this node and `/fleet` about its mesh."""
 
@@ -99,6 +107,7 @@ class Exporter:
         local_node: LocalNode,
         missing_daemons: MissingDaemons,
         fanout: Fanout,
+        checks: CheckManager,
     ) -> None:
         self._context = context
         self._alerts = alerts
@@ -106,6 +115,7 @@ class Exporter:
         self._local_node = local_node
         self._missing_daemons = missing_daemons
         self._fanout = fanout
+        self._checks = checks
         self._server = PageServer({"/metrics": self._node_page, "/fleet": self._fleet_page})
 
     async def serve(self, addr: Addr) -> None:
@@ -120,9 +130,9 @@ class Exporter:
     async def _node_page(self, accepted: str) -> tuple[str, bytes]:
         own_rows = [row for row in self._node_rows() if row["id"] == id_text(self._context.id)]
         firing: dict[str | None, int] = {self._context.name: self._firing()[self._context.name]}
-        return render_page(
-            build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing), accepted
-        )
+        found = build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing)
+        found += check_samples(self._context.mesh, await self._checks.rows(), self._context.name)
+        return await _rendered(found, accepted)
 
     async def _fleet_page(self, accepted: str) -> tuple[str, bytes]:
         await self._table.refresh_vitals()
@@ -131,11 +141,7 @@ class Exporter:
         missing = [row for row in self._missing_daemons.rows() if row.get("wanted")]
         rows = self._node_rows()
         found = build_samples(self._context.mesh, rows, daemons, missing, self._firing(), unlisted)
-        return (
-            await asyncio.to_thread(render_page, found, accepted)
-            if len(rows) > NODES_ON_LOOP_MAX
-            else render_page(found, accepted)
-        )
+        return await _rendered(found + check_samples(self._context.mesh, await self._checks.rows()), accepted)
 
     def _firing(self) -> Counter[str | None]:
         """Number of firing alerts by node name; None is the key for alerts about no node."""

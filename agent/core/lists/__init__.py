@@ -11,6 +11,7 @@ from typing import Any
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS, DU
@@ -40,6 +41,7 @@ LISTS: dict[str, ListSpec[Any]] = {
         JOBS,
         PATCHES,
         CHANGES,
+        CHECKS,
         ORDERS,
         SPECS,
         OPERATORS,

@@ -48,6 +48,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The folder whose entries are listed."""
     same: tuple[tuple[str, str, str | None], ...] | None = None
     """Only changes with one of these values of `kind`, `subject` and `to`."""
+    name: str | None = None
+    """Only the check of this name, with its past."""
 
     @classmethod
     def of(cls, params: object) -> Query:

@@ -177,5 +177,5 @@ def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
             )
 
 
-def printable(text: str) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text)[:160]
+def printable(text: str, most: int = 160) -> str:
+    return "".join(c if c.isprintable() else "?" for c in text)[:most]

@@ -53,9 +53,8 @@ def unsupported_keys(text: str) -> str | None:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
-    if "patch" in tables:
-        yield "[[patch]]"
-    for alert in tables.get("alert", ()):  # first, because 0.3.0 reads other alerts
+    yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
+    for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts
         keys = {key.lower() for key in alert}
         yield from ["`enabled` of an alert"] * ("enabled" in keys) + ["an alert without `when`"] * (
             "when" not in keys

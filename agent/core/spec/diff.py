@@ -16,6 +16,7 @@ from agent.core.spec.spec_file import (
     AlertSpec,
     ArtifactSpec,
     ChainSpec,
+    CheckSpec,
     DaemonSpec,
     FleetSpec,
     PatchSpec,
@@ -26,12 +27,12 @@ from discovery.wording import counted, some_names
 if TYPE_CHECKING:
     from agent.core.spec.patch_entries import Preview
 
-TABLES = ("daemon", "chain", "artifact", "alert", "patch")
+TABLES = ("daemon", "chain", "artifact", "alert", "check", "patch")
 VALUE_CHARS = 80
 CONTEXT_CHARS = 20
 """Equal characters that are shown on each side of a change within a long value."""
 
-Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec | PatchSpec
+Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec | CheckSpec | PatchSpec
 
 
 class Change(msgspec.Struct, frozen=True):

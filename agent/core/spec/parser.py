@@ -24,6 +24,7 @@ from agent.core.spec.spec_file import (
     AlertSpec,
     ArtifactSpec,
     ChainSpec,
+    CheckSpec,
     ControlHooks,
     DaemonSpec,
     FleetSpec,
@@ -31,6 +32,7 @@ from agent.core.spec.spec_file import (
     PatchSpec,
     Resources,
 )
+from agent.core.spec.spec_lines import line_of
 from agent.core.spec.unit_names import is_protected, unit_name
 from agent.process.system.textfiles import parse_toml
 from discovery.errors import LocalError
@@ -50,6 +52,7 @@ TABLES: Mapping[str, type[msgspec.Struct]] = {
     "artifact": ArtifactSpec,
     "alert": AlertSpec,
     "patch": PatchSpec,
+    "check": CheckSpec,
 }
 _INNER: Mapping[str, type[msgspec.Struct]] = {
     "health": HealthCheck,
@@ -80,6 +83,10 @@ _SYNONYMS: Mapping[str, str] = {
     "signal": "stop_signal",
     "healthcheck": "health",
     "copies": "replicas",
+    **dict.fromkeys(("interval", "interval_s", "period"), "every"),
+    **dict.fromkeys(("keyword", "body", "expect"), "contains"),
+    **dict.fromkeys(("cron", "schedule"), "heartbeat"),
+    "headers": "secrets",
     **dict.fromkeys(("disabled", "disable", "active", "off"), "enabled"),
     **dict.fromkeys(("requests", "requirements"), "resources"),
     **dict.fromkeys(("cpus", "cores"), "cpu"),
@@ -88,6 +95,14 @@ _SYNONYMS: Mapping[str, str] = {
     **dict.fromkeys(("max_age", "retention", "ttl", "keep"), "keep_for"),
 }
 """Names that other programs use for these keys, for the hint in an error."""
+
+
+class _WrongKey(LocalError):
+    """An error in one key of an entry."""
+
+    def __init__(self, text: str, key: str) -> None:
+        super().__init__(text)
+        self.key = key
 
 
 def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
@@ -114,8 +129,11 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
         check_alert(alert, when=not in_force)
         check_complete(alert)
     artifacts = _entries("artifact", ArtifactSpec, tables)
-    spec = FleetSpec(daemon=daemons, chain=chains, artifact=artifacts, alert=alerts)
-    spec = msgspec.structs.replace(spec, patch=_patch_entries(tables))
+    checks = _entries("check", CheckSpec, tables, text, _check_check)
+    patches = _entries("patch", PatchSpec, tables, check=_check_patch)
+    spec = FleetSpec(
+        daemon=daemons, chain=chains, artifact=artifacts, alert=alerts, check=checks, patch=patches
+    )
     if not in_force:
         if not tables:
             raise LocalError(
@@ -156,25 +174,41 @@ def _tables(text: str) -> dict[str, Any]:
         if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
             raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
         if len(entries) > ENTRIES_MAX:
-            raise LocalError(f"{name}: {len(entries)} of them; {ENTRIES_MAX} at most")
+            line = f"line {line_of(text, name, ENTRIES_MAX + 1)}: " if name == "check" else ""
+            raise LocalError(f"{line}{name}: {len(entries)} of them; {ENTRIES_MAX} at most")
     return tables
 
 
-def _entries(table: str, form: type[_T], tables: Mapping[str, Any]) -> list[_T]:
-    """Parses the entries of one table, and checks that their names are unique."""
-    found: list[_T] = []
-    names: set[str] = set()
+def _entries(
+    table: str,
+    form: type[_T],
+    tables: Mapping[str, Any],
+    text: str | None = None,
+    check: Callable[[_T], None] | None = None,
+) -> list[_T]:
+    """Parses the entries of one table, and checks that their names are unique. With the `text` of the spec, an error names
+    its line."""
+    found: dict[str, _T] = {}
     for number, written in enumerate(tables.get(table, ()), 1):
-        entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
-        name = entry.get("name")
-        what = f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
-        if name is None:
-            raise LocalError(f"{what}: no `name`; give it one")
-        found.append(_convert(entry, form, what))
-        if name in names:
-            raise LocalError(f"{what}: `name` appears twice; rename one of them")
-        names.add(name)
-    return found
+        try:
+            entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
+            name = entry.get("name")
+            what = (
+                f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
+            )
+            if name is None:
+                raise LocalError(f"{what}: no `name`; give it one")
+            parsed = _convert(entry, form, what)
+            if found.setdefault(name, parsed) is not parsed:
+                raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
+            if check is not None:
+                check(parsed)
+        except LocalError as why:
+            if text is None:
+                raise
+            line = line_of(text, table, number, why.key if isinstance(why, _WrongKey) else "")
+            raise LocalError(f"line {line}: {why}") from why
+    return list(found.values())
 
 
 def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> dict[str, Any]:
@@ -203,7 +237,9 @@ def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
     try:
         return msgspec.convert(entry, form)
     except msgspec.ValidationError as why:
-        raise LocalError(f"{what}: {_error_text(why)}") from why
+        at = _AT.search(str(why))
+        key = re.split(r"[.\[]", at[1].removeprefix("."))[0] if at else ""
+        raise _WrongKey(f"{what}: {_error_text(why, form)}", key) from why
 
 
 def _parse_memory(needs: dict[str, object], what: str, prefix: str) -> dict[str, object]:
@@ -218,10 +254,10 @@ def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str,
     for key in entry:
         if key not in legal:
             near = f"{prefix}{_nearest(key, legal)}"
-            raise LocalError(f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?")
+            raise _WrongKey(f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?", key)
 
 
-def _error_text(error: msgspec.ValidationError) -> str:
+def _error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> str:
     """Returns the message of msgspec with the key in front, and a hint where there is one."""
     text = str(error)
     at = _AT.search(text)
@@ -241,10 +277,13 @@ def _error_text(error: msgspec.ValidationError) -> str:
     elif key.startswith("env["):
         message += '; write each value in quotes: env = { PORT = "80" }'
     elif first == "secrets":
-        key, message = (
+        key, (name, secret) = (
             first,
-            'not the names of secrets; write secrets = { DB_PASSWORD = "db" }, and `qd secrets set db`',
+            ("Authorization", "token") if form is CheckSpec else ("DB_PASSWORD", "db"),
         )
+        message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
+    elif first == "status":
+        key, message = first, "not a list of HTTP statuses; write status = [200, 401]"
     elif key == "readiness":
         message += "; use exec, sd_notify or none"
     elif key == "reboot":
@@ -357,16 +396,18 @@ def _check_chain(chain: ChainSpec) -> None:
         _checked(what, "keep_for", lambda: parse_keep_ms(age))
 
 
-def _patch_entries(tables: Mapping[str, Any]) -> list[PatchSpec]:
-    if not tables.get("patch"):
-        return []
+def _check_patch(entry: PatchSpec) -> None:
     from agent.core.spec.patch_entries import key_checks  # late: few specs have one
 
-    entries = _entries("patch", PatchSpec, tables)
-    for entry in entries:
-        for key, check in key_checks(entry):
-            _checked(f"patch {entry.name}", key, check)
-    return entries
+    for key, check in key_checks(entry):
+        _checked(f"patch {entry.name}", key, check)
+
+
+def _check_check(check: CheckSpec) -> None:
+    from agent.core.spec.check_rules import check_rules  # late: most specs have no check
+
+    for key, rule in check_rules(check):
+        _checked(f"check {check.name}", key, rule)
 
 
 def _check_health(what: str, health: HealthCheck) -> HealthCheck:
@@ -429,7 +470,9 @@ def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
     try:
         return check()
     except (ValueError, LocalError) as why:
-        raise LocalError(f"{what}: `{key}`: {with_advice(printable(str(why)), 'correct it')}") from why
+        raise _WrongKey(
+            f"{what}: `{key}`: {with_advice(printable(str(why), 320), 'correct it')}", key
+        ) from why
 
 
 def _float_settings(daemon: DaemonSpec) -> Iterable[tuple[str, float]]:

@@ -245,6 +245,42 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Time for which each service that was started has to run before the next host begins."""
 
 
+class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[check]]`: an address that several hosts probe, or a job that has to report. Give one of `url` and
+    `heartbeat`. See [Checks](checks.md)."""
+
+    name: Name
+    """The name in `qd checks` and in messages."""
+    url: str | None = None
+    """`https://…`, `http://…`, `tcp://HOST:PORT`, `tls://HOST:PORT`, `dns://[SERVER/]NAME` or `ping://HOST`, without a
+    login."""
+    contains: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
+    """A text that has to be in the first MiB of the answer; for `dns://` one of the addresses."""
+    status: (
+        Annotated[list[Annotated[int, Meta(ge=100, le=599)]], Meta(min_length=1, max_length=500)] | None
+    ) = None
+    """The good HTTP statuses. Default: 200 to 399, after at most 5 redirects."""
+    every: str | int | float | None = None
+    """Time between two probes of a host, from `"2s"`. Default: `"1m"`."""
+    timeout: str | int | float | None = None
+    """Time limit of a probe. Default: `"10s"`, or `every` if that is shorter."""
+    on: str = ""
+    """The hosts that may probe, or that have to report a heartbeat, as a selector: `tag.site=outside`. Empty: any host."""
+    count: Annotated[int, Meta(ge=1, le=64)] | None = None
+    """Number of hosts that probe. Default: 3."""
+    secrets: Annotated[dict[str, SecretName], Meta(max_length=16)] = {}
+    """Headers that get the value of a [secret](programs.md#secrets): `{ Authorization = "shop-token" }`. They are sent to
+    the URL's own origin only."""
+    verify: bool = True
+    """`false` accepts any certificate."""
+    heartbeat: str | int | float | None = None
+    """When a job is due: as in a crontab (`"0 3 * * *"`), or a duration from `"5s"`, such as `"1d"`."""
+    grace: str | int | float | None = None
+    """Time after it was due within which a good run has to end. Default: `"1h"`."""
+    timezone: str | None = None
+    """The time zone of the schedule, such as `"Europe/Berlin"`. Default: that of the host that reported last."""
+
+
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A whole spec file of one mesh."""
 
@@ -253,3 +289,4 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     artifact: list[ArtifactSpec] = []
     alert: list[AlertSpec] = []
     patch: list[PatchSpec] = []
+    check: list[CheckSpec] = []

@@ -25,15 +25,20 @@ _ANSWER_BYTES = 65_536
 
 def interface_addresses() -> list[tuple[str, Address]]:
     """Returns each IP address with the name of its interface, IPv4 first. Raises OSError if the kernel refuses."""
+    return [(name, each.ip) for name, each in interface_networks()]
+
+
+def interface_networks() -> list[tuple[str, ipaddress.IPv4Interface | ipaddress.IPv6Interface]]:
+    """Returns the same as `interface_addresses`, each address with its network."""
     found = []
     for message in _address_messages():
-        family, _, _, _, index = _ADDRESS.unpack_from(message)
+        family, prefix_bits, _, _, index = _ADDRESS.unpack_from(message)
         fields = dict(_parts(message[_ADDRESS.size :], _ATTRIBUTE))
         packed = fields.get(_IFA_LOCAL) or fields.get(_IFA_ADDRESS)  # with both, the second is the peer's
         if packed and family in (socket.AF_INET, socket.AF_INET6):
             with contextlib.suppress(OSError):  # the interface is gone
                 name = fields.get(_IFA_LABEL, b"").partition(b"\0")[0] or socket.if_indextoname(index)
-                found.append((host_text(name), ipaddress.ip_address(packed)))
+                found.append((host_text(name), ipaddress.ip_interface((packed, prefix_bits))))
     return found
 
 

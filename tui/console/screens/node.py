@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import DISKS
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
@@ -205,10 +206,11 @@ class NodeView(ConsoleView):
             client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
             client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
             client.fetch(DISKS, Query(nodes=(node,))),
+            client.fetch(CHECKS, Query(nodes=(node,))),
             return_exceptions=True,
         )
         if node == self._node:
-            keys = ("services", "processes", "patches", "disks")
+            keys = ("services", "processes", "patches", "disks", "checks")
             self._host_rows = {
                 key: answer.rows
                 for key, answer in zip(keys, found, strict=True)

@@ -1,0 +1,267 @@
+"""Runs the checks on one node: probes, looks up names, sends news and writes files. `CheckNode` decides, and is pure."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import time
+from collections.abc import Iterable, Sequence
+from math import inf
+
+import msgspec
+
+from agent.checks.check_files import RECENT, WHOLE, CheckFiles
+from agent.checks.check_node import CheckNode
+from agent.checks.keeper import Now
+from agent.checks.outbox import News, Outbox
+from agent.checks.probers import Host, Target, is_within
+from agent.checks.reports import Runs
+from agent.core.node_context import NodeContext
+from agent.core.ops.probe_result import REDIRECTS_MAX, Expectation, ProbeResult
+from agent.core.planned_work import is_planned
+from agent.core.spec.check_rules import timeout_ms
+from agent.core.spec.spec_file import CheckSpec
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.inventory.inventory import Inventory
+from agent.process.event_log import wall_ms
+from agent.process.system.interfaces import interface_networks
+from agent.process.tasks import Tasks
+from discovery.identity import id_text
+from discovery.levels import CHECKS, supports
+from discovery.lifecycle import State
+from discovery.member import Member, Record
+from discovery.nat import is_public, public_hosts
+from discovery.swim import Swim
+
+NEWS = "check_news"
+DEBOUNCE_S = 0.05
+STALL_S = 3.0
+"""Delay from which on this process counts as stopped meanwhile."""
+JOINING_S = 0.25
+SEND_S, GREET_S, LOOKUP_S = 5.0, 2.0, 5.0
+LOOKUPS_MAX = 16
+"""Lookups at a time; each has a thread."""
+ADDRESSES_MAX, INTERFACES_MAX = 8, 128
+WITNESSES = 3
+WHOLE_FIRST_S, WHOLE_EVERY_S = 60.0, 1800.0
+RECENT_EVERY_S = 10.0
+"""Shortest time between two writes for changes of state, and for the runs of other hosts."""
+
+
+def now() -> Now:
+    return Now(time.monotonic(), wall_ms())
+
+
+class CheckLoop:
+    """Runs while the spec has a check."""
+
+    def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
+        self._context = context
+        self._swim = swim
+        self._inventory = inventory
+        self._fanout = fanout
+        self.me, self.name = id_text(context.id), context.name
+        self.node = CheckNode(self.me, context.start_ms)
+        self.files = CheckFiles(context.place.path / "checks")
+        self._tasks = Tasks("checks")
+        self._wake = asyncio.Event()
+        self._hosts_changed = True
+        self._next_s = inf
+        self._whole_due_s = inf
+        self._recent_from_s = -inf
+        self._recent_changes = 0
+        for stored in self.files.read():
+            self.node.restore(stored, now())
+        self._tasks.keep_running(self._run)
+
+    def set_checks(self, checks: Sequence[CheckSpec]) -> None:
+        self.node.set_checks(checks, now())
+        self._whole_due_s = time.monotonic() + WHOLE_FIRST_S
+        self._wake.set()
+
+    def members_changed(self) -> None:
+        self._hosts_changed = True
+        self._wake.set()
+
+    def receive(self, sender: str, news: News) -> None:
+        self.node.receive(sender, news, now())
+        self._wake.set()
+
+    def put_runs(self, name: str, runs: Runs) -> None:
+        self.node.put_own_runs(name, runs, now())
+        self._write_recent()
+        self._wake.set()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def write_all(self) -> None:
+        self._whole_due_s = time.monotonic() + WHOLE_EVERY_S
+        if self.files.write(WHOLE, self.node.stored(whole=True, now=now())):
+            self.node.keeper.unsaved.clear()
+            self._write_recent()
+
+    def _write_recent(self) -> None:
+        node = self.node
+        self._recent_from_s = time.monotonic() + RECENT_EVERY_S
+        self._recent_changes, node.has_unsaved_runs = node.keeper.changes, False
+        self.files.write(RECENT, node.stored(whole=False, now=now()))
+
+    def _write_due(self, now_s: float) -> float:
+        """Writes the file that is due, and returns the time of the next."""
+        if self._whole_due_s <= now_s:
+            self.write_all()
+        if self.node.has_unsaved_runs or self._recent_changes != self.node.keeper.changes:
+            if now_s < self._recent_from_s:
+                return self._recent_from_s
+            self._write_recent()
+        return self._whole_due_s
+
+    async def _run(self) -> None:
+        while self._swim.local.state is State.JOINING:  # noqa: ASYNC110  # it would take itself for the only host
+            await asyncio.sleep(JOINING_S)
+        loop = asyncio.get_running_loop()
+        while True:
+            self._wake.clear()
+            due_s = self.turn()
+            timer = loop.call_at(due_s, self._wake.set)
+            try:
+                await self._wake.wait()
+            finally:
+                timer.cancel()
+            if loop.time() < due_s:
+                await asyncio.sleep(DEBOUNCE_S)
+
+    def turn(self) -> float:
+        """Starts the work that is due, and returns the time of the next turn."""
+        node, moment = self.node, now()
+        if moment.s > self._next_s + STALL_S:
+            node.keeper.unsettle(moment, is_gap=True)
+        if self._hosts_changed:
+            self._hosts_changed = False
+            node.set_hosts(self._hosts(), moment)
+        work = node.turn(moment)
+        for target in work.probes:
+            self._tasks.spawn(self._probe_due(target))
+        if work.names is not None:
+            self._tasks.spawn(self._look(work.names))
+        if work.witness:
+            self._tasks.spawn(self._witness())
+        for key, outbox, news in work.messages:
+            self._tasks.spawn(self._send(key, outbox, msgspec.msgpack.encode(news)))
+        self._next_s = min(work.next_s, self._write_due(moment.s))
+        return self._next_s
+
+    def _hosts(self) -> list[Host]:
+        swim, inventory, node = self._swim, self._inventory, self.node
+        # after a start, hosts that were here before count as away only once they have had time to return
+        reported = {*node.views, *(key for runs in node.keeper.runs.values() for key in runs)}
+        entries = [*inventory.away(), *filter(None, (inventory.entry(int(key, 16)) for key in reported))]
+        gone = [entry.record for entry in entries if not inventory.is_forgotten(entry.record)]
+        hosts = {record.id: _host(record, None) for record in gone}
+        hosts |= {member.id: _host(member.record, member) for member in (*swim.present.values(), swim.local)}
+        return list(hosts.values())
+
+    def members(self, keys: Iterable[str]) -> list[Member]:
+        """Returns the other present members with these ids."""
+        return [member for key in keys if key != self.me and (member := self._swim.present.get(int(key, 16)))]
+
+    # --- work
+
+    async def probe(self, target: Target) -> ProbeResult:
+        from agent.mesh.network.probe import probe  # late: only hosts that probe need it
+
+        check, secrets, headers = target.check, self._context.place.secrets, []
+        for header, secret in check.secrets.items():
+            if (value := secrets.secret(secret)) is None:
+                return ProbeResult(result="unable", detail=secrets.why_missing(secret))
+            headers.append((header, value))
+        expected = Expectation(
+            statuses=tuple(check.status or ()),
+            contains=check.contains or "",
+            headers=tuple(headers),
+            verify=check.verify,
+            redirects=REDIRECTS_MAX,
+        )
+        return await probe(target.endpoint, timeout_ms(check) / 1000, expected)
+
+    async def _probe_due(self, target: Target) -> None:
+        result = ProbeResult(result="unable", detail="an error in the agent; see `qd failures`")
+        try:
+            result = await self.probe(target)
+        finally:
+            self.node.own.finish(target, result, time.monotonic())
+            self._wake.set()
+
+    async def _look(self, names: Sequence[str]) -> None:
+        found, waiting, interfaces = dict.fromkeys(names, tuple[str, ...]()), iter(names), list[str]()
+
+        async def look_up() -> None:
+            from agent.mesh.network.probe import resolve
+
+            for name in waiting:
+                found[name] = (await resolve(name, LOOKUP_S))[:ADDRESSES_MAX]
+
+        try:
+            with contextlib.suppress(OSError):
+                interfaces = sorted(str(each) for _, each in interface_networks() if not each.is_link_local)
+            await asyncio.gather(*(look_up() for _ in names[:LOOKUPS_MAX]))
+        finally:
+            self.node.looked(interfaces[:INTERFACES_MAX], found, now())
+            self._wake.set()
+
+    async def greet(self, members: Sequence[Member]) -> bool:
+        """Asks nodes for a sign of life. Returns True if any has given one; a refusal is one, too."""
+        asked_s = time.monotonic()
+        answers = await self._fanout.ask(members, NEWS, {}, GREET_S, needs=None)
+        alive = [member for member in members if member.record.name not in answers.missing.silent]
+        for member in alive:
+            self.node.answered(id_text(member.id), asked_s)
+        return bool(alive)
+
+    async def _witness(self) -> None:
+        view, has_answered = self.node.views.get(self.me), False
+        # at home the neighbours have public IPv6 addresses, too
+        own = tuple(text for text in view.interfaces if ":" in text) if view else ()
+        members = [
+            member
+            for member in public_hosts(self._swim.present.values())
+            if any(
+                is_public(host) and not is_within(host, own)
+                for host, _ in ([member.addr] if member.addr else member.record.addrs)
+            )
+        ]
+        try:
+            has_answered = await self.greet(members[:WITNESSES])
+        finally:
+            self.node.own.witnessed(has_answered, time.monotonic())
+            self._wake.set()
+
+    async def _send(self, key: str, outbox: Outbox, news: bytes) -> None:
+        has_arrived = False
+        try:
+            answers = await self._fanout.ask(self.members([key]), NEWS, {"news": news}, SEND_S, needs=None)
+            has_arrived = bool(answers.given)
+        finally:
+            outbox.sent(has_arrived, time.monotonic())
+            if outbox.due_s < self._next_s:
+                self._wake.set()
+
+
+def _host(record: Record, member: Member | None) -> Host:
+    """Returns a host that is present as `member`, or away."""
+    return Host(
+        id=record.id,
+        name=record.name,
+        kind=record.kind,
+        tags=record.tags,
+        workstation=record.workstation,
+        present=member is not None,
+        limited=record.limit > 0,
+        is_old=not supports(record, CHECKS),
+        planned=is_planned(record, State.DEAD if member is None else member.state),
+        incarnation=record.incarnation,
+        addresses=tuple(host for host, _ in record.addrs),
+        outside=str(ipaddress.ip_address(record.outside)) if len(record.outside) == 4 else "",
+    )

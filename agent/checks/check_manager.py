@@ -1,0 +1,170 @@
+"""The checks of a mesh, as the other parts of an agent use them. Nothing else of this package is loaded before the spec
+has a check."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from agent.checks.pages import ask_pages, page_of
+from agent.core.lists.checks import CHECKS, UP, ListedCheck
+from agent.core.lists.listing import Listing, Query
+from agent.core.node_context import NodeContext
+from agent.core.spec.selector import read_selector
+from agent.core.spec.spec_file import CheckSpec, FleetSpec
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.inventory.inventory import Inventory
+from agent.process.tasks import Tasks
+from discovery.errors import Refused
+from discovery.links import Handler, Link
+from discovery.member import Member
+from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.checks.check_methods import CheckMethods
+    from agent.checks.reports import Runs
+
+MEMBERS_ASKED = 3
+"""Members of another mesh that are asked for its checks, one after the other."""
+OTHER_MESH_S = 5.0
+
+
+class CheckManager:
+    """Follows the spec, and serves the list `checks` and the methods between hosts."""
+
+    def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
+        self._context = context
+        self._swim = swim
+        self._inventory = inventory
+        self._fanout = fanout
+        self._checks: dict[str, CheckSpec] = {}
+        self._running: CheckMethods | None = None
+        self._tasks = Tasks("checks")
+
+    def apply_spec(self, spec: FleetSpec) -> None:
+        checks = {check.name: check for check in spec.check}
+        if checks == self._checks:
+            return
+        if checks and self._running is None:
+            from agent.checks.check_loop import CheckLoop
+            from agent.checks.check_methods import CheckMethods
+
+            loop = CheckLoop(self._context, self._swim, self._inventory, self._fanout)
+            self._running = CheckMethods(loop, self._fanout)
+        if self._running is not None and checks:
+            self._running.loop.set_checks(spec.check)
+        elif self._running is not None:
+            loop, self._running = self._running.loop, None
+            loop.files.remove()
+            self._tasks.spawn(loop.close())
+        self._checks = checks
+
+    def members_changed(self) -> None:
+        if self._running is not None:
+            self._running.loop.members_changed()
+
+    async def close(self) -> None:
+        if self._running is not None:
+            await self._running.loop.close()
+            self._running.loop.write_all()
+        await self._tasks.close()
+
+    # --- heartbeats of this host
+
+    def heartbeat(self, name: str) -> CheckSpec:
+        """Returns the heartbeat of this name. Raises Refused `unknown`, or `role` if this host may not report it."""
+        check, me = self._checks.get(name), self._swim.local.record
+        if check is None or check.heartbeat is None:
+            raise Refused(
+                "unknown", f"the spec of mesh {me.mesh} has no heartbeat {name[:64]}; see `qd checks`"
+            )
+        if check.on.strip() and not read_selector(check.on).matches(me):
+            raise Refused(
+                "role", f'only hosts with on = "{check.on}" may report {name}, and {me.name} is none'
+            )
+        return check
+
+    def own_runs(self, name: str) -> Runs:
+        """Returns what this host has reported of a heartbeat."""
+        from agent.checks.reports import Runs
+
+        loop = self._require().loop
+        return loop.node.keeper.runs.get(name, {}).get(loop.me, Runs())
+
+    def put_runs(self, name: str, runs: Runs) -> None:
+        """Stores the runs of a heartbeat on this host, and sends them to the keepers."""
+        self._require().loop.put_runs(name, runs)
+
+    # --- rows
+
+    async def of_mesh(self, query: Query) -> Listing:
+        """Returns the checks of this node's mesh."""
+        found = Listing() if self._running is None else await self._running.listing(query)
+        found.rows = [{**row, "mesh": self._context.mesh} for row in found.rows]
+        return found
+
+    async def rows(self) -> list[ListedCheck]:
+        return CHECKS.parse((await self.of_mesh(Query())).rows)
+
+    async def gather(self, query: Query) -> Listing:
+        """Returns the checks of all meshes in view that allow it, or only those of the query's."""
+        mine, meshes = self._context.mesh, dict[str, list[Member]]()
+        if query.nodes is not None and all(self._inventory.entry(int(node, 16)) for node in query.nodes):
+            query = msgspec.structs.replace(query, mesh=query.mesh or mine)
+        for member in await self._fanout.live_nodes(query.mesh) if query.mesh != mine else ():
+            if member.record.mesh != mine:
+                meshes.setdefault(member.record.mesh, []).append(member)
+        asking = [self._of_other_mesh(members, query) for members in meshes.values()]
+        return Listing.join(
+            *await asyncio.gather(*asking, *([self.of_mesh(query)] if query.mesh in (None, mine) else []))
+        )
+
+    async def _of_other_mesh(self, members: list[Member], query: Query) -> Listing:
+        """Returns the first answer of a member. A mesh that has no checks for this one isn't missed."""
+        found = Listing()
+        for member in sorted(members, key=lambda m: (m.record.kind != "gateway", m.id))[:MEMBERS_ASKED]:
+            found = await ask_pages(self._fanout, member, "own_checks", query, OTHER_MESH_S)
+            if found.missing.old or any(
+                why.code in ("login", "role") for why in found.missing.refused.values()
+            ):
+                return Listing()
+            if not found.missing.names:
+                return Listing([{**row, "mesh": member.record.mesh} for row in found.rows], notes=found.notes)
+        return found
+
+    # --- for jobs
+
+    async def up_urls(self) -> list[str]:
+        """Returns the names of the checks with a `url` that are up."""
+        return [row.name for row in await self.rows() if row.state == UP and row.kind != "heartbeat"]
+
+    async def probe_again(self, names: Collection[str]) -> dict[str, str]:
+        """Has these checks probed at once. Returns why each that didn't succeed has failed, by its name."""
+        return {} if self._running is None or not names else await self._running.probe_again(names)
+
+    # --- methods
+
+    def _require(self) -> CheckMethods:
+        if self._running is None:
+            raise Refused("busy", f"the spec that {self._context.name} has so far has no checks")
+        return self._running
+
+    def methods(self) -> dict[str, Handler]:
+        async def check_news(link: Link, params: Any) -> Any:
+            return self._require().take_news(link, params)
+
+        async def kept_checks(link: Link, params: Any) -> Any:
+            query = Query.of(params)
+            return page_of(await self._require().kept(query), query)
+
+        async def own_checks(link: Link, params: Any) -> Any:
+            query = Query.of(params)
+            return page_of(await self.of_mesh(msgspec.structs.replace(query, skip=0)), query)
+
+        async def probe_checks(link: Link, params: Any) -> Any:
+            return await self._require().probe_now(params)
+
+        return {each.__name__: each for each in (check_news, kept_checks, own_checks, probe_checks)}

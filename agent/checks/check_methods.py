@@ -1,0 +1,125 @@
+"""Answers the questions about checks on a node whose spec has some, and asks the keepers and the probing hosts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+
+from agent.checks.check_loop import CheckLoop, now
+from agent.checks.check_rows import line_down, unjudged_rows
+from agent.checks.outbox import News
+from agent.checks.own_probes import RUNNING_MAX
+from agent.checks.pages import ask_pages
+from agent.checks.probers import Target
+from agent.core.lists.checks import CHECKS, LINE_DOWN
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing, Note, Query
+from agent.core.spec.check_rules import timeout_ms
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.network.call_params import mapping, octets
+from discovery.errors import Refused, RemoteError
+from discovery.identity import id_text
+from discovery.links import Link
+
+KEEPER_S = 3.0
+"""Time for the answer of a keeper, which may first ask some hosts for a sign of life."""
+ANSWER_S = 5.0
+_decode_news = msgspec.msgpack.Decoder(News).decode
+
+
+class ProbeRequest(msgspec.Struct, frozen=True):
+    names: list[str]
+
+
+class CheckMethods:
+    def __init__(self, loop: CheckLoop, fanout: Fanout) -> None:
+        self.loop = loop
+        self._fanout = fanout
+
+    def take_news(self, link: Link, params: Any) -> Row:
+        """Takes the news of another host. A request without any only asks for a sign of life."""
+        if "news" in mapping(params):
+            try:
+                news = _decode_news(octets(params, "news"))
+            except (msgspec.MsgspecError, ValueError) as why:
+                raise RemoteError(f"invalid news of checks: {why}") from why
+            self.loop.receive(id_text(link.login.node or 0), news)
+        return {}
+
+    # --- the list
+
+    async def kept(self, query: Query) -> Listing:
+        """Returns the rows as this node has judged them. Raises Refused `busy` unless it is a keeper."""
+        loop, node = self.loop, self.loop.node
+        if not node.is_keeper:
+            raise Refused("busy", "it doesn't keep the checks")
+        loop.turn()
+        await loop.greet(loop.members(node.unconfirmed_hosts()))
+        found = Listing.of(node.rows(query, now()))
+        if (line := line_down(node.keeper)) is not None:
+            found.more[LINE_DOWN] = msgspec.to_builtins(line)
+            text = (
+                "no public address answers there, so its line counts as down, and these results don't count"
+            )
+            found.notes += [Note(host.node, text, LINE_DOWN) for host in line.hosts]
+        return found
+
+    async def listing(self, query: Query) -> Listing:
+        """Returns the rows of the first keeper that answers. This node comes first, unless it has only just become one."""
+        node = self.loop.node
+        if node.is_keeper and now().s >= node.keeper.settled_s:
+            return await self.kept(query)
+        found = Listing()
+        for member in self.loop.members(node.keeper.roster.keepers):
+            found = await ask_pages(self._fanout, member, "kept_checks", query, KEEPER_S)
+            if not found.missing.names:
+                return found
+        return await self.kept(query) if node.is_keeper else Listing.of(unjudged_rows(node.keeper, query))
+
+    # --- probes out of turn
+
+    def _targets(self, names: Collection[str]) -> list[Target]:
+        standings = self.loop.node.keeper.standings
+        return [target for name in names if name in standings and (target := standings[name].target)]
+
+    async def probe_now(self, params: Any) -> Row:
+        """Probes the checks in `names` at once. Returns `{"rows": [{"name", "ok", "detail"}]}`, without those that this
+        host can't probe."""
+        try:
+            targets = self._targets(set(msgspec.convert(params, ProbeRequest).names))
+        except msgspec.ValidationError as why:
+            raise RemoteError(f"invalid request: {why}") from why
+        mine = [target for target in targets if target.check.name in self.loop.node.own.results]
+        slots = asyncio.Semaphore(RUNNING_MAX // 4)
+
+        async def probe(target: Target) -> Row | None:
+            async with slots:
+                result = await self.loop.probe(target)
+            row = {"name": target.check.name, "ok": result.ok, "detail": result.detail}
+            return None if result.result == "unable" else row
+
+        return {"rows": list(filter(None, await asyncio.gather(*map(probe, mine))))}
+
+    async def probe_again(self, names: Collection[str]) -> dict[str, str]:
+        """As in `CheckManager`. The hosts are those whose results count now."""
+        loop, targets = self.loop, self._targets(names)
+        wanted = {target.check.name for target in targets}
+        rows = [row for row in CHECKS.parse((await self.listing(Query())).rows) if row.name in wanted]
+        keys = {result.node_id for row in rows for result in row.results if result.node_id}
+        request = {"names": sorted(wanted)}
+        limit_s = ANSWER_S + max((timeout_ms(target.check) / 1000 for target in targets), default=0.0)
+        own, answers = await asyncio.gather(
+            self.probe_now(request), self._fanout.ask(loop.members(keys), "probe_checks", request, limit_s)
+        )
+        results = [(loop.name, row) for row in own["rows"]]
+        results += [(member.record.name, row) for member, row in answers.rows()]
+        probed = {str(row.get("name")) for _, row in results}
+        failed = {
+            str(row.get("name")): f"from {host}: {row.get('detail')}"
+            for host, row in results
+            if not row.get("ok")
+        }
+        return dict.fromkeys(sorted(wanted - probed), "no host could probe it") | failed

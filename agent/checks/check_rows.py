@@ -1,0 +1,138 @@
+"""Makes the rows of the list `checks` from what a keeper holds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.checks.keeper import Keeper, Now, Standing
+from agent.core.lists.checks import DOWN, UNKNOWN, UP, CheckHost, HostResult, LineDown, ListedCheck
+from agent.core.lists.listing import Query
+
+NEWS_S = 120.0
+"""Time for which a brief list still has a check that is up again."""
+
+
+def check_rows(
+    keeper: Keeper, query: Query, is_absent: Callable[[str, Standing], bool], now: Now
+) -> list[ListedCheck]:
+    """Returns the rows that a query selects. A brief list leaves out the past, and the checks of which there is nothing to
+    say. `is_absent(host, standing)`: as in `CheckHost`."""
+    rows = []
+    for name, standing in keeper.standings.items():
+        history, verdict = standing.history, standing.verdict
+        certificate = history.certificate
+        is_expiring = certificate is not None and now.ms >= certificate.expiring_at_ms
+        is_calm = verdict.state == UP and not is_expiring and now.s - standing.since_s > NEWS_S
+        if query.name not in (None, name) or (query.brief and is_calm):
+            continue
+        results = _results(keeper, standing, now)
+        nodes = {*standing.probers, *standing.owners, *verdict.hosts, *(result.node_id for result in results)}
+        if query.nodes is not None and nodes.isdisjoint(query.nodes):
+            continue
+        if not query.brief:
+            keeper.count_time(standing, now)
+        is_recorded = verdict.state == history.state
+        since_ms = now.ms - history.changes[-1].at_ms if is_recorded else (now.s - standing.since_s) * 1000
+        rows.append(
+            ListedCheck(
+                name=name,
+                kind=standing.kind,
+                target=standing.target_text,
+                state=verdict.state,
+                since_ms=max(0, round(since_ms)),
+                reason=verdict.reason or None,
+                cert_expires_at_ms=None if certificate is None else certificate.expires_at_ms,
+                uptime=None if query.brief else history.uptime(now.ms),
+                results=results,
+                took_ms=standing.took_ms,
+                cert_left_ms=None if certificate is None else certificate.expires_at_ms - now.ms,
+                expiring=is_expiring,
+                recent="" if query.brief else history.recent(now.ms),
+                hosts=_hosts(keeper, standing, is_absent),
+                last_lines=_last_lines(keeper, standing),
+                history=history.listed(now.ms) if query.name else None,
+            )
+        )
+    return rows
+
+
+def unjudged_rows(keeper: Keeper, query: Query) -> list[ListedCheck]:
+    """Returns the rows of a node that reaches no keeper."""
+    reason = "no host that keeps the checks answers"
+    return [
+        ListedCheck(name=name, kind=standing.kind, target=standing.target_text, state=UNKNOWN, reason=reason)
+        for name, standing in keeper.standings.items()
+        if query.name in (None, name)
+    ]
+
+
+def _hosts(
+    keeper: Keeper, standing: Standing, is_absent: Callable[[str, Standing], bool]
+) -> tuple[CheckHost, ...]:
+    """Returns the hosts that a check belongs to. An alert is about the first, so those in planned work come last."""
+    known = keeper.roster.hosts
+    hosts = sorted(
+        (known[key] for key in standing.verdict.hosts if key in known), key=lambda h: (h.planned, h.name)
+    )
+    is_down = standing.verdict.state == DOWN
+    return tuple(
+        CheckHost(host.name, host.key, not host.present or (is_down and is_absent(host.key, standing)))
+        for host in hosts
+    )
+
+
+def _results(keeper: Keeper, standing: Standing, now: Now) -> tuple[HostResult, ...]:
+    hosts = keeper.roster.hosts
+    found = [
+        HostResult(
+            node=hosts[key].name,
+            ok=not result.failures,
+            took_ms=result.took_ms,
+            age_ms=round((now.s - at_s) * 1000),
+            detail=f"{result.detail}; the line of this host is down"
+            if result.line_down
+            else result.detail or None,
+            node_id=key,
+            address=result.address or None,
+        )
+        for key, result, at_s in standing.heard
+        if key in hosts
+    ]
+    if standing.target is None:
+        found = [
+            HostResult(
+                node=hosts[key].name,
+                ok=runs.ok,
+                took_ms=runs.took_ms,
+                age_ms=max(0, now.ms - runs.ended_at_ms),
+                detail=runs.detail or None,
+                node_id=key,
+            )
+            for key, runs in keeper.runs_of(standing.check).items()
+            if runs.ended_at_ms is not None
+        ]
+    return tuple(sorted(found, key=lambda result: result.node))
+
+
+def _last_lines(keeper: Keeper, standing: Standing) -> tuple[str, ...] | None:
+    """Returns the output of the last run of a heartbeat; of a failed one, if a host's last run has failed."""
+    if standing.target is not None:
+        return None
+    ended = [runs for runs in keeper.runs_of(standing.check).values() if runs.ended_at_ms is not None]
+    last = max(
+        ended,
+        key=lambda runs: (standing.verdict.state == DOWN and not runs.ok, runs.ended_at_ms),
+        default=None,
+    )
+    return None if last is None else last.lines
+
+
+def line_down(keeper: Keeper) -> LineDown | None:
+    """Returns the present hosts that say that their line is down; None if none does."""
+    hosts, found, names = keeper.roster.hosts, set[str](), []
+    for name, standing in keeper.standings.items():
+        if cut_off := [heard.host for heard in standing.heard if heard.result.line_down]:
+            found.update(cut_off)
+            names.append(name)
+    present = sorted((hosts[key].name, key) for key in found if key in hosts and hosts[key].present)
+    return LineDown([CheckHost(*each) for each in present], names) if present else None

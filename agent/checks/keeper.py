@@ -1,0 +1,261 @@
+"""Holds the reports that a host has got from all others, and on a keeper judges the checks and keeps their past. Pure."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from statistics import median_low
+from typing import NamedTuple
+
+from agent.checks.heartbeat_verdict import judge_heartbeat
+from agent.checks.history import JUDGED, History
+from agent.checks.probers import Roster, Target
+from agent.checks.reports import Probed, Runs, Verdict
+from agent.checks.verdict import FRESH_PERIODS, judge_results
+from agent.core.lists.checks import DOWN, PENDING, UNKNOWN
+from agent.core.spec.spec_file import CheckSpec
+
+SETTLE_S = 5.0
+"""Time in which a new keeper, or one that was out of contact, may not have heard from all hosts."""
+WAITING = "not all reports have come yet"
+SWEEP_S = 60.0
+"""Longest time between two looks at a check. The wall clock may jump meanwhile, and summaries grow by this step."""
+
+
+class Now(NamedTuple):
+    """One moment: `s` by the monotonic clock, and `ms` as Unix time."""
+
+    s: float
+    ms: int
+
+
+class Heard(NamedTuple):
+    """A result of a host, and the time of its probe."""
+
+    host: str
+    result: Probed
+    at_s: float
+
+
+@dataclass(slots=True)
+class Standing:
+    """The present state of one check."""
+
+    check: CheckSpec
+    target: Target | None
+    """None for a heartbeat."""
+    history: History
+    since_s: float
+    counted_s: float
+    """Time up to which the summaries are complete."""
+    probers: tuple[str, ...] = ()
+    is_planned: bool = False
+    """False while the choice of the probers waits for the view of a host."""
+    owners: tuple[str, ...] = ()
+    verdict: Verdict = field(default_factory=lambda: Verdict(PENDING))
+    heard: list[Heard] = field(default_factory=list)
+    """The results that the verdict rests on."""
+    took_ms: float | None = None
+    due_s: float = -inf
+    """Time at which it has to be judged again."""
+
+    @property
+    def kind(self) -> str:
+        return "heartbeat" if self.target is None else self.target.endpoint.kind
+
+    @property
+    def target_text(self) -> str:
+        return self.check.url or str(self.check.heartbeat)
+
+
+class Keeper:
+    """Judges only while `judge_due` is called; any host holds what it is sent, because it may be a keeper soon."""
+
+    def __init__(self) -> None:
+        self.standings: dict[str, Standing] = {}
+        self.roster = Roster()
+        self.runs: dict[str, dict[str, Runs]] = {}
+        """Runs by the name of the heartbeat and the id of the host."""
+        self._results: dict[str, dict[str, Heard]] = {}
+        self._early: dict[str, History] = {}
+        """Histories that came before the spec with their checks."""
+        self.unsaved: set[str] = set()
+        """Names of the checks that are new or have changed their state since all were last written."""
+        self.changes = 0
+        """Increases with each such change."""
+        self.settled_s = -inf
+
+    def set_checks(self, checks: Iterable[CheckSpec], now: Now) -> None:
+        before, self.standings = self.standings, {}
+        for check in checks:
+            old = before.get(check.name)
+            if old is not None and old.check == check:
+                self.standings[check.name] = old
+                continue
+            stamp = zlib.crc32(f"{check.url} {check.heartbeat}".encode())
+            history = old.history if old is not None else History(stamp, now.ms)
+            if history.stamp != stamp:
+                history.stamp, history.known_ms, history.certificate = stamp, now.ms, None
+            target = None if check.url is None else Target.of(check)
+            self.standings[check.name] = Standing(check, target, history, now.s, now.s)
+            self._note_change(check.name)
+        for name in before.keys() - self.standings.keys():
+            self.runs.pop(name, None)
+            self._results.pop(name, None)
+        early, self._early = self._early, {}
+        for name in early.keys() & self.standings.keys():
+            self.put_history(name, early[name], now)
+
+    def unsettle(self, now: Now, *, is_gap: bool) -> None:
+        """Notes that reports may be missing. `is_gap`: this host has not judged lately, so that time counts for no state."""
+        self.settled_s = now.s + SETTLE_S
+        for standing in self.standings.values() if is_gap else ():
+            standing.counted_s, standing.due_s = now.s, -inf
+
+    # --- reports
+
+    def put_result(self, name: str, heard: Heard) -> None:
+        self._results.setdefault(name, {})[heard.host] = heard
+        self._touch(name)
+
+    def put_runs(self, name: str, host: str, runs: Runs, *, first_hand: bool) -> bool:
+        """Returns True if the runs were news. A host's own word counts even if its clock was set back."""
+        held = self.runs.setdefault(name, {}).get(host)
+        if held == runs or (held is not None and not first_hand and _last_ms(runs) <= _last_ms(held)):
+            return False
+        self.runs[name][host] = runs
+        self._touch(name)
+        return True
+
+    def put_history(self, name: str, history: History, now: Now) -> None:
+        if (standing := self.standings.get(name)) is None:
+            self._early[name] = history
+        else:
+            standing.history.merge(history, now.ms)
+            self._touch(name)
+
+    def _touch(self, name: str) -> None:
+        if name in self.standings:
+            self.standings[name].due_s = -inf
+
+    def prune(self) -> None:
+        """Drops reports about checks that the spec doesn't have, and from hosts that were forgotten."""
+        self._early.clear()
+        _prune(self.runs, self.standings, self.roster.hosts)
+        _prune(self._results, self.standings, self.roster.hosts)
+
+    # --- verdicts
+
+    def judge_due(self, now: Now) -> float:
+        """Judges the checks that have news or whose time has come. Returns the time of the next."""
+        for standing in self.standings.values():
+            if standing.due_s <= now.s:
+                self._judge(standing, now)
+        return min((standing.due_s for standing in self.standings.values()), default=inf)
+
+    def count_time(self, standing: Standing, now: Now) -> None:
+        """Brings the summaries of a check up to date."""
+        passed_ms = int(min(now.s - standing.counted_s, 2 * SWEEP_S) * 1000)
+        standing.counted_s = now.s
+        standing.history.spend(
+            standing.verdict.state, passed_ms, standing.took_ms, len(standing.heard), now.ms
+        )
+
+    def _judge(self, standing: Standing, now: Now) -> None:
+        target = standing.target
+        standing.due_s = self.settled_s if now.s < self.settled_s else (now.s // SWEEP_S + 1) * SWEEP_S
+        verdict = self._of_runs(standing, now) if target is None else self._of_probes(standing, target, now)
+        if verdict.state != standing.verdict.state or now.s - standing.counted_s >= SWEEP_S / 2:
+            self.count_time(standing, now)
+        if verdict.state != standing.verdict.state:
+            standing.since_s = now.s
+        standing.verdict = verdict
+        passing_ms = 0 if target is None else 2000 * target.every_s
+        if standing.history.record(verdict.state, verdict.reason, now.ms, passing_ms):
+            self._note_change(standing.check.name)
+
+    def _note_change(self, name: str) -> None:
+        self.unsaved.add(name)
+        self.changes += 1
+
+    def _of_probes(self, standing: Standing, target: Target, now: Now) -> Verdict:
+        hosts, history, fresh_s = self.roster.hosts, standing.history, FRESH_PERIODS * target.every_s
+        fresh = [
+            heard
+            for heard in self._results.get(standing.check.name, {}).values()
+            if heard.result.stamp == target.stamp and now.s < heard.at_s + fresh_s and heard.host in hosts
+        ]
+        chosen = [heard for heard in fresh if heard.host in standing.probers]
+        is_whole = len(chosen) == len(standing.probers)
+        if chosen and is_whole and not any(heard.result.is_first for heard in chosen):
+            fresh = chosen  # until now, the hosts that these replace have counted, too
+        standing.heard = fresh
+        standing.due_s = min([standing.due_s, *(heard.at_s + fresh_s for heard in fresh)])
+        times = [heard.result.took_ms for heard in fresh if not heard.result.failures]
+        standing.took_ms = median_low(times) if times else None
+        if seen := [heard.result.certificate for heard in fresh if heard.result.certificate is not None]:
+            history.certificate = min(seen)
+        elif times:
+            history.certificate = None
+        if now.s < self.settled_s and not (is_whole and standing.is_planned):
+            if standing.verdict.state in JUDGED:
+                return standing.verdict
+            return Verdict(UNKNOWN, WAITING) if history.state else Verdict(PENDING)
+        named = [(hosts[heard.host].name, heard.result) for heard in fresh]
+        by_name = target.is_name and target.endpoint.scheme != "dns"
+        verdict = judge_results(named, was_down=history.state == DOWN, by_name=by_name)
+        if not fresh:
+            verdict = self._without_results(standing, fresh_s, now)
+        return verdict._replace(hosts=standing.owners)
+
+    def _without_results(self, standing: Standing, fresh_s: float, now: Now) -> Verdict:
+        has_probers = bool(standing.probers) or not standing.is_planned
+        if has_probers and standing.verdict.state == PENDING and now.s < standing.since_s + fresh_s:
+            standing.due_s = min(standing.due_s, standing.since_s + fresh_s)
+            return Verdict(PENDING)
+        if has_probers:
+            return Verdict(UNKNOWN, "no host has a fresh result")
+        on = standing.check.on.strip()
+        if not on and self.roster.pool():
+            return Verdict(UNKNOWN, "the hosts that can reach it are away")
+        return Verdict(UNKNOWN, "no host that may probe is up" + f" and matches {on}" * bool(on))
+
+    def _of_runs(self, standing: Standing, now: Now) -> Verdict:
+        check, hosts = standing.check, self.roster.hosts
+        required = [host.key for host in self.roster.matching(check.on)] if check.on.strip() else []
+        runs = self.runs_of(check)
+        names = {key: hosts[key].name for key in (*runs, *required)}
+        verdict = judge_heartbeat(check, runs, names, required, standing.history.known_ms, now.ms)
+        times = [each.took_ms for each in runs.values() if each.ok and each.took_ms is not None]
+        standing.took_ms = median_low(times) if times else None
+        if verdict.until_ms is not None:
+            standing.due_s = min(standing.due_s, now.s + max(0.05, (verdict.until_ms - now.ms) / 1000))
+        if verdict.state == DOWN != standing.history.state and now.s < self.settled_s and len(hosts) > 1:
+            return standing.verdict if standing.verdict.state in JUDGED else Verdict(UNKNOWN, WAITING)
+        return verdict
+
+    def runs_of(self, check: CheckSpec) -> dict[str, Runs]:
+        """Returns the runs of the hosts that may report a heartbeat, by their ids."""
+        held = self.runs.get(check.name, {})
+        allowed = (
+            {host.key for host in self.roster.matching(check.on)} if check.on.strip() else self.roster.hosts
+        )
+        return {key: runs for key, runs in held.items() if key in allowed}
+
+
+def _last_ms(runs: Runs) -> int:
+    return max(runs.started_at_ms or 0, runs.ended_at_ms or 0)
+
+
+def _prune(
+    reports: dict[str, dict[str, Runs]] | dict[str, dict[str, Heard]],
+    names: Collection[str],
+    hosts: Mapping[str, object],
+) -> None:
+    for name in reports.keys() - set(names):
+        del reports[name]
+    for by_host in reports.values():
+        for key in by_host.keys() - hosts.keys():
+            del by_host[key]

@@ -1,0 +1,221 @@
+"""The probes of one host: when each is due, its failures in a row, and whether the host's own line is down. Pure.
+
+If a public address stays silent, the cause may be the line. So that failure counts only once something else in the
+internet has answered since it began: another check, or a node with a public address. If nothing does, the line is down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import inf
+
+from msgspec.structs import replace
+
+from agent.checks.probers import Target
+from agent.checks.reports import FAILING_FROM, Certificate, HostView, Probed
+from agent.core.ops.probe_result import ProbeResult
+from discovery.nat import is_public
+
+RUNNING_MAX = 200
+"""Probes at a time: enough for a thousand checks a minute that all run into their time limit."""
+BATCH, BATCH_EVERY_S = 10, 0.5
+"""New checks begin in batches, which they keep: a process that wakes up once for ten probes costs less."""
+WITNESS_EVERY_S = 5.0
+CERTIFICATE_PROBES = 3
+"""Probes after which a certificate counts as replaced. Old and new ones alternate behind a load balancer."""
+
+
+@dataclass(slots=True)
+class _Duty:
+    target: Target
+    due_s: float
+    public: str = ""
+    """One address of the target, if all are public."""
+    outward: bool = False
+    """True if it needs the line: it is public, or has no known address."""
+    began_s: float | None = None
+    """Start of the probe that runs."""
+    last: Probed | None = None
+    last_s: float = 0.0
+    silent: int = 0
+    """Failures in a row without an HTTP status, of a target that needs the line."""
+    silent_since_s: float = 0.0
+    certificate_missed: int = 0
+
+
+class OwnProbes:
+    """Holds the checks that this host probes."""
+
+    def __init__(self) -> None:
+        self._duties: dict[str, _Duty] = {}
+        self.results: dict[str, tuple[Probed, float]] = {}
+        """The results as others get them, each with its time."""
+        self._changed: dict[str, bool] = {}
+        self._answered_s = -inf
+        """Start of the last request that something in the internet answered."""
+        self._no_witness_s = -inf
+        """Start of the last request that no node with a public address answered."""
+        self._witness_due_s = inf
+        self._asking_since_s: float | None = None
+        self._is_in_doubt = False
+        self.is_line_down = False
+
+    def assign(self, targets: Iterable[Target], view: HostView, now_s: float) -> None:
+        """Takes the checks that this host has to probe from now on."""
+        before, self._duties, new = self._duties, {}, 0
+        for target in targets:
+            duty = before.get(target.check.name)
+            if duty is None or duty.target.stamp != target.stamp:
+                duty = _Duty(target, now_s + new // BATCH * BATCH_EVERY_S % target.every_s)
+                new += 1
+            elif target.every_s != duty.target.every_s:
+                duty.due_s = now_s
+            addresses = target.addresses(view)
+            duty.target, duty.outward = target, all(map(is_public, addresses))
+            duty.public = min(addresses, default="") if duty.outward else ""
+            duty.silent *= duty.outward
+            self._duties[target.check.name] = duty
+        self.results = {name: result for name, result in self.results.items() if name in self._duties}
+        self._judge_line(now_s)
+
+    # --- work
+
+    def start_due(self, now_s: float) -> list[Target]:
+        """Returns the checks to probe now. Each has to get its `finish`."""
+        waiting = [duty for duty in self._duties.values() if duty.began_s is None]
+        room = RUNNING_MAX - len(self._duties) + len(waiting)
+        due = sorted((duty for duty in waiting if duty.due_s <= now_s), key=lambda duty: duty.due_s)[
+            : max(0, room)
+        ]
+        for duty in due:
+            is_late = now_s - duty.due_s > BATCH_EVERY_S
+            duty.began_s, duty.due_s = now_s, (now_s if is_late else duty.due_s) + duty.target.every_s
+        return [duty.target for duty in due]
+
+    def next_s(self, now_s: float) -> float:
+        """Returns the time of the next work. A probe that is overdue waits for the end of another."""
+        due = (duty.due_s for duty in self._duties.values() if duty.due_s > now_s)
+        return min(min(due, default=inf), self._witness_due_s if self._asking_since_s is None else inf)
+
+    def start_witness(self, now_s: float) -> bool:
+        """Returns True if the nodes with a public address have to be asked now. The outcome goes to `witnessed`."""
+        if self._asking_since_s is not None or now_s < self._witness_due_s:
+            return False
+        self._asking_since_s, self._witness_due_s = now_s, inf
+        return True
+
+    def take_changes(self) -> dict[str, bool]:
+        """Returns the names of the new results, each with True if it may change a verdict."""
+        changed, self._changed = self._changed, {}
+        return {name: is_urgent for name, is_urgent in changed.items() if name in self.results}
+
+    # --- results
+
+    def witnessed(self, has_answered: bool, now_s: float) -> None:
+        asked_s, self._asking_since_s = self._asking_since_s or now_s, None
+        if has_answered:
+            self._answered_s = max(self._answered_s, asked_s)
+        else:
+            self._no_witness_s = asked_s
+        self._judge_line(now_s)
+
+    def finish(self, target: Target, result: ProbeResult, now_s: float) -> None:
+        """Takes the result of a probe from `start_due`."""
+        duty = self._duties.get(target.check.name)
+        if duty is None or duty.began_s is None or duty.target.stamp != target.stamp:
+            return
+        began_s, duty.began_s = duty.began_s, None
+        is_unable = result.result == "unable"
+        has_answer = result.ok or result.status is not None
+        if has_answer and duty.public:
+            self._answered_s = max(self._answered_s, began_s)
+        duty.silent = 0 if has_answer or is_unable or not duty.outward else duty.silent + 1
+        if duty.silent == 1:
+            duty.silent_since_s = now_s
+        before = duty.last if duty.last is not None and not duty.last.unable else None
+        # failures that the line has caused don't count towards two in a row
+        is_new_start = before is None or (before.line_down and not result.ok)
+        duty.last_s, duty.last = (
+            now_s,
+            Probed(
+                target.stamp,
+                0 if result.ok else 1 if before is None or is_new_start else min(99, before.failures + 1),
+                is_new_start,
+                result.took_ms,
+                result.detail or "",
+                result.address or "",
+                _certificate(duty, result),
+                unable=is_unable,
+            ),
+        )
+        if duty.silent or self._is_in_doubt or self.is_line_down:
+            self._judge_line(now_s)
+        self._publish(duty)
+
+    def _judge_line(self, now_s: float) -> None:
+        """Finds out whether the line is down, and brings forward the probes that can tell."""
+        outward = [duty for duty in self._duties.values() if duty.outward]
+        public = [duty for duty in outward if duty.public and not (duty.last and duty.last.unable)]
+        unexplained = [
+            duty.silent_since_s
+            for duty in outward
+            if duty.silent >= FAILING_FROM and duty.silent_since_s > self._answered_s
+        ]
+        before = self._is_in_doubt, self.is_line_down
+        self._is_in_doubt = bool(unexplained) and len({duty.public for duty in public}) > 1
+        if not self._is_in_doubt:
+            self._witness_due_s, self.is_line_down = inf, False
+        else:
+            untried = sorted((duty for duty in public if duty.silent < FAILING_FROM), key=lambda d: d.silent)
+            for duty in untried[: 2 * (len(public) - len(untried)) + 2]:
+                if duty.began_s is None:
+                    duty.due_s = min(duty.due_s, now_s)
+            has_asked = self._no_witness_s >= min(unexplained)
+            self._witness_due_s = self._no_witness_s + WITNESS_EVERY_S if has_asked else now_s
+            self.is_line_down |= has_asked and not untried
+        if before[1] and not self.is_line_down:
+            for duty in outward:
+                if duty.silent and duty.last is not None:
+                    duty.last, duty.silent, duty.due_s = replace(duty.last, line_down=True), 0, now_s
+        if before != (self._is_in_doubt, self.is_line_down):
+            for duty in outward:
+                self._publish(duty)
+
+    def _publish(self, duty: _Duty) -> None:
+        if (result := duty.last) is None:
+            return
+        if duty.silent and self.is_line_down:
+            result = replace(result, line_down=True)
+        elif duty.silent and self._is_in_doubt and duty.silent_since_s > self._answered_s:
+            result = replace(result, failures=max(1, result.failures - duty.silent))
+        name = duty.target.check.name
+        before = self.results.get(name)
+        if before != (result, duty.last_s):
+            self.results[name] = result, duty.last_s
+            self._changed[name] = (
+                self._changed.get(name, False) or before is None or _gist(before[0]) != _gist(result)
+            )
+
+
+def _gist(result: Probed) -> tuple[object, ...]:
+    return (
+        min(result.failures, FAILING_FROM),
+        result.is_first,
+        result.counts,
+        result.stamp,
+        result.certificate,
+    )
+
+
+def _certificate(duty: _Duty, result: ProbeResult) -> Certificate | None:
+    """Returns the certificate that ends first, of those that the last probes have seen."""
+    known = duty.last.certificate if duty.last is not None else None
+    if result.cert_expires_at_ms is None:
+        return None if result.ok else known
+    seen = Certificate(result.cert_expires_at_ms, result.cert_expiring_at_ms or result.cert_expires_at_ms)
+    duty.certificate_missed = duty.certificate_missed + 1 if known is not None and known < seen else 0
+    if 0 < duty.certificate_missed < CERTIFICATE_PROBES:
+        return known
+    duty.certificate_missed = 0
+    return seen

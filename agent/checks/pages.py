@@ -1,0 +1,34 @@
+"""Carries the list of checks from one node to another. A thousand rows may not fit into one answer."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.core.lists.checks import CHECKS
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, fitting
+from agent.mesh.federation.fanout import Fanout
+from discovery.member import Member
+
+
+def page_of(found: Listing, query: Query) -> Row:
+    """Returns the rows from `query.skip` on that fit into an answer; `total` is the number of all."""
+    rows = fitting(found.rows[query.skip :])
+    return {"rows": rows, "total": len(found.rows), "notes": msgspec.to_builtins(found.notes), **found.more}
+
+
+async def ask_pages(fanout: Fanout, member: Member, method: str, query: Query, timeout_s: float) -> Listing:
+    """Returns all valid rows of a node; none if it fails to answer, and then it is missing."""
+    pages: list[Row] = []
+    count = 0
+    while True:
+        request = msgspec.structs.replace(query, skip=count).params()
+        answers = await fanout.ask([member], method, request, timeout_s)
+        if not answers.given:
+            return Listing(missing=answers.missing)
+        pages.append(page := answers.given[0][1])
+        count, total = count + len(page["rows"]), page.pop("total", 0)
+        if not page["rows"] or not isinstance(total, int) or count >= min(total, ROWS_PER_NODE):
+            found = Listing.join(*pages)
+            found.rows = [row for row in found.rows if CHECKS.parse_one(row) is not None]
+            return found

@@ -1,0 +1,228 @@
+"""Chooses the hosts that keep the checks and those that probe each, and finds the hosts that a check belongs to. Pure.
+
+Every host computes the same from the members and their views of the network, so nobody has to hand out work.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import zip_longest
+from typing import NamedTuple
+
+import msgspec
+
+from agent.checks.reports import HostView
+from agent.core.ops.endpoint import Endpoint, parse_check_url
+from agent.core.spec.check_rules import COUNT, every_ms
+from agent.core.spec.selector import CONSOLE, read_selector
+from agent.core.spec.spec_file import CheckSpec
+from discovery.identity import id_text
+from discovery.nat import is_public
+
+KEEPERS = 3
+POOL = 24
+"""Number of hosts among which the probers of a selector are chosen. They tell each other their views of the network."""
+
+
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """A node of the mesh, present or away."""
+
+    id: int
+    name: str
+    kind: str = "compute"
+    tags: Mapping[str, str] = {}
+    workstation: bool = False
+    present: bool = True
+    limited: bool = False
+    """True if its `max_role` allows no probe."""
+    is_old: bool = False
+    """True if its version knows no checks."""
+    planned: bool = False
+    incarnation: int = 0
+    addresses: tuple[str, ...] = ()
+    outside: str = ""
+    """The address of its NAT router, if it knows one."""
+
+    @property
+    def key(self) -> str:
+        return id_text(self.id)
+
+
+class Target(NamedTuple):
+    """A check with a `url`, parsed."""
+
+    check: CheckSpec
+    endpoint: Endpoint
+    host: str
+    """The name or address that probes connect to; empty for a lookup without a server."""
+    is_name: bool
+    every_s: float
+    stamp: int
+    """As in `Probed`."""
+
+    @classmethod
+    def of(cls, check: CheckSpec) -> Target:
+        endpoint = parse_check_url(check.url or "")
+        host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+        keys = check.url, check.contains, check.status, check.secrets, check.verify
+        stamp = zlib.crc32(msgspec.json.encode(keys))
+        return cls(check, endpoint, host, bool(host) and _ip(host) is None, every_ms(check) / 1000, stamp)
+
+    def addresses(self, view: HostView | None) -> tuple[str, ...]:
+        """Returns the addresses of the target on a host, as they were last known there."""
+        if not self.is_name:
+            return (self.host,) if self.host else ()
+        return () if view is None else view.names.get(self.host, ())
+
+
+def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+
+
+@lru_cache(4096)
+def is_within(address: str, interfaces: tuple[str, ...]) -> bool:
+    """Returns True if an address is in the network of one of these interfaces. One that is alone in its network, as in
+    many VPNs, says nothing about the hosts that reach it."""
+    ip = _ip(address)
+    return ip is not None and (ip.is_loopback or any(ip in network for network in _networks(interfaces)))
+
+
+@lru_cache(256)
+def _networks(interfaces: tuple[str, ...]) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    found = []
+    for text in interfaces:
+        try:
+            network = ipaddress.ip_network(text, strict=False)
+        except ValueError:
+            continue
+        if network.num_addresses > 1:
+            found.append(network)
+        elif text.startswith("100.") and not is_public(text):
+            found.append(ipaddress.ip_network("100.64.0.0/10"))  # Tailscale
+    return found
+
+
+def _site(host: Host) -> str:
+    """Returns a text that is equal for hosts in one network."""
+    first = min(host.addresses, key=lambda a: (":" in a, not is_public(a), a.startswith("100.")), default="")
+    return host.outside or (":".join(first.split(":")[:3]) if ":" in first else first.rpartition(".")[0])
+
+
+def _weight(subject: str, host: Host) -> bytes:
+    return hashlib.blake2s(f"{subject}\0{host.id}".encode(), digest_size=8).digest()
+
+
+def _spread(subject: str, hosts: Iterable[Host], count: int) -> list[Host]:
+    """Returns `count` hosts, from each network in turn. The choice changes little when a host comes or goes."""
+    sites: dict[str, list[Host]] = {}
+    for host in sorted(hosts, key=lambda host: _weight(subject, host)):
+        sites.setdefault(_site(host), []).append(host)
+    return [host for turn in zip_longest(*sites.values()) for host in turn if host is not None][:count]
+
+
+class Roster:
+    """The roles of the nodes of a mesh, for one state of its members."""
+
+    def __init__(self, hosts: Iterable[Host] = ()) -> None:
+        self.hosts = {host.key: host for host in hosts}
+        present = [
+            host for host in self.hosts.values() if host.present and host.kind != CONSOLE and not host.is_old
+        ]
+        able = [host for host in present if not host.workstation] or present
+        able.sort(key=lambda host: (host.limited, _weight("keepers", host)))
+        self.keepers = [host.key for host in able[:KEEPERS]]
+        self._matching: dict[str, list[Host]] = {}
+        self._pools: dict[tuple[str, int], list[Host]] = {}
+        self._by_address: dict[str, list[str]] = {}
+        for key, host in self.hosts.items():
+            for address in host.addresses if host.kind != CONSOLE and not host.workstation else ():
+                self._by_address.setdefault(address, []).append(key)
+
+    def matching(self, on: str) -> list[Host]:
+        """Returns the hosts that a selector matches, also those that are away."""
+        if on not in self._matching:
+            selector = read_selector(on)
+            self._matching[on] = [host for host in self.hosts.values() if selector.matches(host)]
+        return self._matching[on]
+
+    def pool(self, on: str = "", count: int = COUNT) -> list[Host]:
+        """Returns the hosts among which those that probe are chosen."""
+        key = on, max(POOL, count)
+        if key not in self._pools:
+            able = (
+                host for host in self.matching(on) if host.present and not host.limited and not host.is_old
+            )
+            self._pools[key] = _spread("pool", able, key[1])
+        return self._pools[key]
+
+    def lacks_views(self, target: Target, views: Mapping[str, HostView]) -> bool:
+        """Returns True if the choice of the probers depends on a view that hasn't come yet."""
+        if target.check.on.strip() or not (target.is_name or (target.host and not is_public(target.host))):
+            return False
+        found = (views.get(host.key) for host in self.pool("", target.check.count or COUNT))
+        return any(view is None or (target.is_name and target.host not in view.names) for view in found)
+
+    def probers(self, target: Target, views: Mapping[str, HostView]) -> tuple[str, ...]:
+        """Returns the ids of the hosts that probe a check."""
+        check, count = target.check, target.check.count or COUNT
+        able = self.pool(check.on, count)
+        if target.host and not check.on.strip():
+            away = [host for host in self.matching("") if not host.present and not host.limited]
+            able = _able_to_reach(target, able, away, views)
+        return tuple(host.key for host in _spread(check.name, able, count))
+
+    def owners(self, target: Target, views: Mapping[str, HostView]) -> tuple[str, ...]:
+        """Returns the ids of the hosts that have an address of the target. An agent that announces the address comes before
+        others on its machine."""
+        found: list[str] = []
+        addresses = {address for view in (None, *views.values()) for address in target.addresses(view)}
+        for address in sorted(addresses):
+            if not is_within(address, ()):
+                found += self._by_address.get(address) or [
+                    host.key
+                    for key, view in views.items()
+                    if address in _own_addresses(view.interfaces)
+                    and (host := self.hosts.get(key))
+                    and not host.workstation
+                ]
+        return tuple(sorted(set(found)))
+
+
+@lru_cache(256)
+def _own_addresses(interfaces: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(text.partition("/")[0] for text in interfaces)
+
+
+def _able_to_reach(
+    target: Target, present: Sequence[Host], away: Sequence[Host], views: Mapping[str, HostView]
+) -> list[Host]:
+    """Returns the hosts whose failure would say something about the target. Hosts that are away keep their claim: where
+    only they could reach it, the check has no verdict."""
+    seen = {host.id: target.addresses(views.get(host.key)) for host in (*present, *away)}
+    knowing = [host for host in present if seen[host.id]]
+    if not knowing:
+        return [] if any(seen[host.id] for host in away) else list(present)
+    # a host that has lost a public name stays, because its line may be down
+    resolving = [
+        host
+        for host in knowing
+        if not target.is_name or target.host not in views[host.key].lost or any(map(is_public, seen[host.id]))
+    ]
+    networks = {
+        host.id: views[host.key].interfaces if host.key in views else () for host in (*knowing, *away)
+    }
+
+    def may_probe(host: Host, address: str) -> bool:
+        if is_public(address) or is_within(address, networks[host.id]):
+            return True
+        others = (other for other in (*(resolving or knowing), *away) if address in seen[other.id])
+        return not any(is_within(address, networks[other.id]) for other in others)
+
+    return [host for host in resolving or knowing if any(may_probe(host, each) for each in seen[host.id])]

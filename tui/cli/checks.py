@@ -1,0 +1,94 @@
+"""`qd checks` and `qd check`: the checks of the spec, and all about one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.checks import CHECKS
+from tui.cli.common import Scope, document, out, run, scoped
+from tui.cli.lists import print_list, read_list, say_missing, some_nodes
+from tui.exit_codes import USAGE, Fail, nearest
+
+if TYPE_CHECKING:
+    from agent.core.views.locator import Locator
+
+
+@click.command()
+@some_nodes
+@scoped()
+def checks(scope: Scope, nodes: tuple[str, ...]) -> int:
+    """List the checks of web sites, ports, certificates and scheduled jobs, with their verdict and its reason.
+
+    NODE: only the checks that this node probes or that belong to it. It can also be a filter of nodes, such as tag.zone=a,
+    or of checks, such as state:down.
+
+    \b
+    Example:
+      qd checks
+    """
+    from agent.core.views.checks import VIEW
+
+    locator = _filter_of_checks(nodes)
+    found = run(read_list(scope, CHECKS, () if locator else nodes))
+    if locator:
+        found.rows = [dict(row) for row in VIEW.select_documents(found.rows, locator)]
+    return print_list(scope, CHECKS, found, by_name=bool(nodes) and not locator)
+
+
+def _filter_of_checks(words: Sequence[str]) -> Locator | None:
+    """Returns the filter that the words are, unless they select nodes."""
+    from agent.core.views.registry import LocatorError, check_values, parse_locator
+
+    if not words:
+        return None
+    try:
+        locator = parse_locator(" ".join((CHECKS.name, *words)))
+        check_values(locator)
+    except LocatorError:
+        return None
+    return (
+        locator
+        if locator.terms and all(term.kind in ("match", "compare") for term in locator.terms)
+        else None
+    )
+
+
+@click.command()
+@click.argument("name")
+@scoped()
+def check(scope: Scope, name: str) -> int:
+    """Show all about the check NAME: what each host sees, its last 30 days, and when it was down.
+
+    \b
+    Example:
+      qd check shop
+    """
+    from agent.core.views.spans import line_text
+    from tui.cli.text_table import PAGE_CELLS
+    from tui.model.check_page import check_page
+
+    found = run(read_list(scope, CHECKS, name=name))
+    if not found.rows:
+        names = [row["name"] for row in run(read_list(scope, CHECKS)).rows]
+        say_missing(found)
+        near = nearest(name, names)
+        raise Fail(
+            USAGE,
+            f"{name}: no such check; " + (f"did you mean {near}?" if near else "`qd checks` lists them"),
+        )
+    if len(found.rows) > 1:
+        meshes = ", ".join(sorted(row["mesh"] for row in found.rows))
+        raise Fail(USAGE, f"{name}: the meshes {meshes} have such a check; name one with --mesh")
+    if scope.json:
+        document(found.rows[0])
+    else:
+        out(
+            "\n".join(
+                line_text(line).removeprefix(" ").rstrip()
+                for line in check_page(found.rows[0], 0.0, PAGE_CELLS)
+            )
+        )
+    return say_missing(found)

@@ -1,0 +1,91 @@
+"""The view Checks. Enter opens the page of a check, which stays current while it is open."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from agent.core.lists.checks import CHECKS
+from agent.core.lists.listing import Listing, Query
+from agent.core.views import formatting
+from agent.core.views.checks import CheckRow
+from agent.core.views.spans import Line
+from tui.client.mesh_clients import ask_list
+from tui.console.fleet_poll import FleetPoll
+from tui.console.screens.base_view import ConsoleView
+from tui.console.screens.list_view import ListView
+from tui.console.widgets.panel import Dialog
+from tui.model.check_page import check_page
+
+if TYPE_CHECKING:
+    from tui.console.app import QuarterdeckApp
+
+
+class CheckPanel(Dialog):
+    """The page of one check. It shows the row of the table until the past has come."""
+
+    wish = 114
+
+    def __init__(self, app: QuarterdeckApp, row: CheckRow) -> None:
+        self.title = f"Check of mesh {row.mesh}"
+        self._app = app
+        self._row = row
+        self._error = ""
+
+    async def ask(self, client: Any) -> Listing:
+        return await ask_list(self._app, client, CHECKS, Query(mesh=self._row.mesh, name=self._row.name))
+
+    def fold(self, answer: Listing, now: float) -> None:
+        rows = [row for row in answer.rows if row["name"] == self._row.name]
+        self._row, self._error = (
+            (CheckRow(rows[0], now), "") if rows else (self._row, "it is no longer listed")
+        )
+
+    def failed(self, why: str) -> None:
+        self._error = why
+
+    def _age_ms(self) -> float:
+        return (self._app.now() - self._row.received) * 1000
+
+    def body(self, cells: int) -> list[Line]:
+        return check_page(self._row.data, self._age_ms(), cells, self._app.glyphs)
+
+    def foot(self, cells: int) -> list[Line]:
+        age = f" closes   {formatting.age(self._age_ms())} old  "
+        return [[], [(" Esc", "key"), (age, "soft"), (self._error, "hot")]]
+
+
+class ChecksView(ListView):
+    _page: tuple[CheckPanel, FleetPoll] | None = None
+
+    def do_open(self) -> None:
+        if (row := self.table.current) is not None:
+            self._drop_page()
+            panel = CheckPanel(self.app, row)
+            self._page = (
+                panel,
+                FleetPoll(self.app, self, panel, panel.ask, self.app.panel.remake, self.spec.every_s),
+            )
+            self.app.open_panel(panel)
+            self.tick()
+
+    def tick(self) -> None:
+        super().tick()
+        if self._page is not None and self.app.panel.dialog is self._page[0]:
+            self._page[1].beat()
+            self.app.panel.remake()
+        else:
+            self._drop_page()
+
+    def on_unmount(self) -> None:
+        super().on_unmount()
+        self._drop_page()
+
+    def _drop_page(self) -> None:
+        if self._page is not None:
+            self._page[1].stop()
+        self._page = None
+
+
+def make(app: QuarterdeckApp) -> ConsoleView:
+    """Makes the view."""
+    return ChecksView(app, "checks")

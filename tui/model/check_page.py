@@ -1,0 +1,152 @@
+"""Shows all about one check: what each host sees, its last day, its 30 days and its changes. Also the checks on a node's
+page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from agent.core.lists.checks import CHECKS, HostResult, ListedCheck, Period
+from agent.core.views import formatting
+from agent.core.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
+from agent.core.views.formatting import mappings
+from agent.core.views.glyphs import UNICODE, Glyphs, spark
+from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.core.views.spans import Line, Span, line_width
+from agent.core.views.table import CellContext
+from discovery.wording import span_text
+from tui.model.page_parts import LABEL_CELLS, fact, section
+
+NAME_CELLS = 24
+ON_NODE_PAGE = 12
+
+
+def check_page(data: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Glyphs = UNICODE) -> list[Line]:
+    """Returns the page of a check. `passed_ms`: the age of its row."""
+    row, check = CheckRow(data, 0.0), CHECKS.parse_one(data)
+    if check is None:
+        return [[(" this version can't read what the agent says about this check", "error")]]
+    role = STATES.roles.get(row.state, "text")
+    state = f"{row.state} {formatting.age(row.age_ms(passed_ms / 1000))}"
+    lines: list[Line] = [[(f" {row.name}  ", "title"), (f"{glyphs.state(role)} {state}", role)]]
+    lines += [[(f"   {part}", "text")] for part in wrap(row.reason, cells - 4)] if row.reason else []
+    lines += [[], *fact("schedule" if check.kind == "heartbeat" else "url", row.text("target"), cells)]
+    lines += fact(
+        "uptime", f"{uptime_text(check.uptime)} in 30 days" if check.uptime is not None else "", cells
+    )
+    if check.cert_expires_at_ms is not None:
+        lines += fact("certificate", row.validity, cells, "hot" if check.expiring else "text")
+    if row.hosts:
+        lines += fact("belongs to", ", ".join(host.node for host in row.hosts), cells)
+    past = check.history
+    sections = (
+        ("what each host sees", _results(check.results, passed_ms, cells, glyphs)),
+        (
+            "last lines",
+            [
+                [(f" {part}", "text")]
+                for text in check.last_lines or ()
+                for part in wrap(clean(text), cells - 2)
+            ],
+        ),
+        ("the last day", _periods(past.half_hours, "24 h ago", cells, glyphs) if past else []),
+        ("the last 30 days", _periods(past.days, "30 days ago", cells, glyphs) if past else []),
+        ("changes, newest first", _changes(check, cells, glyphs)),
+    )
+    return lines + [
+        line
+        for title, content in sections
+        if content
+        for line in ([], section(title, cells, glyphs), *content)
+    ]
+
+
+def _with_text(head: Line, text: str, cells: int) -> list[Line]:
+    """Returns `head` with a text behind it, which wraps in its own column."""
+    indent = line_width(head)
+    first, *rest = wrap(text, max(16, cells - indent - 1)) or [""]
+    return [[*head, (first, "text")], *([(" " * indent + part, "text")] for part in rest)]
+
+
+def _results(results: Sequence[HostResult], passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line]:
+    name_cells = min(NAME_CELLS, max((width(clean(each.node)) for each in results), default=0))
+    lines = []
+    for each in results:
+        role = "alive" if each.ok else "dead"
+        age = formatting.age(None if each.age_ms is None else each.age_ms + passed_ms)
+        head: Line = [
+            (f" {glyphs.state(role)} ", role),
+            (pad(elide(clean(each.node), name_cells, glyphs.ellipsis), name_cells), "name"),
+            (f"  {took_text(each.took_ms):>5}", "text"),
+            (f"  {age:>3} ago  ", "soft"),
+        ]
+        detail = clean(each.detail) or ("ok" if each.ok else "failed")
+        lines += _with_text(head, detail + f" ({clean(each.address)})" * bool(each.address), cells)
+    return lines
+
+
+def _label(text: str) -> Span:
+    return " " + pad(text, LABEL_CELLS), "soft"
+
+
+def _periods(periods: Sequence[Period], begin: str, cells: int, glyphs: Glyphs) -> list[Line]:
+    """Returns the states and the response times as two bars, with their time axis."""
+    each = max(1, min(4, (cells - LABEL_CELLS - 2) // max(1, len(periods))))
+    letters = "".join("d" if p.down_ms else "p" if p.partial_ms else "u" if p.up_ms else "-" for p in periods)
+    wide = each * len(periods)
+    lines: list[Line] = [[_label("state"), *state_bar(letters, glyphs, each)]]
+    down_ms, partial_ms = sum(p.down_ms for p in periods), sum(p.partial_ms for p in periods)
+    facts = [f"down for {span_text(down_ms)}"] * bool(down_ms) + [
+        f"partial for {span_text(partial_ms)}"
+    ] * bool(partial_ms)
+    if times := [p.took_ms for p in periods if p.took_ms]:
+        levels = [
+            round(1000 * p.took_ms / max(times)) if p.took_ms else None for p in periods for _ in range(each)
+        ]
+        lines.append([_label("took"), (spark(levels, wide, glyphs), "spark")])
+        least, most = took_text(min(times)), took_text(max(times))
+        facts.append(f"took {least}" + f" to {most}" * (least != most))
+    lines.append([_label(""), (begin.ljust(wide - 3) + "now", "soft")])
+    return lines + (fact("", ", ".join(facts), cells) if facts else [])
+
+
+def _changes(check: ListedCheck, cells: int, glyphs: Glyphs) -> list[Line]:
+    lines, until_ms = list[Line](), None
+    for change in reversed(check.history.changes if check.history else ()):
+        role = STATES.roles.get(change.state, "text")
+        lasted = "" if until_ms is None else formatting.age(until_ms - change.at_ms)
+        head: Line = [
+            (f" {formatting.date(change.at_ms, year=False)} ", "soft"),
+            (f"{glyphs.state(role)} {clean(change.state):<7} {lasted:>4}  ", role),
+        ]
+        lines += _with_text(head, clean(change.reason), cells)
+        until_ms = change.at_ms
+    return lines
+
+
+def checks_of_node(document: Mapping[str, Any], node_id: str, cells: int, glyphs: Glyphs) -> list[Line]:
+    """Returns the checks that belong to a node, and those that fail from there; the others that it probes are counted."""
+    rows = sorted(
+        (CheckRow(data, 0.0) for data in mappings(document.get("checks"))),
+        key=lambda row: (row.state == "up", row.name),
+    )
+    shown = [
+        row for row in rows if any(host.node_id == node_id for host in row.hosts) or _fails_from(row, node_id)
+    ]
+    name_cells = min(NAME_CELLS, max((width(row.name) for row in shown), default=0))
+    lines: list[Line] = []
+    for row in shown[:ON_NODE_PAGE]:
+        head: Line = [(" ", "text"), *STATES.lead(row, CellContext(glyphs=glyphs))]
+        head += [(f" {pad(elide(row.name, name_cells, glyphs.ellipsis), name_cells)}", "name")]
+        head += [(f"  {row.state} {formatting.age(row.age_ms(0.0))}  ", STATES.roles.get(row.state, "text"))]
+        text = row.detail(0.0) or row.text("target")
+        lines.append([*head, (shorten(text, max(1, cells - line_width(head) - 1), glyphs.ellipsis), "text")])
+    if rest := len(rows) - len(lines):
+        what = f"and {rest} more" if lines else f"it probes {rest}"
+        lines.append([(f" {what}; `qd checks NODE` lists them", "soft")])
+    return lines
+
+
+def _fails_from(row: CheckRow, node_id: str) -> bool:
+    results: Iterable[Mapping[str, Any]] = mappings(row.data.get("results"))
+    return any(each.get("node_id") == node_id and not each.get("ok") for each in results)
