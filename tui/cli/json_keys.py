@@ -305,7 +305,7 @@ ANSWERS: dict[str, Answer] = {
             "diff": (
                 "what changes; null: the spec in force can't be read. "
                 "Entries `added`, `removed`, `changed`, `unchanged`; `nodes`: what each starts and "
-                "stops; `placed`, `held`, `stopped`, `shortfalls`"
+                "stops; `placed`, `held`, `stopped`, `shortfalls`; `windows`: the next one of each `[[patch]]`"
             ),
             "nodes.reached": "nodes that have the spec",
             "nodes.missed": "nodes that didn't answer; they get it when they are back",

@@ -77,6 +77,8 @@ METHODS: dict[str, set[str]] = {
         ("daemon_log", "service_log", "service_named", "connect", "sshd"), OPERATING | NODES_THAT_OPERATE
     ),
     **dict.fromkeys(("own_services", "own_processes", "own_du", "own_alerts"), NODES_THAT_OPERATE),
+    "own_patches": NODES_THAT_OPERATE,
+    "patches": PEOPLE,
     **dict.fromkeys(("processes", "du", "reach"), OPERATING),
     "own_checks": NODES_THAT_OPERATE,
     **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),

@@ -140,7 +140,7 @@ def test_document_is_json_with_every_key() -> None:
     again = msgspec.json.decode(msgspec.json.encode(document))
     assert again == document
     printed = {"added", "removed", "changed", "unchanged", "nodes", "shortfalls", "placed", "held", "stopped"}
-    assert set(document) == printed
+    assert set(document) == printed | {"windows"}
     assert document["nodes"][0] == {
         "node": "n1",
         "id": "0000000000000001",
