@@ -24,6 +24,8 @@ STAYING_DAEMONS = 3
 SKIPPED_CHANGES = 4
 SECRETS = 4
 PATCHING = 4
+NEW_CONNECTIONS = COPY_THEN = 4
+"""`qd confirm` tries new connections; `qd copy` has `--then`."""
 SETTLING = 4
 """Jobs have `--settle` and `--retry`."""
 CHECKS = 4

@@ -113,7 +113,9 @@ RIGHTS: dict[str, Right] = {
     "own_greet": Right(MEMBERS),
     # Between nodes.
     **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "arrive", "keyring"),
-    **_each(Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks"),
+    **_each(
+        Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
+    ),
     **_each(Right(MEMBERS), "chain_vectors", "chain_pull", "chain_push", "chain_trace", "chain_latest"),
     **_each(Right(MEMBERS), "holdings", "holdings_changed", "place", "evict", "confirm", "migrate"),
     **_each(Right(MEMBERS), "keep_copies", "kept_copy", "snapshot", "newest_snapshot", "offer_snapshot"),

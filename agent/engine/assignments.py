@@ -23,6 +23,7 @@ from agent.core.spec.spec_file import DaemonSpec, FleetSpec, Resources
 from agent.daemons.run_files import fingerprint_of
 from agent.engine.copies.holdings import Key
 from agent.engine.copies.snapshot_restore import SnapshotRestore
+from agent.engine.drain_overlap import DrainOverlap, Placed
 from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.process.shutdown import Shutdown
@@ -51,6 +52,7 @@ class Assignments:
         engine: Engine,
         chains: NodeChains,
         restore: SnapshotRestore,
+        overlap: DrainOverlap,
     ) -> None:
         self._context = context
         self._swim = swim
@@ -58,6 +60,7 @@ class Assignments:
         self._engine = engine
         self._chains = chains
         self.restore = restore
+        self.overlap = overlap
         self.plan: Plan | None = None
         self._planner = Planner()
         self._settling = Settling()
@@ -293,6 +296,8 @@ class Assignments:
         engine = self._engine
         waits = self._on_hold or not self._adopted or not engine.loop.life.joined
         if waits or self._life.stopping or self._chains.spec_missing:
+            for intent in list(self._published.values()):  # nothing would end their wait in a drain
+                self._publish_intent(replace(intent, overlaps=False))
             return
         began = time.monotonic()
         now_ms = round(began * 1000)
@@ -317,6 +322,11 @@ class Assignments:
             plan = replace(plan, outranked=frozenset())
         self.plan = plan
         wanted = self._settling.step(self.spec, plan, now_ms)
+        if draining:
+            overlapping = self.overlap.in_drain(self._allowed(specs), self._place_elsewhere) & running
+            wanted |= {name: specs[name] for name in overlapping}
+        else:
+            overlapping = self.overlap.before_drain(wanted, plan.placed)
         held |= self._find_lacking_resources(wanted, running)
         held |= self._find_lacking_secrets(wanted, running)
         held |= {name: why for name, why in adopting.hold_reasons.items() if name in wanted}
@@ -324,8 +334,9 @@ class Assignments:
         held |= self.restore.hold_reasons(() if draining else wanted.keys() - held.keys(), running)
         for name, spec in {**wanted, **{name: specs[name] for name in held}}.items():
             why = held.get(name, "")
+            overlaps = name in overlapping and not why
             self._publish_intent(
-                DaemonIntent(name, "run", None, tuple(spec.after), fingerprint_of(spec), why)
+                DaemonIntent(name, "run", None, tuple(spec.after), fingerprint_of(spec), why, overlaps)
             )
         for name in (self._published.keys() | running) - wanted.keys() - held.keys():
             self._publish_intent(DaemonIntent(name, "stop" if name in running else "none"))
@@ -337,6 +348,11 @@ class Assignments:
             engine.publish_nowait(Surveyed())
         if (due_ms := self._settling.due_ms) is not None:
             self.evaluate_soon(max(0.05, (due_ms - now_ms) / 1000))
+
+    def _place_elsewhere(self) -> Placed:
+        """Returns the placement as other nodes compute it while this one is drained."""
+        me, *others = self._candidates()
+        return Planner().plan(self.spec, me.id, [replace(me, eligible=False), *others], self._stopped).placed
 
     def _adoptable(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
         """Returns the units and containers that the spec adopts on this node, except names that still run as a program."""

@@ -158,6 +158,8 @@ class Engine:
         self.begun = self._backoff_save_due = False
         self._awaiting_drain_finish: set[str] = set()
         """Daemons that ended in a drain. Each gets `DrainFinish` once it runs again."""
+        self._owed_drain_start: set[str] = set()
+        """Daemons that serve on in a drain. Each gets `DrainStart` only when it is stopped."""
 
     # --- start and stop
 
@@ -318,12 +320,17 @@ class Engine:
     def _on_control(self, control: DaemonControl) -> None:
         """Passes a control to the running daemons. A daemon that ended in a drain gets the end of that drain once it
         runs again: its stored state may still say that a drain is on."""
-        self.daemons.send_control(control)
+        running = self.daemons.names()
         if isinstance(control, DrainStart):
             self._awaiting_drain_finish.clear()
-        elif isinstance(control, DrainFinish):
+            self._owed_drain_start = set(filter(self.loop.state.overlaps, running))
+        for name in running:
+            if name not in self._owed_drain_start or not isinstance(control, DrainStart | DrainFinish):
+                self.daemons.send_control(control, name)
+        if isinstance(control, DrainFinish):
             wanted = {str(key) for key, intent in self.loop.state.desired.daemons.items() if intent.run}
-            self._awaiting_drain_finish = wanted - set(self.daemons.names())
+            self._awaiting_drain_finish = wanted - set(running)
+            self._owed_drain_start.clear()
 
     def _send_drain_finish(self, name: str) -> None:
         """Sends `DrainFinish` to one daemon; one that doesn't report readiness gets a moment to start listening."""
@@ -539,6 +546,9 @@ class Engine:
             case StartDaemon(daemon=daemon):
                 await self.daemons.start(str(daemon))
             case StopDaemon(daemon=daemon):
+                if daemon in self._owed_drain_start:
+                    self._owed_drain_start.remove(daemon)
+                    self.daemons.send_control(DrainStart(self.empty_in_ms or 0), daemon)
                 # The supervisor enforces the daemon's own grace period: it also knows when a daemon asks for more time.
                 await self.daemons.stop(str(daemon), self.empty_in_ms)
             case CommitMaintenanceTransition():

@@ -18,6 +18,7 @@ from typing import IO, Any
 
 import msgspec
 
+from agent.core.ops.exec_args import WayIn, Witness
 from agent.engine.copies.chunks import sha256
 from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
@@ -53,8 +54,14 @@ class Change(msgspec.Struct, frozen=True):
     at_ms: int
     deadline: Deadline
     undo: list[str] = []
-    """The program that undoes a `run`."""
+    """The program that undoes a `run`, or that runs after a file was put back."""
     file: ReplacedFile | None = None
+    more: bool = False
+    """True if further files of the same command followed."""
+    number: int = 0
+    """Place among the changes of this host, whatever the clocks did. 0 in those that 0.3.0 stored."""
+    ways_in: tuple[WayIn, ...] = ()
+    witness: Witness | None = None
 
 
 class ChangeStore:
@@ -64,14 +71,14 @@ class ChangeStore:
         self._folder = folder
 
     def load(self) -> list[Change]:
-        """Returns the stored changes, and deletes what is incomplete: such a change was never made."""
+        """Returns the stored changes, oldest first, and deletes what is incomplete: such a change was never made."""
         found = []
         for folder in sorted(self._folder.glob("*")):
             try:
                 found.append(msgspec.json.decode((folder / RECORD).read_bytes(), type=Change))
             except (OSError, msgspec.MsgspecError):
                 shutil.rmtree(folder, ignore_errors=True)
-        return found
+        return sorted(found, key=lambda change: (change.number, change.at_ms))
 
     def place_of(self, change: Change) -> Path:
         return self._folder / change.op_id

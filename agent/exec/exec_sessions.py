@@ -22,6 +22,8 @@ from agent.core.rights import MESH, OPERATE, require_role
 from agent.engine.copies.blob_fetch import LinkSource
 from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
+from agent.exec.witness import METHOD as CONNECT_BACK
+from agent.exec.witness import Witnesses
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.mesh.network.call_params import octets, text_of
 from agent.process.host_text import host_text
@@ -67,11 +69,13 @@ class ExecSessions:
         forwarder: Forwarder,
         processor: OpProcessor,
         life: Shutdown,
+        witnesses: Witnesses,
         report_failure: Callable[[str, str], object] = lambda what, reason: None,
     ) -> None:
         self._context = context
         self._forwarder = forwarder
         self._processor = processor
+        self._witnesses = witnesses
         self._file_proxy = FileProxy()
         self._commands = RunningCommands(context, processor, life)
         self._report_failure = report_failure
@@ -115,6 +119,7 @@ class ExecSessions:
             "run_resume": self.resume,
             "copy": self.copy,
             "confirm_change": self.confirm,
+            CONNECT_BACK: self._witnesses.connect_back,
         }
 
     async def close(self) -> None:
@@ -151,13 +156,14 @@ class ExecSessions:
     async def _start_command(self, request: ExecRequest) -> RemoteCommand:
         """Starts a command. How to undo it is stored before."""
         args = request.op.args
-        confirm = args.confirm if isinstance(args, RunArgs) else None
+        if not isinstance(args, RunArgs):
+            raise Refused("unknown_op", f"{request.op.verb} does not run a program")
+        confirm = args.confirm
         if confirm is None:
             return await self._commands.start(request.judged)
-        assert isinstance(args, RunArgs)
         if not args.undo:
             raise Refused("malformed", "run: confirm needs a command that undoes it")
-        await self.changes.add_command(request.judged, args, confirm)
+        await self.changes.add_command(request.judged, args, confirm, await self._witnesses.find())
         try:
             return await self._commands.start(request.judged)
         except Refused:
@@ -166,7 +172,7 @@ class ExecSessions:
 
     async def confirm(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true}`, then `{"result": "done", "confirmed": [text]}`: what
-        stays. Refused `unknown` or `too_late`."""
+        stays. Refused `unknown`, `too_late` or `locked_out`."""
         target = await self._forwarder.resolve_target(link, text_of(params, "target"))
         if target is not None:
             async for item in self._forward(target, "confirm_change", params):
@@ -176,6 +182,8 @@ class ExecSessions:
             if not isinstance(request.op.args, ConfirmArgs):
                 raise Refused("unknown_op", f"{request.op.verb} confirms nothing")
             yield {"begun": True}
+            if not request.op.args.force:
+                await self._witnesses.refuse_lockout(self.changes.witnesses(request.op.args.ids))
             confirmed = self.changes.confirm(request.op.args.ids, request.judged.operator.comment)
             request.reason = ", ".join(confirmed)
             yield {"result": "done", "confirmed": confirmed}
@@ -225,7 +233,7 @@ class ExecSessions:
     async def copy(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true}`, then `{"done": bytes}` as they arrive, and at the
         end `{"result": "done", "took_ms", "path", "created", "open_to_all", "link_to",
-        "link_kept"}`.
+        "link_kept"}`. With `then` these facts come without `result`, and the items of `run` follow.
 
         The node reads the file from the client, who serves it as during the put of an artifact.
         """
@@ -241,7 +249,7 @@ class ExecSessions:
             args = request.op.args
             if not isinstance(args, CopyArgs):
                 raise Refused("unknown_op", f"{request.op.verb} does not copy a file")
-            target_file = await _open_target(args, self._file_keeper(request, args))
+            target_file = await _open_target(args, await self._file_keeper(request, args))
             try:
                 if self._unconfirmed is not None:
                     self._unconfirmed.refuse_unconfirmed(target_file.real_path)
@@ -256,21 +264,32 @@ class ExecSessions:
             finally:
                 release_later(target_file.close)
             request.reason = "in place"
-            yield {
-                "result": "done",
-                "took_ms": round((time.monotonic() - started_at) * 1000, 1),
+            placed: ExecItem = {
                 "path": str(target_file.asked),
                 "created": target_file.created,
                 "open_to_all": target_file.open_to_all,
                 "link_to": target_file.link_to and host_text(target_file.link_to),
                 "link_kept": target_file.link_kept,
             }
+            if not args.then or args.more:
+                yield placed | {"result": "done", "took_ms": round((time.monotonic() - started_at) * 1000, 1)}
+                return
+            try:
+                command = await self._commands.start(request.judged)
+            except Refused:
+                yield placed
+                raise
+            request.recorded_elsewhere = True
+        yield placed
+        async with contextlib.aclosing(self._follow(command, 0)) as items:
+            async for item in items:
+                yield item
 
-    def _file_keeper(self, request: ExecRequest, args: CopyArgs) -> Callable[[Path], None]:
+    async def _file_keeper(self, request: ExecRequest, args: CopyArgs) -> Callable[[Path], None]:
         """Returns the function that stores a file before it is replaced, if the copy has to be confirmed."""
         if args.confirm is None:
             return lambda path: None
-        return self.changes.file_keeper(request.judged, args, args.confirm)
+        return self.changes.file_keeper(request.judged, args, args.confirm, await self._witnesses.find())
 
     @contextlib.contextmanager
     def _recorded_request(self, link: Link, params: Any) -> Iterator[ExecRequest]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.node_context import NodeContext
 from agent.core.ops.answers import ExecItem
-from agent.core.ops.exec_args import RunArgs
+from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.rights import CARRIERS
 from agent.daemons.failed_commands import BYTES_MAX, keep_lines
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
@@ -54,8 +54,8 @@ class RunningCommands:
         self._ends: dict[str, asyncio.Task[ExecItem]] = {}
         self._abandoned: set[str] = set()
         """Ids of commands that were ended because their client had gone."""
-        self._unconfirmed: set[str] = set()
-        """Ids of commands that go on without a client, because they are undone unless somebody confirms them."""
+        self._detached: set[str] = set()
+        """Ids of commands that go on without a client: they may cut its connection, and are undone or follow a copy."""
 
     def adopt(self) -> None:
         """Finds the commands that an earlier agent started, and deletes what is left of others."""
@@ -78,7 +78,11 @@ class RunningCommands:
         from agent.exec.remote_command import CommandRecord, RemoteCommand
 
         op = judged.op
-        if not isinstance(op.args, RunArgs):
+        if isinstance(op.args, RunArgs):
+            argv, timeout_ms, is_detached = op.args.argv, op.args.timeout_ms, op.args.confirm is not None
+        elif isinstance(op.args, CopyArgs) and op.args.then:
+            argv, timeout_ms, is_detached = op.args.then, None, True
+        else:
             raise Refused("unknown_op", f"{op.verb} does not run a program")
         me = self._context
         running = sum(command.ending is None for command in self._commands.values())
@@ -91,18 +95,18 @@ class RunningCommands:
             secrets.token_hex(16),
             wall_ms(),
         )
-        limit_s = None if op.args.timeout_ms is None else op.args.timeout_ms / 1000
+        limit_s = None if timeout_ms is None else timeout_ms / 1000
         folder = self._spare_folder if self._spare_folder and me.place.is_short_of_room() else self._folder
         starting = self._tasks.spawn(
-            RemoteCommand.start(folder / op.op_id, record, op.args.argv, node_variables(me), limit_s)
+            RemoteCommand.start(folder / op.op_id, record, argv, node_variables(me), limit_s)
         )
         try:
             command: RemoteCommand = await asyncio.shield(starting)
         except asyncio.CancelledError:
             starting.add_done_callback(self._end_late_start)
             raise
-        if op.args.confirm is not None:
-            self._unconfirmed.add(op.op_id)
+        if is_detached:
+            self._detached.add(op.op_id)
         self._watch(command)
         return command
 
@@ -126,7 +130,7 @@ class RunningCommands:
     def lose_reader(self, command: RemoteCommand, link: Link) -> None:
         """Ends a command whose client has gone. Where only the link to the node between them was lost, the client has
         LINE_TIMEOUT_S to come back."""
-        if self._life.stopping or command.ending is not None or command.record.op_id in self._unconfirmed:
+        if self._life.stopping or command.ending is not None or command.record.op_id in self._detached:
             return
         wait_s = LINE_TIMEOUT_S if link.closed and link.login.kind in CARRIERS else 0.0
         asyncio.get_running_loop().call_later(wait_s, self._end_abandoned, command)
@@ -187,7 +191,7 @@ class RunningCommands:
         self._commands.pop(op_id, None)
         self._ends.pop(op_id, None)
         self._abandoned.discard(op_id)
-        self._unconfirmed.discard(op_id)
+        self._detached.discard(op_id)
 
 
 def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:

@@ -1,24 +1,26 @@
 """Unconfirmed changes of this host: files that `qd copy` replaced and commands of `qd run`, each with a deadline.
 
 At its deadline a change is undone by this agent alone, with or without a network. An agent that was stopped then does it at
-its next start.
+its next start. All later unconfirmed changes are undone before it, newest first: each of them may build on it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
-from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
+from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, Witness
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
 from agent.mesh.access.processor import AuthorizedOp
@@ -34,6 +36,8 @@ STORE_EVERY_S = 30.0
 """Time between two looks at the clocks while a change waits."""
 RETRY_S = 30.0
 """Time before another attempt to put a file back on a disk that refused it."""
+LATER_UNDO_S = 60.0
+"""Time for which an undo waits for that of a later change. One that hangs must not keep the host locked."""
 OUTPUT_CHARS = 200
 UNDO_COMMAND = "undo"
 """Folder of the running undo command, within that of its change."""
@@ -61,12 +65,18 @@ class UnconfirmedChanges:
         self._report = report
         self._store = ChangeStore(folder)
         self._waiting: dict[str, Change] = {}
+        """By op id, oldest first."""
+        self._numbers = itertools.count(1)
+        self._due: set[str] = set()
+        """Changes whose time is over."""
         self._undoing: set[str] = set()
+        self._undoer: asyncio.Task[None] | None = None
         self._tasks = Tasks("undo")
 
     def begin(self) -> None:
         """Takes over the changes that an earlier agent stored."""
         for change in self._store.load():
+            self._numbers = itertools.count(max(change.number + 1, next(self._numbers)))
             if change.op_id not in self._waiting:
                 self._wait(replace(change, deadline=change.deadline.renewed(Clocks.read())))
 
@@ -86,19 +96,28 @@ class UnconfirmedChanges:
                     f"`qd confirm {change.confirm_id}`, or wait {self._left_ms(change) / 1000:.0f} s until it is undone",
                 )
 
-    async def add_command(self, judged: AuthorizedOp, args: RunArgs, confirm: Confirm) -> None:
+    async def add_command(
+        self, judged: AuthorizedOp, args: RunArgs, confirm: Confirm, witness: Witness | None = None
+    ) -> None:
         """Stores how to undo a command that is about to start. Its time begins now."""
-        change = replace(self._change_of(judged, confirm), undo=list(args.undo))
+        change = replace(
+            self._change_of(judged, confirm), undo=args.undo, ways_in=args.ways_in, witness=witness
+        )
         await asyncio.to_thread(self._store.save, change)
         self._wait(change)
 
-    def file_keeper(self, judged: AuthorizedOp, args: CopyArgs, confirm: Confirm) -> Callable[[Path], None]:
+    def file_keeper(
+        self, judged: AuthorizedOp, args: CopyArgs, confirm: Confirm, witness: Witness | None = None
+    ) -> Callable[[Path], None]:
         """Returns the function that stores a file, in a thread, right before it is replaced."""
         loop = asyncio.get_running_loop()
 
         def keep(path: Path) -> None:
             self.refuse_unconfirmed(path)
-            change = replace(self._change_of(judged, confirm), what=host_text(path))
+            change = replace(
+                self._change_of(judged, confirm), what=host_text(path), undo=args.then, more=args.more
+            )
+            change = replace(change, ways_in=args.ways_in, witness=witness)
             change = self._store.keep_file(change, path, args.hash)
             loop.call_soon_threadsafe(self._wait, change)
 
@@ -107,6 +126,8 @@ class UnconfirmedChanges:
     def drop(self, op_id: str) -> None:
         """Forgets a change that was not made after all."""
         if (change := self._waiting.pop(op_id, None)) is not None:
+            self._due.discard(op_id)
+            self._undoing.discard(op_id)
             self._store.delete(change)
 
     def _change_of(self, judged: AuthorizedOp, confirm: Confirm) -> Change:
@@ -122,12 +143,14 @@ class UnconfirmedChanges:
             fingerprint=judged.operator.fingerprint,
             at_ms=now.wall_ms,
             deadline=Deadline.after(confirm.within_ms, now),
+            number=next(self._numbers),
         )
 
     # --- the end of a change
 
     def rows(self) -> list[dict[str, Any]]:
-        """Returns the changes that wait: `{"id", "op", "what", "by", "fingerprint", "age_ms", "left_ms"}`."""
+        """Returns the changes that wait, as rows of the list `unconfirmed`. Each goes with an earlier one at the latest."""
+        lefts_ms = itertools.accumulate(map(self._left_ms, self._waiting.values()), min)
         return [
             {
                 "id": change.confirm_id,
@@ -136,16 +159,21 @@ class UnconfirmedChanges:
                 "by": change.by,
                 "fingerprint": change.fingerprint,
                 "age_ms": max(0, wall_ms() - change.at_ms),
-                "left_ms": self._left_ms(change),
+                "left_ms": left_ms,
+                "ways_in": msgspec.to_builtins(change.ways_in),
             }
-            for change in self._waiting.values()
+            for change, left_ms in zip(self._waiting.values(), lefts_ms, strict=True)
         ]
+
+    def witnesses(self, ids: Sequence[str]) -> list[Witness]:
+        """Returns the nodes that could connect to this host before the changes with these ids."""
+        return [each.witness for each in self._waiting.values() if each.confirm_id in ids and each.witness]
 
     def confirm(self, ids: Sequence[str], by: str) -> list[str]:
         """Lets all changes with these ids stay, and returns what they are. Refused `unknown` if there is none, and
         `too_late` once one is being undone."""
         found = [change for change in self._waiting.values() if change.confirm_id in ids]
-        if any(change.op_id in self._undoing for change in found):
+        if any(change.op_id in self._undoing or change in self._to_undo() for change in found):
             raise Refused("too_late", "the time is over: it is being undone")
         if not found:
             raise Refused("unknown", f"{', '.join(ids)}: no such change waits here; it may have been undone")
@@ -165,7 +193,10 @@ class UnconfirmedChanges:
         """Waits for the deadline of a change, and undoes it."""
         while (change := self._waiting.get(op_id)) is not None:
             if not (left_ms := self._left_ms(change)):
-                return await self._undo(change)
+                self._due.add(op_id)
+                if self._undoer is None or self._undoer.done():
+                    self._undoer = self._tasks.spawn(self._undo_newest_first())
+                return
             await asyncio.sleep(min(STORE_EVERY_S, left_ms / 1000))
             if op_id not in self._waiting:
                 return
@@ -175,9 +206,25 @@ class UnconfirmedChanges:
             if op_id not in self._waiting:
                 self._store.delete(change)
 
+    def _to_undo(self) -> list[Change]:
+        """Returns the oldest change whose time is over and all later ones, without those that are being undone."""
+        left = (change for change in self._waiting.values() if change.op_id not in self._undoing)
+        return list(itertools.dropwhile(lambda change: change.op_id not in self._due, left))
+
+    async def _undo_newest_first(self) -> None:
+        while changes := self._to_undo():
+            self._undoing.add(changes[-1].op_id)
+            await asyncio.wait([self._tasks.spawn(self._undo(changes[-1]))], timeout=LATER_UNDO_S)
+
     async def _undo(self, change: Change) -> None:
-        self._undoing.add(change.op_id)
-        undone, reason = await (self._undo_copy(change) if change.file else self._undo_run(change))
+        await self._end_command(change.op_id)
+        undone, outcome = await (self._undo_copy(change) if change.file else self._undo_run(change))
+        why = (
+            "an earlier change was not confirmed in time"
+            if self._left_ms(change)
+            else "not confirmed in time"
+        )
+        reason = f"{why}, {outcome}"
         result = "done" if undone else "failed"
         record_effect(self._context.journal, "undo", change.op_id, change.by, result, reason, change.what)
         about = {"op_id": change.op_id, "by": change.by, "reason": f"{change.what}: {reason}"}
@@ -186,18 +233,35 @@ class UnconfirmedChanges:
         else:
             self._context.events.emit("unconfirmed.failed", **about)
             self._report(change.what, reason)
-        self._undoing.discard(change.op_id)
         self.drop(change.op_id)
 
     async def _undo_copy(self, change: Change) -> tuple[bool, str]:
+        """Puts a file back. The command of `--then` follows when all files that were copied together are back."""
+        is_back = await self._put_back(change)
+        outcome = (
+            "so what was there before is back"
+            if is_back
+            else "but it was changed since, and is left as it is"
+        )
+        earlier = itertools.takewhile(lambda each: each.op_id != change.op_id, self._waiting.values())
+        is_first = not any(each.confirm_id == change.confirm_id for each in earlier)
+        if (
+            change.undo
+            and is_first
+            and (is_back or change.more)
+            and (failure := await self._run_undo(change))
+        ):
+            return False, f"{outcome}; the command of --then {failure}"
+        return is_back, outcome
+
+    async def _put_back(self, change: Change) -> bool:
+        """Returns False if the file was changed since, and is left as it is. Tries until the disk takes it."""
         reported = False
         while True:
             try:
-                if await call_on_path(
+                return await call_on_path(
                     change.what, partial(self._store.restore_file, change), limit_s=RETRY_S
-                ):
-                    return True, "not confirmed in time, so what was there before is back"
-                return False, "not confirmed in time, but it was changed since, and is left as it is"
+                )
             except OSError as why:
                 if not reported:
                     self._report(change.what, f"can't be put back: {why.strerror}; it is tried again")
@@ -205,9 +269,12 @@ class UnconfirmedChanges:
             await asyncio.sleep(RETRY_S)
 
     async def _undo_run(self, change: Change) -> tuple[bool, str]:
-        """Runs the undo command. One that the last agent started is waited for, and started again if its host was restarted
-        meanwhile."""
-        await self._end_command(change.op_id)
+        failure = await self._run_undo(change)
+        return not failure, f"but its undo command {failure}" if failure else "so it was undone"
+
+    async def _run_undo(self, change: Change) -> str:
+        """Runs the program of a change, and returns how it failed; empty if it didn't. One that the last agent started is
+        waited for, and started again if its host was restarted meanwhile."""
         folder = self._store.place_of(change) / UNDO_COMMAND
         command = RemoteCommand.find(folder)
         ending = None if command is None else await command.wait()
@@ -220,11 +287,9 @@ class UnconfirmedChanges:
             try:
                 command = await RemoteCommand.start(folder, record, change.undo, self._variables)
             except Refused as why:
-                return False, f"not confirmed in time, and its undo command can't start: {why.sentence}"
+                return f"can't start: {why.sentence}"
             ending = await command.wait()
-        if ending.status == 0:
-            return True, "not confirmed in time, so it was undone"
-        return False, f"not confirmed in time, but its undo command failed: {await _failure(command, ending)}"
+        return "" if ending.status == 0 else f"failed: {await _failure(command, ending)}"
 
 
 async def _failure(command: RemoteCommand, ending: Ending) -> str:

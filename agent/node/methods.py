@@ -32,6 +32,7 @@ from agent.engine import build_support
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.jobs.job_methods import JobMethods
 from agent.exec.self_test import SelfTest
+from agent.exec.witness import Witnesses
 from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
@@ -181,6 +182,7 @@ class NodeMethods:
             forwarder,
             ops,
             self._base.life,
+            Witnesses(self._gossip.swim, self._new_fanout(), context.settings.ssh_port),
             report_failure=lambda what, why: engine.publish_nowait(LocalFailure("unconfirmed", what, why)),
         )
 

@@ -107,6 +107,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     once("copies", engine.daemons.output, parts.workload.log_copies.wrote)
     once("copies", engine.daemons.snapshots, restore.forget_origin, snapshots.changed)
     latest("placement", restore.holds_changed, assignments.evaluate_soon)
+    latest("placement", assignments.overlap.released, assignments.evaluate_soon)
     once("copies", restore.failed, report_snapshot)
     once("copies", snapshots.failed, report_snapshot)
     once("views", topics.view_changed, parts.api.methods.watchers.changed)

@@ -21,6 +21,7 @@ from agent.engine.copies.log_copies import LogCopies
 from agent.engine.copies.snapshot_copies import SnapshotCopies
 from agent.engine.copies.snapshot_files import SnapshotFiles
 from agent.engine.copies.snapshot_restore import SnapshotRestore
+from agent.engine.drain_overlap import DrainOverlap
 from agent.engine.engine import Engine
 from agent.engine.handlers.daemon_handlers import DaemonHandlers
 from agent.engine.handlers.node_handlers import NodeHandlers
@@ -94,7 +95,9 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     stack.add(snapshots)
     restore = SnapshotRestore(own_snapshots, snapshots, name_of)
     stack.add(restore)
-    assignments = Assignments(context, swim, life, engine, chains, restore)
+    overlap = DrainOverlap(engine, swim, fanout)
+    stack.add(overlap)
+    assignments = Assignments(context, swim, life, engine, chains, restore, overlap)
     host_services = make_host_services(context, engine, assignments, name_of)
     last_copies = LastCopies(context.place.path / "last_copies", context.id, swim, router)
     gives_logs = context.settings.max_role != OBSERVE

@@ -79,6 +79,7 @@ class OpMethods:
                 "name": me.name,
                 "route": "local",
                 "max_role": me.max_role,
+                "ssh_port": self._context.settings.ssh_port,
                 "level": LEVEL,
                 "key": me.pub.hex(),
                 "features": ["copy_keep", "confirm"],

@@ -6,11 +6,14 @@ Every process is ended by its pid when the fleet closes, even if the test stoppe
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
+import functools
 import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -157,6 +160,19 @@ class Agent:
             self.process.wait(5)
 
 
+@functools.cache
+def _unused_socket() -> socket.socket:
+    unused = socket.socket()
+    unused.bind(("127.0.0.1", 0))
+    atexit.register(unused.close)
+    return unused
+
+
+def closed_port() -> int:
+    """Returns a port that refuses connections. It stands in for sshd's, so that no test talks to that of this machine."""
+    return int(_unused_socket().getsockname()[1])
+
+
 class Fleet:
     """Runs agents of one home on loopback. Use as a context manager. No agent can reboot this machine: such a job fails,
     unless a test gives the agent a stand-in for the command."""
@@ -170,6 +186,7 @@ class Fleet:
             "QD_MEM_BUDGET": "100",
             "QD_IGNORE_DISKS": "*",
             "QD_REBOOT_COMMAND": "false",
+            "QD_SSH_PORT": str(closed_port()),
             "HOME": str(home),
             "NO_COLOR": "1",
             "QD_NO_MDNS": "1",

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
+import socketserver
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,10 +19,29 @@ from tui.cli.json_keys import keys_of
 pytestmark = pytest.mark.fleet
 
 
+class Greeter(socketserver.TCPServer):
+    """Stands in for sshd: greets so many further connections, and closes the others without a word."""
+
+    greetings = 1_000
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        self.greetings -= 1
+        if self.greetings >= 0:
+            request.sendall(b"SSH-2.0-test\r\n")
+
+
 @pytest.fixture(scope="module")
-def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+def sshd() -> Iterator[Greeter]:
+    with Greeter(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory: pytest.TempPathFactory, sshd: Greeter) -> Iterator[Fleet]:
     """Returns a fleet with two agents, which all tests in this file share."""
-    with Fleet(tmp_path_factory.mktemp("two") / "home") as fleet:
+    with Fleet(tmp_path_factory.mktemp("two") / "home", QD_SSH_PORT=str(sshd.server_address[1])) as fleet:
         fleet.init()
         fleet.converged(fleet.boot("a", "b"))
         yield fleet
@@ -50,6 +72,33 @@ def test_confirmed_copy_stays_and_no_other_is_taken_until_then(two: Fleet, tmp_p
     (kept,) = two.qd_json("confirm", row["confirm_id"], "--via", "a")
     assert (kept["node"], kept["result"]) == ("b", "done")
     assert old.read_text() == "new" and not waiting(two) and not stored(two.agents["b"])
+
+
+def test_command_of_then_runs_after_the_last_file_and_its_failure_is_told(two: Fleet, tmp_path: Path) -> None:
+    there, log = tmp_path / "srv", tmp_path / "log"
+    there.mkdir()
+    files = [str(tmp_path / name) for name in ("cert", "key")]
+    for file in files:
+        Path(file).write_text("new")
+    then = f"sh -c 'ls {there} >>{log}; echo bad key; exit 3'"
+    done = two.qd("copy", *files, f"b:{there}/", "--then", then, "--via", "a")
+    assert done.returncode == 1 and "failed with exit 3\n  bad key" in done.stderr, done.stderr
+    assert log.read_text() == "cert\nkey\n"
+
+
+def test_change_after_which_sshd_takes_no_connection_is_kept_only_by_force(two: Fleet, sshd: Greeter) -> None:
+    assert two.qd("run", "b", "--confirm", "5m", "--undo", "true", "--via", "a", "--", "true").returncode == 0
+    (change,) = stored(two.agents["b"])
+    assert [way[0] for way in json.loads((change / "change.json").read_text())["witness"]["ways"]] == [
+        "agent",
+        "sshd",
+    ]
+    for greetings, source in ((0, "this machine"), (1, "a")):
+        sshd.greetings = greetings
+        (refused,) = two.qd_json("confirm", "--via", "a")
+        assert refused["code"] == "locked_out"
+        assert refused["reason"].startswith(f"{source} could connect to its sshd at 127.0.0.1:")
+    assert two.qd("confirm", "--force", "--via", "a").returncode == 0 and not stored(two.agents["b"])
 
 
 def test_unconfirmed_changes_are_undone_also_by_an_agent_that_was_killed(two: Fleet, tmp_path: Path) -> None:

@@ -143,6 +143,34 @@ def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host_or_with
     assert (job["state"], job["failed"], job["hosts"][0]["output"]) == ("done", 0, "cured")
 
 
+def test_drain_stops_a_daemon_only_when_its_new_copy_is_healthy(hosts: Hosts, tmp_path: Path) -> None:
+    agents = {agent.name: agent for agent in hosts.boot("a", "b")}
+    fleet, spec = hosts.fleet, tmp_path / "spec.toml"
+    spec.write_text(
+        f"""[[daemon]]
+name = "web"
+command = ["sleep", "1000"]
+health = {{ exec = ["sh", "-c", "test ! -e {tmp_path}/sick-$QD_NODE_NAME"], interval_s = 0.2 }}
+control = {{ drain_start = ["touch", "{tmp_path}/told"] }}
+"""
+    )
+
+    def healths() -> dict[str, str]:
+        rows = fleet.qd_json("daemons", "--via", "a")
+        return {row["node"]: row["health"] for row in rows if row["state"] == "running"}
+
+    assert fleet.qd("apply", str(spec), "--via", "a").returncode == 0
+    (old,) = wait_for(lambda: list((found := healths()).values()) == ["healthy"] and found, "it runs")
+    (new,) = agents.keys() - {old}
+    (tmp_path / f"sick-{new}").touch()
+    job = hosts.start("run", "--rolling", "--drain", "--settle", "0", old, "--via", new, "--", "true")
+    wait_for(lambda: healths() == {old: "healthy", new: "unhealthy"}, "both run")
+    assert not (tmp_path / "told").exists() and not agents[old].of("job.run")
+    (tmp_path / f"sick-{new}").unlink()
+    assert job.result().returncode == 0
+    assert healths() == {new: "healthy"}
+
+
 @pytest.mark.soak
 def test_job_goes_on_without_its_client_and_only_with_most_of_the_mesh(hosts: Hosts, tmp_path: Path) -> None:
     a, b, c = hosts.boot("a", "b", "c")

@@ -48,9 +48,10 @@ class User:
         self.typed.add(line)
         return re.sub(r"\b[A-Z]+\b", lambda word: values.get(word[0], word[0]), line)
 
-    def types(self, line: str, **values: str) -> str:
-        """Returns the output of a printed line, which has to succeed. `values` replace words such as NODE."""
-        return self._operator.output(self._filled(line, values))
+    def types(self, line: str, flags: str = "", **values: str) -> str:
+        """Returns the output of a printed line, which has to succeed. `values` replace words such as NODE. `flags` only
+        shorten its waits."""
+        return self._operator.output(f"{self._filled(line, values)} {flags}")
 
     def opens(self, line: str, **values: str) -> Terminal:
         """Returns a terminal that runs a printed line."""
@@ -219,7 +220,7 @@ def test_changes_stay_if_they_are_confirmed_and_else_are_undone(
     network_file = "cat /etc/systemd/network/10.network"
     text = hosts[0].output(network_file) + "# ours\n"
     operator.write("10.network", text)
-    user.types("qd copy 10.network web-1:/etc/systemd/network/ --confirm 5m")
+    user.types("qd copy 10.network web-1:/etc/systemd/network/ --then 'networkctl reload' --confirm 5m")
     user.types("qd run web-1 --confirm 5m --undo 'systemctl stop nftables' -- systemctl start nftables")
     assert "nftables" in user.types("qd confirm --dry-run")
     user.types("qd confirm")
@@ -258,7 +259,7 @@ def test_hosts_are_patched_one_after_the_other(
         repository.publish()
     assert "kernel" in user.types("qd patches --refresh")
     assert "nothing was started" in user.types("qd patch kind:compute --dry-run")
-    user.types("qd patch kind:compute")
+    user.types("qd patch kind:compute", "--settle 1s")
     hosts[1].wait()
     assert [host.output(BOOT_ID) not in boots for host in hosts] == [False, True, False]
     (job,) = operator.ask("view", "jobs")
@@ -271,7 +272,7 @@ def test_hosts_reboot_while_somebody_is_logged_in(
 ) -> None:
     boots = {host.output(f"systemctl is-active user@1000 && {BOOT_ID}").split()[1] for host in hosts}
     own_boot = operator.output(BOOT_ID)
-    user.types("qd reboot kind:compute")
+    user.types("qd reboot kind:compute", "--settle 1s")
     assert not boots & {host.wait().output(BOOT_ID).strip() for host in hosts}
     assert operator.output(BOOT_ID) == own_boot
     wait_for(lambda: operator.sees(*HOSTS) and healthy_on(operator), "all are back, with the daemon", 60)

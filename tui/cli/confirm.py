@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from discovery.errors import Refused
-from discovery.levels import too_old
+from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
+
+if TYPE_CHECKING:
+    from tui.ops.sender import Target
 
 F = TypeVar("F", bound=Callable[..., Any])
 Row = Mapping[str, Any]
@@ -42,6 +46,24 @@ def confirm_option(about: str) -> Callable[[F], F]:
     return click.option("--confirm", callback=_within_ms, envvar="QD_CONFIRM", metavar="DURATION", help=about)
 
 
+def command_words(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
+    """Splits the command of an option as a shell does."""
+    try:
+        words = None if value is None else shlex.split(value)
+    except ValueError as why:
+        raise Fail(USAGE, f"--{param.name} {value}: {str(why).lower()}; check the quotes") from why
+    if words == []:
+        raise Fail(USAGE, f"--{param.name}: no command given")
+    return words
+
+
+def warn_of_old_hosts(condition: Mapping[str, Any] | None, targets: Sequence[Target]) -> None:
+    """Names the hosts on which `qd confirm` can't tell whether a change has locked them."""
+    rows = (target.row for target in targets if condition is not None and target.row is not None)
+    if old := [row["name"] for row in rows if supports(row, UNDOING) and not supports(row, NEW_CONNECTIONS)]:
+        say(f"{some_names(old)}: an older version, so try a new login there yourself before you confirm")
+
+
 def say_unconfirmed(condition: Mapping[str, Any] | None, done: bool) -> None:
     """Says what has to be done so that a change stays."""
     if condition is not None and done:
@@ -51,9 +73,13 @@ def say_unconfirmed(condition: Mapping[str, Any] | None, done: bool) -> None:
 
 @click.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--force", is_flag=True, help="Keep the changes even if new connections to a host fail since.")
 @scoped("yes", "dry_run", dry_run="List the changes that wait, and confirm nothing.")
-def confirm(scope: Scope, ids: tuple[str, ...]) -> int:
+def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
     """Keep changes that were made with --confirm. Otherwise the hosts undo them when the time is over.
+
+    A change is kept only if its host still takes the new connections that it took before: to its agent and its sshd, from
+    this machine and from one other node.
 
     ID: the id that the command with --confirm printed. Without ID, all changes that your key has signed are kept.
 
@@ -62,10 +88,10 @@ def confirm(scope: Scope, ids: tuple[str, ...]) -> int:
       qd confirm k3f9a2xy
       qd confirm --dry-run
     """
-    return run(_confirm(scope, ids))
+    return run(_confirm(scope, ids, force))
 
 
-async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
+async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
     from tui.cli.mesh_client import attach_in_mesh
     from tui.ops.confirm import confirm_changes, signed_by
 
@@ -100,7 +126,7 @@ async def _confirm(scope: Scope, ids: Sequence[str]) -> int:
                 raise Fail(
                     FAILED, "confirm: nothing was confirmed; the changes are undone when their time is over"
                 )
-        rows = await confirm_changes(client, chosen, signer)
+        rows = await confirm_changes(client, chosen, signer, force=force)
     if scope.json:
         document([{key: row.get(key) for key in KEYS} for row in rows])
     else:

@@ -15,13 +15,14 @@ import click
 
 from agent.core.ops.exec_args import NEW_FILE_MODE
 from agent.process.host_text import host_text, is_text
+from discovery.errors import Refused
 from discovery.identity import NODE_NAME
-from discovery.levels import KEEPING_COPIES, supports, too_old
+from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
 from tui.cli.common import Scope, document, out, run, say, scoped
-from tui.cli.confirm import confirm_option, say_unconfirmed
+from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
-from tui.exit_codes import OK, USAGE, Fail, error_line
+from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
@@ -45,7 +46,11 @@ KEYS = (
     "link_to",
     "link_kept",
     "confirm_id",
+    "status",
+    "output",
 )
+OUTPUT_BYTES = 4096
+"""The end of what the command of `--then` prints is kept."""
 MODE = re.compile(r"0?[0-7]{3,4}")
 READABLE_BY_OTHERS = 0o004
 
@@ -59,12 +64,15 @@ class Destination:
     """False if `path` is a directory or the new name of a file: the host decides, as for cp and scp."""
     mode: int | None
     owner: str | None
+    then: Sequence[str] = ()
 
     def path_in(self, name: str) -> str:
         return f"{self.path.rstrip('/')}/{name}"
 
     def fields(self, name: str, challenge: Challenge) -> Fields:
         """Returns the arguments of the op for one file and the version of its target."""
+        if self.then and not supports(challenge, COPY_THEN):
+            raise Refused("old_build", too_old("it", to="take --then"))
         owner = {} if self.owner is None else {"owner": self.owner}
         if not supports(challenge, KEEPING_COPIES):
             mode = NEW_FILE_MODE if self.mode is None else self.mode
@@ -109,10 +117,22 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
     help="Owner of the copied files. Default: that of the file that is replaced; for a new one the user that the agent "
     "runs as.",
 )
+@click.option(
+    "--then",
+    callback=command_words,
+    metavar="COMMAND",
+    help="Run this command, in quotes, when the files are in place, and again after --confirm has put the old ones "
+    "back. No shell reads it.",
+)
 @confirm_option("Put the old file back after this time, such as 5m, unless you run `qd confirm` before.")
 @scoped("yes")
 def copy(
-    scope: Scope, files: tuple[str, ...], mode: int | None, owner: str | None, confirm: int | None
+    scope: Scope,
+    files: tuple[str, ...],
+    mode: int | None,
+    owner: str | None,
+    then: list[str] | None,
+    confirm: int | None,
 ) -> int:
     """Copy FILEs to all selected nodes. Each file arrives complete, or not at all.
 
@@ -120,8 +140,9 @@ def copy(
     FILE. A file that is replaced keeps its mode, owner and access control list. Your key needs role admin.
 
     \b
-    Example:
+    Examples:
       qd copy motd web-1:/etc/
+      qd copy 10.network web-1:/etc/systemd/network/ --then 'networkctl reload' --confirm 5m
     """
     from tui.ops.condition import new_condition
 
@@ -137,7 +158,7 @@ def copy(
         require_text(
             names, f"give it another name there: `qd copy FILE {selector}:{posixpath.join(path, 'NAME')}`"
         )
-    to_there = Destination(path, is_folder, mode, owner)
+    to_there = Destination(path, is_folder, mode, owner, then or ())
     condition = None if confirm is None else new_condition(confirm)
     return run(_copy(scope, [Path(name) for name in sources], selector.split(), to_there, condition))
 
@@ -162,6 +183,7 @@ async def _copy(
     scope: Scope, files: Sequence[Path], words: Sequence[str], to: Destination, condition: Condition | None
 ) -> int:
     from agent.engine.copies.upload import UploadSource
+    from tui.ops.ways_in import note_ways_in
 
     offers = [UploadSource(path) for path in files]
     rows: list[dict[str, object]] = []
@@ -171,10 +193,18 @@ async def _copy(
             targets, missed = await near_targets(resolver, selection), selection.missed
             signer = await scope.signer()
             what = f"{', '.join(str(path) for path in files)} to {to.path}"
-            ask_confirmation(scope, "copy", what, selection)
+            ask_confirmation(scope, "copy", what + f", then {shlex.join(to.then)}" * bool(to.then), selection)
+            warn_of_old_hosts(condition, targets)
+            noted = await asyncio.gather(
+                *(note_ways_in(scope.home, target) for target in targets if condition)
+            )
             for offer in offers:
                 await asyncio.to_thread(offer.compute_hash)
-                rows += await _one_file(offer, to, targets, signer, condition)
+                incomplete = {row["id"] for row in rows if row["result"] != "done"}
+                more = [dict(noted[at] if noted else {}) for at in range(len(targets))]
+                for fields, target in zip(more, targets, strict=True) if to.then else ():
+                    fields |= {"then": to.then, "more": offer is not offers[-1] or target.id in incomplete}
+                rows += await _one_file(offer, to, more, targets, signer, condition)
     finally:
         for offer in offers:
             offer.close()
@@ -187,21 +217,27 @@ async def _copy(
         document(rows)
     else:
         _tell(copied)
+        _tell_then(copied, to.then)
     warn(copied, to)
-    say_unconfirmed(condition, any(row["result"] == "done" for row in copied))
+    say_unconfirmed(condition, any(row["confirm_id"] for row in copied))
     if selection.elsewhere:
         say(selection.elsewhere)
-    return max([exit_status(row) for row in copied] + [status for _, status, _ in missed], default=OK)
+    return max(
+        [FAILED if row["status"] else exit_status(row) for row in copied]
+        + [status for _, status, _ in missed],
+        default=OK,
+    )
 
 
 async def _one_file(
     offer: UploadSource,
     to: Destination,
+    more: Sequence[Fields],
     targets: Sequence[Target],
     signer: Signer,
     condition: Condition | None,
 ) -> list[dict[str, object]]:
-    """Copies one file to all targets at the same time."""
+    """Copies one file to all targets at the same time. `more` has further arguments for each of them."""
     from tui.cli.artifacts import Progress
     from tui.ops.condition import with_condition
     from tui.ops.exec_many import BEGINNING, exec_on, exec_on_all
@@ -215,12 +251,17 @@ async def _one_file(
 
     turns = asyncio.Semaphore(BEGINNING)
 
+    ran: dict[int, dict[str, object]] = {}
+    """Facts of the hosts that have the file, and went on to the command of `--then`."""
+
     async def one(at: int) -> ExecResult:
         sent: dict[str, object] = {}
+        placed: dict[str, object] = {}
+        output = bytearray()
 
         def fields(challenge: Challenge) -> Fields:
             sent.update(to.fields(offer.path.name, challenge))
-            return sent | about
+            return {**sent, **about, **more[at]}
 
         def as_file(challenge: Challenge) -> Fields:
             return sent | about
@@ -229,6 +270,10 @@ async def _one_file(
             if isinstance(item.get("done"), int):
                 done[at] = item["done"]
                 bar.at(sum(done))
+            elif "path" in item:
+                placed.update(item)
+            output.extend(item.get("out") or item.get("err") or b"")
+            del output[:-OUTPUT_BYTES]
 
         outcome = await exec_on("copy", targets[at], signer, with_condition(fields, condition), heard, turns)
         if outcome["code"] == "is_directory" and not is_text(offer.path.name):
@@ -237,6 +282,10 @@ async def _one_file(
         if is_old and outcome["code"] == "no_directory" and not to.is_folder:
             sent["path"] = to.path
             outcome = await exec_on("copy", targets[at], signer, as_file, heard, turns)
+        if placed:
+            ran[at] = {**placed, "output": host_text(bytes(output))}
+            if outcome["result"] != "done":
+                outcome["reason"] = f"the file is in place; --then: {outcome['reason']}"
         return {"path": str(sent.get("path", to.path)), "old_build": is_old and bool(sent), **outcome}
 
     try:
@@ -246,10 +295,15 @@ async def _one_file(
     return [
         dict.fromkeys(KEYS)
         | {"node": target.name, "file": str(offer.path)}
-        | {"confirm_id": condition["id"] if condition and outcome["result"] == "done" else None}
+        | {
+            "confirm_id": condition["id"]
+            if condition and (outcome["result"] == "done" or at in ran)
+            else None
+        }
         | {"id": target.id, "mesh": target.mesh, "hash": offer.hash, "size": offer.size}
         | outcome
-        for target, outcome in zip(targets, ended, strict=True)
+        | ran.get(at, {})
+        for at, (target, outcome) in enumerate(zip(targets, ended, strict=True))
     ]
 
 
@@ -265,6 +319,23 @@ def _tell(rows: Sequence[Mapping[str, Any]]) -> None:
     for row in rows:
         if row["result"] != "done":
             say(error_line(f"copy {row['node']}: {row['reason']}", exit_status(row), "copy", row["code"]))
+
+
+def _tell_then(rows: Sequence[Mapping[str, Any]], then: Sequence[str]) -> None:
+    """Prints where the command of `--then` succeeded, and its last lines where it failed."""
+    command = shlex.join(then)
+    if names := [row["node"] for row in rows if row["status"] == 0]:
+        out(f"{command}: done on {', '.join(names)}")
+    for row in rows:
+        if row["status"]:
+            head = (
+                f"copy {row['node']}: the file is in place, but `{command}` failed with exit {row['status']}"
+            )
+            for line in (head, *(f"  {line}" for line in row["output"].splitlines()[-10:])):
+                say(line)
+    lacking = {row["node"] for row in rows if row["result"] != "done" and row["output"] is None}
+    if then and (partly := sorted(lacking & {row["node"] for row in rows if row["result"] == "done"})):
+        say(f"{command}: not run on {', '.join(partly)}, because a file is missing there")
 
 
 def warn(rows: Sequence[Mapping[str, Any]], to: Destination) -> None:

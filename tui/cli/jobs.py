@@ -64,8 +64,8 @@ async def _show(scope: Scope, text: str) -> None:
     for host in hosts_of(job):
         if host.get("failed") and (printed := output_lines(host)):
             out("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
-    if job["state"] != "running":
-        say("\n".join(summary(job, failures=False)))
+    for line in summary(job, failures=False) if job["reason"] else ():
+        say(line)
 
 
 @jobs.command("pause")

@@ -490,6 +490,8 @@ ANSWERS: dict[str, Answer] = {
             "link_kept": "true if `path` still is that link, and the file behind it was replaced",
             "old_build": "true if the node runs an older version, which keeps neither mode nor owner",
             "result": "`done`, `refused`, `unreachable`",
+            "status": "exit status of the command of `--then`, in the row of the last file; null: it didn't run",
+            "output": "the end of what that command has printed",
             "reason": "why it was not copied",
             "code": "the reason for scripts: `no_directory`, `disk_full`, `forbidden` …",
             "op_id": "id of the command",

@@ -12,7 +12,7 @@ import click
 
 from agent.core.quantities import duration_ms
 from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
-from tui.cli.confirm import confirm_option, say_unconfirmed
+from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
 from tui.cli.send_op import Missed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
@@ -52,17 +52,6 @@ def limit_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
         return None if value is None else max(1, duration_ms(value))
     except ValueError as why:
         raise Fail(USAGE, f"--timeout {value}: {why}") from why
-
-
-def undo_words(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
-    """Splits a command as a shell does."""
-    try:
-        words = None if value is None else shlex.split(value)
-    except ValueError as why:
-        raise Fail(USAGE, f"--undo {value}: {str(why).lower()}; check the quotes") from why
-    if words == []:
-        raise Fail(USAGE, "--undo: no command given")
-    return words
 
 
 def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
@@ -116,7 +105,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
 )
 @click.option(
     "--undo",
-    callback=undo_words,
+    callback=command_words,
     metavar="COMMAND",
     help="With --confirm: the command that undoes the change, in quotes. No shell reads it.",
 )
@@ -192,6 +181,7 @@ async def _run(
 ) -> int:
     from tui.ops.condition import with_condition
     from tui.ops.exec_many import exec_on
+    from tui.ops.ways_in import note_ways_in
 
     async with scope.resolver() as resolver:
         selection = await select_targets(resolver, "run", words, scope.mesh)
@@ -199,10 +189,12 @@ async def _run(
         signer = await scope.signer()
         ask_confirmation(scope, "run", shlex.join(fields["argv"]), selection)
         under_way: set[str] = set()
-        signed = with_condition(fields, condition)
+        warn_of_old_hosts(condition, targets)
         say_unconfirmed(condition, True)
 
         async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> ExecResult:
+            ways_in = await note_ways_in(scope.home, target) if condition else {}
+            signed = with_condition({**fields, **ways_in}, condition)
             under_way.add(target.name)
             outcome = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
             under_way.remove(target.name)

@@ -6,13 +6,16 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from agent.core.ops.answers import Outcome
+from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.ops.answers import Challenge, Outcome
+from agent.mesh.network.greeting import AGAIN_S, lockout_text, open_ways
+from discovery.levels import NEW_CONNECTIONS, supports
 from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
 from tui.ops.sender import target_of
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
-    from tui.keys.signers import Signer
+    from tui.keys.signers import Fields, Signer
 
 
 def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:
@@ -21,9 +24,11 @@ def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:
     return [row for row in rows if row.get("fingerprint") in keys]
 
 
-async def confirm_changes(client: Client, rows: Sequence[Row], signer: Signer) -> list[Row]:
+async def confirm_changes(
+    client: Client, rows: Sequence[Row], signer: Signer, *, force: bool = False
+) -> list[Row]:
     """Confirms these changes on each of their nodes. Returns the rows with `result`, `reason` and `code`. A spec is
-    confirmed on all nodes or on none."""
+    confirmed on all nodes or on none. Without `force` a host has to take the new connections that it took before."""
     specs = [row for row in rows if row["op"] == "apply"]
     by_node: dict[str, list[Row]] = {}
     for row in rows:
@@ -33,7 +38,22 @@ async def confirm_changes(client: Client, rows: Sequence[Row], signer: Signer) -
 
     async def confirm_on(node: str, there: Sequence[Row]) -> list[Row]:
         target = target_of({"id": node, "name": there[0]["node"], "mesh": there[0]["mesh"]}, client)
-        fields = {"ids": sorted({str(row["id"]) for row in there})}
+        ids = {"ids": sorted({str(row["id"]) for row in there})}
+
+        def fields(challenge: Challenge) -> Fields:
+            return {**ids, "force": True} if force and supports(challenge, NEW_CONNECTIONS) else ids
+
+        ways = dict.fromkeys(
+            way for row in UNCONFIRMED.parse(there) for way in row.ways_in or () if not force
+        )
+        still_open = await open_ways(ways, AGAIN_S)
+        if closed := [way for way in ways if way not in still_open]:
+            refused = {
+                "result": "refused",
+                "reason": lockout_text(closed, "this machine"),
+                "code": "locked_out",
+            }
+            return [{**row, **refused} for row in there]
         outcome = await exec_on("confirm", target, signer, fields, _ignore, turns)
         return [{**row, **{key: outcome[key] for key in ("result", "reason", "code")}} for row in there]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
+from agent.core.ops.exec_args import WayIn
 
 
 class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
@@ -18,6 +19,9 @@ class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
     fingerprint: Annotated[str | None, Doc("the key that signed it", kind="word")] = None
     age_ms: Annotated[int | None, Doc("time since it was made")] = None
     left_ms: Annotated[int | None, Doc("time until it is undone")] = None
+    ways_in: Annotated[
+        list[WayIn] | None, Doc("new connections that the operator's machine got before: service, host, port")
+    ] = None
 
 
 UNCONFIRMED = ListSpec(

@@ -13,6 +13,7 @@ class Challenge(TypedDict):
     route: NotRequired[str]
     level: NotRequired[int]
     max_role: NotRequired[str]
+    ssh_port: NotRequired[int]
     key: NotRequired[str]
     """The target's public key in hex, for which a secret is encrypted. Up to 0.3.0 it is missing."""
     features: NotRequired[list[str]]
@@ -69,3 +70,4 @@ class ExecItem(TypedDict, total=False):
     open_to_all: bool | None
     link_to: str | None
     link_kept: bool | None
+    """These five describe a copied file. With `--then` they come in an item of their own, before the output."""

@@ -4,10 +4,12 @@ Pure."""
 from __future__ import annotations
 
 import shlex
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
+
+from discovery.member import addr_text
 
 LONGEST_MS = 7 * 24 * 3600 * 1000
 SHOWN_CHARS = 1000
@@ -15,6 +17,7 @@ NEW_FILE_MODE = 0o644
 SIZE_MAX_BYTES = 2**44
 """Maximum size of a file or an artifact: 16 TiB."""
 Word = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
+Command = Annotated[list[Word], Meta(max_length=4096)]
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 CONFIRM_MIN_MS = 5_000
 ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
@@ -28,9 +31,35 @@ class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     within_ms: Annotated[int, Meta(ge=CONFIRM_MIN_MS, le=LONGEST_MS)]
 
 
+class WayIn(msgspec.Struct, frozen=True, array_like=True):
+    """An address at which a host takes new connections."""
+
+    service: Literal["agent", "sshd"]
+    host: Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[!-~]+\Z")]
+    port: Annotated[int, Meta(ge=1, le=65535)]
+
+    def __str__(self) -> str:
+        return f"its {self.service} at {addr_text((self.host, self.port))}"
+
+
+WAYS_MAX = 32
+WaysIn = Annotated[tuple[WayIn, ...], Meta(max_length=WAYS_MAX)]
+"""With `confirm`: the ways on which the operator's machine got a new connection before the change. 0.3.0 has none."""
+
+
+class Witness(msgspec.Struct, frozen=True):
+    """Another node, and the ways on which it got a new connection to a host before a change."""
+
+    node: str
+    name: str
+    ways: tuple[WayIn, ...]
+
+
 class ConfirmArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ids: Annotated[list[ConfirmId], Meta(min_length=1, max_length=256)]
     """Changes that stay."""
+    force: bool = False
+    """True if they stay even though new connections fail. 0.3.0 can't read this key."""
 
 
 class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -38,8 +67,9 @@ class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The program and its arguments; no shell reads them."""
     timeout_ms: Annotated[int, Meta(ge=1, le=LONGEST_MS)] | None = None
     confirm: Confirm | None = None
-    undo: Annotated[list[Word], Meta(max_length=4096)] = []
+    undo: Command = []
     """With `confirm`: the program that undoes it, and its arguments."""
+    ways_in: WaysIn = ()
 
     def __str__(self) -> str:
         return shlex.join(self.argv)[:SHOWN_CHARS]
@@ -67,6 +97,11 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         | None
     ) = None
     confirm: Confirm | None = None
+    ways_in: WaysIn = ()
+    then: Command = []
+    """The program that runs after the file is in place, and again after it was put back. 0.3.0 has none."""
+    more: bool = False
+    """True if further files of the same command follow: `then` runs after the last."""
 
     def __str__(self) -> str:
         return self.path[:SHOWN_CHARS]

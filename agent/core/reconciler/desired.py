@@ -17,6 +17,7 @@ class Intent(msgspec.Struct, frozen=True):
     after: tuple[Id, ...] = ()
     version: str = ""
     held: str = ""
+    overlaps: bool = False
 
 
 class Desired:
@@ -37,7 +38,9 @@ class Desired:
             self.daemons.pop(event.daemon, None)
             self._update_followers(event.daemon, before.after if before else (), ())
             return before is not None
-        intent = Intent(event.intent == "run", event.node, event.after, event.version, event.held)
+        intent = Intent(
+            event.intent == "run", event.node, event.after, event.version, event.held, event.overlaps
+        )
         self.daemons[event.daemon] = intent
         self._update_followers(event.daemon, before.after if before else (), intent.after)
         return intent != before

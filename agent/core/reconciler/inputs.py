@@ -137,7 +137,8 @@ class NodeHealth(Stamped, frozen=True, tag="node_health"):
 class DaemonIntent(Stamped, frozen=True, tag="daemon_intent"):
     """Intent for a daemon: `run`, `stop`, or `none` to forget the intent. `node`: the only node that may run the daemon.
     `after`: daemons of this node that must run well first. A changed `version` restarts a running daemon, unless only the
-    part after a dot differs. `held`: the reason why a wanted daemon can't run here; it doesn't run while that is set."""
+    part after a dot differs. `held`: the reason why a wanted daemon can't run here; it doesn't run while that is set.
+    `overlaps`: a drain or maintenance leaves it running, because no other node has taken it over yet."""
 
     daemon: Id
     intent: Literal["run", "stop", "none"]
@@ -145,6 +146,7 @@ class DaemonIntent(Stamped, frozen=True, tag="daemon_intent"):
     after: tuple[Id, ...] = ()
     version: str = ""
     held: str = ""
+    overlaps: bool = False
 
 
 class DaemonLifecycle(Stamped, frozen=True, tag="daemon_lifecycle"):

@@ -129,7 +129,7 @@ def shall_run(context: ReconcileContext, key: Id, daemon: Daemon | None) -> bool
     supervisor then decides which daemons end."""
     state = context.actual
     if state.draining:
-        return False
+        return None if state.overlaps(key) else False
     intent = context.desired.daemons.get(key)
     if intent is None:
         return None

@@ -199,6 +199,12 @@ class EngineState:
         life = self.life
         return life.stopping is not None or life.drain is not None or life.maintenance.draining
 
+    def overlaps(self, key: Id) -> bool:
+        """Returns True for a running daemon that a drain leaves alone until another node has taken it over."""
+        intent, daemon = self.desired.daemons.get(key), self.daemons.get(key)
+        is_spared = intent is not None and intent.overlaps and self.life.stopping is None
+        return is_spared and daemon is not None and daemon.running
+
     @property
     def causes(self) -> dict[Cause, str]:
         """Causes of Degraded, each with its words, the gravest first, because the text may be cut off at the end."""

@@ -18,6 +18,7 @@ from agent.core.chain.admin.admin_state import Job
 from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
 from agent.core.ops.job_args import SETTLE_MS, PatchArgs
+from agent.core.quantities import DEADLINE_MAX_MS
 from agent.core.reconciler.inputs import AdminOp
 from agent.core.reconciler.node_lifecycle import refusal
 from agent.daemons.daemon_log import escaped
@@ -42,7 +43,7 @@ from discovery.wording import some_names, span_text
 POLL_S, SLOW_POLL_S = 0.25, 1.0
 """Time between two looks: in the first QUIET_S of a wait, and later."""
 DRAIN_S = 300.0
-"""Time for the daemons to end or to move."""
+"""Time for other hosts to take the daemons over, and again for these to end here."""
 BLOCKED_S = 3600.0
 """Time for package managers and inhibitors to end before a reboot."""
 DOWN_S = 300.0
@@ -216,18 +217,29 @@ class HostRound:
         return "run" if job.args.has_command else "reboot"
 
     async def _drain(self, job: Job) -> Stage:
-        engine = self._engine
-        life = engine.loop.life
-        if life.drain is None or life.drain.op_id == self.state.job:
+        """Empties this host. A daemon whose new copy doesn't become healthy keeps running here, and the host fails."""
+        life = self._engine.loop.life
+        if life.drain is None or self._is_drained:
             if why := refusal(life.state, "drain", life.maintenance.state):
                 raise why
             self.state.drained = True
             self.save()
-            order = AdminOp("drain", self._context.id, round(DRAIN_S * 1000), job.by, self.state.job)
-            await engine.apply_admin_op(order)
             self._record(job, "drain", "done")
+            if await self._not_taken_over():
+                await self._order_drain(job, DEADLINE_MAX_MS)
+                await self._wait(self._not_taken_over, DRAIN_S)
+            await self._order_drain(job, round(DRAIN_S * 1000))
         await self._wait(self._still_running, DRAIN_S)
         return self._stage_after_drain(job)
+
+    async def _order_drain(self, job: Job, deadline_ms: int) -> None:
+        await self._engine.apply_admin_op(
+            AdminOp("drain", self._context.id, deadline_ms, job.by, self.state.job)
+        )
+
+    async def _not_taken_over(self) -> list[Lack]:
+        state = self._engine.loop.state
+        return [Lack(str(key), "not healthy on another host") for key in state.daemons if state.overlaps(key)]
 
     async def _still_running(self) -> list[Lack]:
         return [Lack(name, "still running") for name in sorted(self._engine.daemons.names())]

@@ -88,6 +88,7 @@ class Host:
             cast(Any, self.engine),
             cast(Any, self.chains),
             cast(Any, SimpleNamespace(hold_reasons=lambda wanted, running: {}, elsewhere=set())),
+            cast(Any, SimpleNamespace(before_drain=lambda *_: set(), in_drain=lambda *_: set())),
         )
 
     def _publish(self, event: DaemonIntent | Surveyed) -> None:

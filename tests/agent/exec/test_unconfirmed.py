@@ -147,3 +147,55 @@ def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: P
 
     asyncio.run(run())
     assert file.read_text() == "old" and host.kinds() == ["unconfirmed.undone"]
+
+
+def test_later_changes_are_undone_first_and_files_of_one_copy_are_reloaded_once(tmp_path: Path) -> None:
+    host, log = Host(tmp_path), tmp_path / "log"
+    files = [tmp_path / "cert", tmp_path / "key"]
+    about: dict[str, Any] = {"hash": sha256(b"new").hexdigest(), "list": "", "size": 3}
+    then = ["sh", "-c", f"cat {files[0]} {files[1]} >>{log}"]
+
+    async def run() -> None:
+        agent = host.agent()
+        for op_id, file in zip(("01Z", "01Y"), files, strict=True):  # their ids sort the other way
+            file.write_text(f"old {file.name}\n")
+            args = CopyArgs(path=str(file), then=then, more=file == files[0], **about)
+            await asyncio.to_thread(
+                agent.file_keeper(judged(args, op_id), args, Confirm("copy", 60_000)), file
+            )
+            file.write_text("new")
+        for op_id in ("01B", "01A"):
+            later = command(["sh", "-c", f"echo {op_id} >>{log}"])
+            await agent.add_command(judged(later, op_id), later, Confirm(op_id.lower() + "x", 600_000))
+        assert all(row["left_ms"] <= 60_000 for row in agent.rows())
+        await agent.close()
+        first = tmp_path / "unconfirmed/01Z/change.json"
+        first.write_text(first.read_text().replace('"length_ms":60000', '"length_ms":0'))
+        agent = host.agent()
+        await host.until(lambda: host.is_clean)
+        await agent.close()
+
+    asyncio.run(run())
+    assert log.read_text().splitlines() == ["01A", "01B", "old cert", "old key"] and not host.failures
+    assert "an earlier change was not confirmed" in host.events[0][1]
+
+
+def test_undo_that_hangs_does_not_hold_up_an_earlier_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.exec.unconfirmed.LATER_UNDO_S", 0.05)
+    host, opened = Host(tmp_path), tmp_path / "opened"
+
+    async def run() -> None:
+        agent = host.agent()
+        first, later = (
+            command(["touch", str(opened)]),
+            command(["sh", "-c", f"until test -e {opened}; do sleep 0.05; done"]),
+        )
+        await agent.add_command(judged(first, "01A"), first, Confirm("k3f9", 100))
+        await agent.add_command(judged(later, "01B"), later, Confirm("k3f8", 100))
+        await host.until(lambda: host.is_clean)
+        await agent.close()
+
+    asyncio.run(run())
+    assert host.kinds() == ["unconfirmed.undone"] * 2

@@ -120,6 +120,7 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("check_news", "kept_checks", "probe_checks"), MEMBER),
     "checks": PEOPLE,
     "job_lacks": MEMBER,
+    "connect_back": MEMBER,
     "job_output": {"home", "admin"} | MEMBER,
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import pytest
 
 from agent.exec.exec_sessions import ExecSessions
+from agent.exec.witness import Witnesses
 from agent.mesh.access.guard import Guard
 from agent.rpc.sshd_methods import SshdMethods
 from discovery.errors import Refused
@@ -72,7 +73,7 @@ def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:
     context: Any = SimpleNamespace(id=1, spare_folder=None, place=SimpleNamespace(path=tmp_path))
     forwarder: Any = SimpleNamespace(resolve_target=here)
     life: Any = None
-    methods = ExecSessions(context, forwarder, desk, life)
+    methods = ExecSessions(context, forwarder, desk, life, Witnesses(life, life, 1))
 
     async def refusal(method: str, kind: str, role: str | None) -> str:
         link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role), addr=("127.0.0.1", 1))

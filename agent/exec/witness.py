@@ -1,0 +1,79 @@
+"""Has another node open new connections to this host, before a change and when that is confirmed. The connection over which
+the confirmation comes proves nothing: a firewall keeps those that were open."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from agent.core.ops.exec_args import WayIn, Witness
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.network.call_params import mapping
+from agent.mesh.network.greeting import AGAIN_S, NOTE_S, lockout_text, open_ways, ways_to
+from discovery.errors import Refused, RemoteError
+from discovery.identity import id_text
+from discovery.levels import NEW_CONNECTIONS, supports
+from discovery.links import Link
+from discovery.member import Member
+from discovery.swim import Swim
+
+METHOD = "connect_back"
+ASKED_MAX = 3
+"""Nodes that are asked before a change. Behind NAT not each of them gets through."""
+CALL_MARGIN_S = 2.0
+
+
+class Witnesses:
+    """Asks other nodes to connect to this one, and does that for them."""
+
+    def __init__(self, swim: Swim, fanout: Fanout, ssh_port: int) -> None:
+        self._swim = swim
+        self._fanout = fanout
+        self._ssh_port = ssh_port
+
+    async def connect_back(self, link: Link, params: Any) -> Any:
+        """Returns `{"open"}`: the ways on which this node gets a new connection to the calling member, at the addresses in
+        that member's record. `ssh_port` is the port of its sshd; `again` is true after the change."""
+        member, port = self._swim.members.get(link.login.node or 0), mapping(params).get("ssh_port")
+        if member is None or not isinstance(port, int) or not 0 < port < 2**16:
+            raise RemoteError(f"{METHOD}: a member and its ssh_port expected")
+        found = await open_ways(
+            ways_to(member.record.addrs, port), AGAIN_S if params.get("again") else NOTE_S
+        )
+        return {"open": msgspec.to_builtins(found)}
+
+    async def find(self) -> Witness | None:
+        """Returns the node with the most ways to this host, on another machine if there is one; None if none has any."""
+        machine = self._swim.local.record.host
+        able = [
+            m for m in self._fanout.live_members() if m.record.is_host and supports(m.record, NEW_CONNECTIONS)
+        ]
+        able = [member for member in able if member.record.host != machine] or able
+        able.sort(key=lambda member: (member.rtt_s is None, member.rtt_s))
+        found = await self._ask(able[:ASKED_MAX], self._ssh_port, again=False)
+        return max((each for each in found if each.ways), key=lambda each: len(each.ways), default=None)
+
+    async def refuse_lockout(self, noted: Iterable[Witness]) -> None:
+        """Refused `locked_out` unless each of these nodes still has the ways that it had."""
+        for before in dict.fromkeys(noted):
+            members = [member for member in self._fanout.live_members() if id_text(member.id) == before.node]
+            ssh_port = next((way.port for way in before.ways if way.service == "sshd"), self._ssh_port)
+            now = {way for each in await self._ask(members, ssh_port, again=True) for way in each.ways}
+            if closed := [way for way in before.ways if way not in now]:
+                raise Refused("locked_out", lockout_text(closed, before.name))
+
+    async def _ask(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
+        limit_s = (AGAIN_S if again else NOTE_S) + CALL_MARGIN_S
+        answers = await self._fanout.ask(
+            members, METHOD, {"ssh_port": ssh_port, "again": again}, limit_s, needs="open"
+        )
+        found = []
+        for member, answer in answers.given:
+            try:
+                ways = msgspec.convert(answer["open"], tuple[WayIn, ...])
+            except msgspec.ValidationError:
+                continue
+            found.append(Witness(id_text(member.id), member.record.name, ways))
+        return found

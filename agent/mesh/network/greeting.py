@@ -1,0 +1,50 @@
+"""Finds out which addresses of a host take a new connection. Agents and sshd both speak first, with `SSH-`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from agent.core.ops.exec_args import WAYS_MAX, WayIn
+from discovery.member import Addr
+
+NOTE_S, AGAIN_S = 2.0, 5.0
+"""Time for a greeting before a change, and after it: a slow answer is no lock-out."""
+
+
+def ways_to(addrs: Iterable[Addr], ssh_port: int | None) -> list[WayIn]:
+    """Returns the ways to the agent at these addresses, and to the sshd of its host."""
+    ways = []
+    for host, port in addrs:
+        ways += [WayIn("agent", host, port), *([WayIn("sshd", host, ssh_port)] if ssh_port else [])]
+    return list(dict.fromkeys(ways))[:WAYS_MAX]
+
+
+async def open_ways(ways: Iterable[WayIn], limit_s: float) -> list[WayIn]:
+    """Returns the ways on which a new connection is greeted within `limit_s`."""
+    tried = list(ways)
+    greeted = await asyncio.gather(*(_is_greeted(way, limit_s) for way in tried))
+    return [way for way, is_open in zip(tried, greeted, strict=True) if is_open]
+
+
+async def _is_greeted(way: WayIn, limit_s: float) -> bool:
+    try:
+        async with asyncio.timeout(limit_s):
+            reader, writer = await asyncio.open_connection(way.host, way.port)
+            try:
+                while (line := await reader.readline()) and not line.startswith(b"SSH-"):
+                    pass  # RFC 4253 allows other lines before it
+                return bool(line)
+            finally:
+                writer.close()
+    except (OSError, ValueError):
+        return False
+
+
+def lockout_text(closed: Iterable[WayIn], source: str) -> str:
+    """Returns why a change is not confirmed."""
+    ways = " and ".join(map(str, closed))
+    return (
+        f"{source} could connect to {ways} before the change, and can't now; wait until it is undone, or keep it with "
+        "`qd confirm --force`"
+    )
