@@ -13,7 +13,7 @@ import msgspec
 
 from agent.checks.check_rows import check_rows
 from agent.checks.history import History
-from agent.checks.keeper import SWEEP_S, Heard, Keeper, Now, Standing
+from agent.checks.keeper import SETTLE_S, SWEEP_S, Heard, Keeper, Now, Standing
 from agent.checks.outbox import VIEW, Item, News, Outbox
 from agent.checks.own_probes import OwnProbes
 from agent.checks.probers import Host, Roster, Target
@@ -68,8 +68,10 @@ class CheckNode:
         self._sent = 0
         self._serials: dict[str, tuple[int, int]] = {}
         self._answered_s: dict[str, float] = {}
-        self._absent_s: dict[str, float] = {}
-        """Last time at which each host was known to be away."""
+        self._back_s: dict[str, float] = {}
+        """Time at which each host last came back."""
+        self._restarted_s = -inf
+        """Start of this node, if it had the checks before. Any host may have been away until then."""
         self._plan_due_s = inf
         self._views_until_s = -inf
         self._look_due_s = inf
@@ -89,14 +91,16 @@ class CheckNode:
         if roster.hosts == before.hosts:
             return
         self.keeper.roster = roster
-        for key, host in before.hosts.items():
-            if not host.present:
-                self._absent_s[key] = now.s
-        has_returned = any(
-            host.present and self._absent_s.get(key) == now.s for key, host in roster.hosts.items()
-        )
-        if has_returned or (self._me in roster.keepers and not self.is_keeper):
+        returned = [
+            key
+            for key, old in before.hosts.items()
+            if (host := roster.hosts.get(key)) and host.present and not old.present
+        ]
+        self._back_s |= dict.fromkeys(returned, now.s)
+        if returned or (self._me in roster.keepers and not self.is_keeper):
             self.keeper.unsettle(now, is_gap=not self.is_keeper)
+        if self.is_keeper and self._me not in roster.keepers:
+            self.keeper.resign(now)
         self.is_keeper = self._me in roster.keepers
         self._roles_changed(now)
 
@@ -217,7 +221,7 @@ class CheckNode:
             self._tell_keepers(("result", name, ""), now.s + wait_s)
         probes, names, witness = own.start_due(now.s), self._start_look(now.s), own.start_witness(now.s)
         messages = [
-            (key, outbox, self._news(outbox.take(), now.s))
+            (key, outbox, self._news(outbox.take(), now))
             for key, outbox in self._outboxes.items()
             if outbox.due_s <= now.s
         ]
@@ -242,7 +246,7 @@ class CheckNode:
             mine += [target] * (self._me in standing.probers)
         self.own.assign(mine, self.views.get(self._me, HostView()), now_s)
 
-    def _news(self, items: Iterable[Item], now_s: float) -> News:
+    def _news(self, items: Iterable[Item], now: Now) -> News:
         self._sent += 1
         news, keeper = News((self._start_ms, self._sent)), self.keeper
         for kind, name, host in items:
@@ -250,10 +254,11 @@ class CheckNode:
                 news.view = self.views.get(self._me)
             elif kind == "result" and name in self.own.results:
                 result, at_s = self.own.results[name]
-                news.results[name] = result, round((now_s - at_s) * 1000)
+                news.results[name] = result, round((now.s - at_s) * 1000)
             elif kind == "runs" and host in keeper.runs.get(name, ()):
                 news.runs.append((name, host, keeper.runs[name][host]))
             elif kind == "history" and name in keeper.standings:
+                keeper.count_time(keeper.standings[name], now)
                 news.histories[name] = keeper.standings[name].history
         return news
 
@@ -278,8 +283,9 @@ class CheckNode:
         """Returns the rows of a keeper."""
 
         def is_absent(host: str, standing: Standing) -> bool:
-            back_s = BACK_S + (0.0 if standing.target is None else standing.target.every_s)
-            return self._is_unconfirmed(host, standing) or now.s < self._absent_s.get(host, -inf) + back_s
+            wait_s = SETTLE_S if standing.target is None else BACK_S + standing.target.every_s
+            back_s = self._back_s.get(host, self._restarted_s)
+            return self._is_unconfirmed(host, standing) or now.s < back_s + wait_s
 
         self.keeper.judge_due(now)
         return check_rows(self.keeper, query, is_absent, now)
@@ -287,6 +293,8 @@ class CheckNode:
     # --- files
 
     def restore(self, stored: Stored, now: Now) -> None:
+        if stored.histories:
+            self._restarted_s = now.s
         for name, history in stored.histories.items():
             self.keeper.put_history(name, history, now)
         for name, by_host in stored.runs.items():
@@ -298,7 +306,7 @@ class CheckNode:
         """Returns all that outlasts a restart, or only the runs and the checks that have changed since the last whole."""
         keeper = self.keeper
         names = [name for name in keeper.standings if whole or name in keeper.unsaved]
-        for name in names if self.is_keeper else ():
+        for name in names:
             keeper.count_time(keeper.standings[name], now)
         histories = {name: keeper.standings[name].history for name in names}
         return Stored(histories, keeper.runs, self.views if whole else {})

@@ -114,6 +114,12 @@ class Keeper:
         for standing in self.standings.values() if is_gap else ():
             standing.counted_s, standing.due_s = now.s, -inf
 
+    def resign(self, now: Now) -> None:
+        """Drops the verdicts, because this host is no longer a keeper and won't get the results."""
+        for standing in self.standings.values():
+            self.count_time(standing, now)
+            standing.verdict, standing.heard, standing.since_s = Verdict(PENDING), [], now.s
+
     # --- reports
 
     def put_result(self, name: str, heard: Heard) -> None:

@@ -1,7 +1,8 @@
 """The probes of one host: when each is due, its failures in a row, and whether the host's own line is down. Pure.
 
-If a public address stays silent, the cause may be the line. So that failure counts only once something else in the
-internet has answered since it began: another check, or a node with a public address. If nothing does, the line is down.
+If a public address stays silent, the cause may be the line. So that failure counts only if it comes again after
+something else in the internet has answered: another check, or a node with a public address. If nothing does, the line is
+down.
 """
 
 from __future__ import annotations
@@ -41,6 +42,12 @@ class _Duty:
     silent: int = 0
     """Failures in a row without an HTTP status, of a target that needs the line."""
     silent_since_s: float = 0.0
+    was_first: bool = False
+    """True if this host had no verdict of its own when the silence began."""
+    began_with_line: bool = False
+    """True if, before the running probe began, the line was seen to work during the silence."""
+    is_proven: bool = False
+    """True once such a probe has failed."""
     certificate_missed: int = 0
 
 
@@ -58,6 +65,8 @@ class OwnProbes:
         """Start of the last request that no node with a public address answered."""
         self._witness_due_s = inf
         self._asking_since_s: float | None = None
+        self._can_tell = False
+        """True if this host probes two public addresses or more."""
         self._is_in_doubt = False
         self.is_line_down = False
 
@@ -89,6 +98,7 @@ class OwnProbes:
             : max(0, room)
         ]
         for duty in due:
+            duty.began_with_line = duty.silent > 0 and self._answered_s >= duty.silent_since_s
             is_late = now_s - duty.due_s > BATCH_EVERY_S
             duty.began_s, duty.due_s = now_s, (now_s if is_late else duty.due_s) + duty.target.every_s
         return [duty.target for duty in due]
@@ -131,23 +141,23 @@ class OwnProbes:
         if has_answer and duty.public:
             self._answered_s = max(self._answered_s, began_s)
         duty.silent = 0 if has_answer or is_unable or not duty.outward else duty.silent + 1
+        before = duty.last if duty.last is not None and not duty.last.unable else None
+        if before is not None and before.line_down and not result.ok:
+            before = None  # failures that the line has caused don't count towards two in a row
+        duty.is_proven = duty.silent > 0 and (duty.is_proven or duty.began_with_line)
         if duty.silent == 1:
             duty.silent_since_s = now_s
-        before = duty.last if duty.last is not None and not duty.last.unable else None
-        # failures that the line has caused don't count towards two in a row
-        is_new_start = before is None or (before.line_down and not result.ok)
-        duty.last_s, duty.last = (
-            now_s,
-            Probed(
-                target.stamp,
-                0 if result.ok else 1 if before is None or is_new_start else min(99, before.failures + 1),
-                is_new_start,
-                result.took_ms,
-                result.detail or "",
-                result.address or "",
-                _certificate(duty, result),
-                unable=is_unable,
-            ),
+            duty.was_first = before is None or (before.is_first and before.failures > 0)
+        duty.last_s = now_s
+        duty.last = Probed(
+            stamp=target.stamp,
+            failures=0 if result.ok else 1 + (before.failures if before else 0),
+            is_first=before is None,
+            took_ms=result.took_ms,
+            detail=result.detail or "",
+            address=result.address or "",
+            certificate=_certificate(duty, result),
+            unable=is_unable,
         )
         if duty.silent or self._is_in_doubt or self.is_line_down:
             self._judge_line(now_s)
@@ -157,28 +167,31 @@ class OwnProbes:
         """Finds out whether the line is down, and brings forward the probes that can tell."""
         outward = [duty for duty in self._duties.values() if duty.outward]
         public = [duty for duty in outward if duty.public and not (duty.last and duty.last.unable)]
-        unexplained = [
-            duty.silent_since_s
-            for duty in outward
-            if duty.silent >= FAILING_FROM and duty.silent_since_s > self._answered_s
+        before = self._can_tell, self.is_line_down
+        self._can_tell = len({duty.public for duty in public}) > 1
+        held = [
+            duty for duty in outward if self._can_tell and duty.silent >= FAILING_FROM and not duty.is_proven
         ]
-        before = self._is_in_doubt, self.is_line_down
-        self._is_in_doubt = bool(unexplained) and len({duty.public for duty in public}) > 1
-        if not self._is_in_doubt:
-            self._witness_due_s, self.is_line_down = inf, False
-        else:
+        unexplained = [duty.silent_since_s for duty in held if duty.silent_since_s > self._answered_s]
+        wanted = [duty for duty in held if duty.silent_since_s <= self._answered_s and duty.began_s is None]
+        self._is_in_doubt = bool(unexplained)
+        if unexplained:
             untried = sorted((duty for duty in public if duty.silent < FAILING_FROM), key=lambda d: d.silent)
-            for duty in untried[: 2 * (len(public) - len(untried)) + 2]:
-                if duty.began_s is None:
-                    duty.due_s = min(duty.due_s, now_s)
+            wanted += untried[: 2 * (len(public) - len(untried)) + 2]
             has_asked = self._no_witness_s >= min(unexplained)
             self._witness_due_s = self._no_witness_s + WITNESS_EVERY_S if has_asked else now_s
             self.is_line_down |= has_asked and not untried
+        else:
+            self._witness_due_s, self.is_line_down = inf, False
         if before[1] and not self.is_line_down:
             for duty in outward:
                 if duty.silent and duty.last is not None:
-                    duty.last, duty.silent, duty.due_s = replace(duty.last, line_down=True), 0, now_s
-        if before != (self._is_in_doubt, self.is_line_down):
+                    duty.last, duty.due_s = replace(duty.last, line_down=True), now_s
+                    duty.silent, duty.is_proven, duty.began_with_line = 0, False, False
+        for duty in wanted:
+            if duty.began_s is None:
+                duty.due_s = min(duty.due_s, now_s)
+        if before != (self._can_tell, self.is_line_down):
             for duty in outward:
                 self._publish(duty)
 
@@ -187,15 +200,14 @@ class OwnProbes:
             return
         if duty.silent and self.is_line_down:
             result = replace(result, line_down=True)
-        elif duty.silent and self._is_in_doubt and duty.silent_since_s > self._answered_s:
-            result = replace(result, failures=max(1, result.failures - duty.silent))
+        elif duty.silent and self._can_tell and not duty.is_proven:
+            result = replace(result, failures=max(1, result.failures - duty.silent), is_first=duty.was_first)
         name = duty.target.check.name
         before = self.results.get(name)
         if before != (result, duty.last_s):
             self.results[name] = result, duty.last_s
-            self._changed[name] = (
-                self._changed.get(name, False) or before is None or _gist(before[0]) != _gist(result)
-            )
+            is_urgent = before is None or _gist(before[0]) != _gist(result)
+            self._changed[name] = is_urgent or self._changed.get(name, False)
 
 
 def _gist(result: Probed) -> tuple[object, ...]:

@@ -32,6 +32,8 @@ def judge_results(
     how = _details(failing)
     if 2 * len(failing) > len(counted):
         return Verdict(DOWN, f"down from {len(failing)} of {len(counted)}: {how}")
+    if all(result.failures for _, result in counted) and any(result.is_first for _, result in counted):
+        return Verdict(PENDING)  # "only from" would say that it works from the others
     good = {result.address for _, result in counted if not result.failures}
     bad = {result.address for _, result in failing}
     if by_name and good and "" not in bad and good.isdisjoint(bad):

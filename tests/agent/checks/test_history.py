@@ -1,0 +1,75 @@
+"""The past of a check: its summaries, its limits, its merge and its files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from agent.checks.check_files import RECENT, WHOLE, CheckFiles
+from agent.checks.check_node import Stored
+from agent.checks.history import CHANGES_MAX, DAY_MS, HALF_HOUR_MS, History
+
+START_MS = 20_000 * DAY_MS
+
+
+def lived(*states: str, step_ms: int = HALF_HOUR_MS, hosts: int = 3) -> tuple[History, int]:
+    """Returns a history with one step in each state, and its last moment."""
+    history, now_ms = History(0, START_MS), START_MS
+    for at, state in enumerate(states):
+        history.record(state, "", START_MS + at * step_ms, 0)
+        now_ms = START_MS + (at + 1) * step_ms - 1
+        history.spend(state, step_ms, 20.0, hosts, now_ms)
+    return history, now_ms
+
+
+def copy_of(history: History) -> History:
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(history), type=History)
+
+
+def test_uptime_counts_partial_as_up_and_leaves_out_time_without_a_verdict() -> None:
+    history, now_ms = lived("up", "partial", "unknown", "down", "up")
+    assert history.uptime(now_ms) == 0.75 and history.recent(now_ms) == "up-du".rjust(24, "-")
+    assert [change.state for change in history.changes] == ["up", "partial", "down", "up"]
+    assert History(0, 0).uptime(now_ms) is None
+
+
+def test_past_ends_after_30_days_and_stays_small() -> None:
+    history, now_ms = lived("down", *["up"] * 29, step_ms=DAY_MS)
+    assert history.uptime(now_ms) == pytest.approx(29 / 30) and history.uptime(now_ms + DAY_MS) == 1.0
+    flapping, _ = lived(*["down", "up"] * 100, step_ms=60_000)
+    assert len(flapping.changes) == CHANGES_MAX and len(msgspec.msgpack.encode(history)) < 2_000
+
+
+def test_partial_on_the_way_between_up_and_down_is_not_kept() -> None:
+    history = History(0, 0)
+    for at, state in enumerate(("up", "partial", "down", "partial", "down")):
+        history.record(state, "", START_MS + at * 1000, 5000)
+    assert [change.state for change in history.changes] == ["up", "down", "partial", "down"]
+
+
+def test_merge_prefers_the_keeper_that_heard_more_hosts_in_either_order() -> None:
+    (majority, now_ms), (alone, _) = lived("up", "up"), lived("up", "down", hosts=1)
+    for mine, other in ((copy_of(majority), alone), (copy_of(alone), majority)):
+        mine.merge(other, now_ms)
+        once = copy_of(mine)
+        mine.merge(other, now_ms)
+        assert mine == once and mine.uptime(now_ms) == 1.0
+
+
+def test_history_of_a_host_whose_clock_is_ahead_changes_nothing() -> None:
+    history, now_ms = lived("up")
+    before, ahead = copy_of(history), History(0, START_MS + 99 * DAY_MS)
+    ahead.record("down", "", ahead.known_ms, 0)
+    ahead.spend("down", 60_000, None, 3, ahead.known_ms)
+    history.merge(ahead, now_ms)
+    assert history == before
+
+
+def test_damaged_file_is_passed_over_and_a_refused_write_is_no_error(tmp_path: Path) -> None:
+    files, stored = CheckFiles(tmp_path / "checks"), Stored({"shop": lived("up")[0]})
+    assert files.write(WHOLE, stored) and files.write(RECENT, stored)
+    (tmp_path / "checks" / WHOLE).write_bytes(b"x\x01 cut")
+    assert list(files.read()) == [stored]
+    assert not CheckFiles(tmp_path / "checks" / WHOLE / "below a file").write(WHOLE, stored)

@@ -1,0 +1,47 @@
+"""The schedule of one host's probes, and the certificate that it reports. The simulation has its line."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from agent.checks.own_probes import BATCH, RUNNING_MAX, OwnProbes
+from agent.checks.probers import Target
+from agent.checks.reports import HostView
+from agent.core.ops.probe_result import ProbeResult
+from agent.core.spec.spec_file import CheckSpec
+
+
+def probing(count: int) -> OwnProbes:
+    own = OwnProbes()
+    own.assign(
+        [Target.of(CheckSpec(name=f"c{at}", url="https://10.0.0.1/")) for at in range(count)], HostView(), 0.0
+    )
+    return own
+
+
+def test_many_checks_begin_in_batches_and_are_probed_once_a_period() -> None:
+    own, probed = probing(100), Counter[str]()
+    for now_s in (step / 2 for step in range(240)):
+        due = own.start_due(now_s)
+        assert len(due) <= BATCH
+        for target in due:
+            probed[target.check.name] += 1
+            own.finish(target, ProbeResult(result="open"), now_s)
+    assert len(probed) == 100 and set(probed.values()) == {2}
+
+
+def test_probes_that_hang_are_limited_in_number() -> None:
+    own = probing(RUNNING_MAX + 5)
+    assert len(own.start_due(100.0)) == RUNNING_MAX and not own.start_due(200.0)
+
+
+def test_certificate_counts_as_replaced_after_three_probes_and_stays_while_the_site_is_down() -> None:
+    own, reported = probing(1), []
+    for at, end_ms in enumerate((5, None, 9, 5, 9, 9, 9)):
+        [target] = own.start_due(60.0 * at)
+        own.finish(
+            target, ProbeResult(result="open" if end_ms else "refused", cert_expires_at_ms=end_ms), 60.0 * at
+        )
+        certificate = own.results["c0"][0].certificate
+        reported.append(certificate and certificate.expires_at_ms)
+    assert reported == [5, 5, 5, 5, 5, 5, 9]

@@ -1,0 +1,47 @@
+"""The verdict on a check, for every mix of results."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.checks.reports import Probed
+from agent.checks.verdict import judge_results
+
+RESULTS = {
+    "+": Probed(0, 0, False, 1.0),
+    "1": Probed(0, 1, False, 1.0, "502"),
+    "x": Probed(0, 2, False, 1.0, "502"),
+    "t": Probed(0, 7, False, 1.0, "no answer"),
+    "n": Probed(0, 0, True, 1.0),
+    "f": Probed(0, 1, True, 1.0, "502"),
+    "l": Probed(0, 2, False, 1.0, "no answer", line_down=True),
+    "u": Probed(0, 1, True, 0.0, "no right to ping", unable=True),
+}
+"""Good, failed once, failing in two ways, a good and a failed first probe, a line that is down, unable to probe."""
+
+
+@pytest.mark.parametrize(
+    ("letters", "was_down", "state", "reason"),
+    [
+        ("", False, "unknown", ""),
+        ("nf", False, "pending", ""),
+        ("+n", False, "up", ""),
+        ("111", False, "up", ""),
+        ("x+", False, "partial", "only from a: 502"),
+        ("xx++", False, "partial", "only from a, b: 502"),
+        ("x", False, "down", "down from 1 of 1: 502"),
+        ("xx+", False, "down", "down from 2 of 3: 502"),
+        ("xtx", False, "down", "down from 3 of 3: 502; from b: no answer"),
+        ("ll+", False, "up", ""),
+        ("ll", True, "unknown", "the line of a, b is down"),
+        ("u", False, "unknown", "a can't probe: no right to ping"),
+        ("xff", False, "pending", ""),
+        ("xff", True, "down", "down from 1 of 1: 502"),
+        ("xnn", True, "partial", "only from a: 502"),
+    ],
+)
+def test_verdict_follows_the_majority_of_the_results_that_count(
+    letters: str, was_down: bool, state: str, reason: str
+) -> None:
+    results = [(host, RESULTS[letter]) for host, letter in zip("abcd", letters, strict=False)]
+    assert judge_results(results, was_down=was_down)[:2] == (state, reason)

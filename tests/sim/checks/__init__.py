@@ -1,0 +1,1 @@
+"""Simulates the checks of a mesh: real `CheckNode`s on a made-up network."""

@@ -1,0 +1,224 @@
+"""Hosts in several sites, with a clock, gossip that takes its time, lines that can be lost, and targets that can fail."""
+
+from __future__ import annotations
+
+import heapq
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from math import inf
+
+import msgspec
+
+from agent.checks.check_node import CheckNode, Stored
+from agent.checks.check_rows import line_down
+from agent.checks.keeper import Now
+from agent.checks.outbox import News, Outbox
+from agent.checks.probers import Host, Target
+from agent.core.lists.checks import ListedCheck
+from agent.core.lists.listing import Query
+from agent.core.ops.probe_result import ProbeResult
+from agent.core.spec.check_rules import timeout_ms
+from agent.core.spec.spec_file import CheckSpec
+from discovery.identity import id_text
+from discovery.nat import is_public
+
+EPOCH_MS = 1_800_000_000_000
+STEP_S = 0.5
+NOTICED_S = 6.0
+"""Time that gossip takes to find that a host is gone."""
+
+
+@dataclass
+class Machine:
+    id: int
+    name: str
+    address: str
+    names: dict[str, str] = field(default_factory=dict)
+    """Its /etc/hosts."""
+    node: CheckNode | None = None
+    incarnation: int = 0
+    disk: bytes = b"\x80"
+    next_s: float = 0.0
+    heard_s: dict[str, float] = field(default_factory=dict)
+    seen: tuple[tuple[bool, int], ...] = ()
+
+    @property
+    def key(self) -> str:
+        return id_text(self.id)
+
+    @property
+    def site(self) -> str:
+        return site_of(self.address)
+
+
+def site_of(address: str) -> str:
+    return address.rpartition(".")[0]
+
+
+class World:
+    """`addresses`: those of the hosts by name. Hosts in one /24 share a site, and its line."""
+
+    def __init__(self, addresses: dict[str, str], checks: Iterable[CheckSpec], seed: int = 0) -> None:
+        self.rng = random.Random(seed)
+        self.now_s = 1000.0
+        self.checks = list(checks)
+        self.machines = {
+            name: Machine(self.rng.getrandbits(63), name, addr) for name, addr in addresses.items()
+        }
+        self.dns: dict[str, str] = {}
+        self.statuses: dict[str, int | None] = {}
+        """HTTP status of each address that doesn't answer 200; None if it is silent."""
+        self.lost_lines: set[str] = set()
+        self.split_off: set[str] = set()
+        """Hosts that reach the targets, but not the other hosts."""
+        self.loss = 0.0
+        self.probed: set[tuple[str, str]] = set()
+        """Names of host and check of all probes."""
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._order = count()
+
+    @property
+    def now(self) -> Now:
+        return Now(self.now_s, EPOCH_MS + round(self.now_s * 1000))
+
+    def start(self, *names: str) -> None:
+        for machine in (self.machines[name] for name in names or self.machines):
+            machine.node, machine.seen = CheckNode(machine.key, self.now.ms), ()
+            machine.incarnation += 1
+            machine.node.restore(msgspec.msgpack.decode(machine.disk, type=Stored), self.now)
+            machine.node.set_checks(self.checks, self.now)
+
+    def kill(self, name: str) -> None:
+        """Ends an agent. Its disk has what an agent writes when a state changes."""
+        machine = self.machines[name]
+        assert machine.node is not None
+        machine.disk = msgspec.msgpack.encode(machine.node.stored(whole=True, now=self.now))
+        machine.node = None
+
+    def run(self, seconds: float, each_step: Callable[[], object] = lambda: None) -> None:
+        for _ in range(round(seconds / STEP_S)):
+            self.now_s += STEP_S
+            while self._events and self._events[0][0] <= self.now_s:
+                heapq.heappop(self._events)[2]()
+            for machine in self.running():
+                self._gossip(machine)
+                self._turn(machine)
+            each_step()
+
+    def running(self) -> list[Machine]:
+        return [machine for machine in self.machines.values() if machine.node is not None]
+
+    def keepers(self) -> list[Machine]:
+        return [machine for machine in self.running() if machine.node and machine.node.is_keeper]
+
+    def rows(self, keeper: Machine | None = None, query: Query | None = None) -> dict[str, ListedCheck]:
+        keeper = keeper or self.keepers()[0]
+        assert keeper.node is not None
+        for other in self.running():
+            if other.key in keeper.node.unconfirmed_hosts() and self._reaches(keeper, other):
+                keeper.node.answered(other.key, self.now_s)
+        return {row.name: row for row in keeper.node.rows(query or Query(), self.now)}
+
+    def cut_off_hosts(self, keeper: Machine | None = None) -> list[str]:
+        """Returns the hosts whose line a keeper reports as down."""
+        node = (keeper or self.keepers()[0]).node
+        found = node and line_down(node.keeper)
+        return [host.node for host in found.hosts] if found else []
+
+    # --- the network
+
+    def _has_route(self, machine: Machine, address: str) -> bool:
+        return site_of(address) == machine.site or self.lost_lines.isdisjoint(
+            (machine.site, site_of(address))
+        )
+
+    def _reaches(self, one: Machine, other: Machine) -> bool:
+        is_same_side = (one.name in self.split_off) == (other.name in self.split_off)
+        return other.node is not None and is_same_side and self._has_route(one, other.address)
+
+    def _resolve(self, machine: Machine, name: str) -> str | None:
+        return machine.names.get(name) or (None if machine.site in self.lost_lines else self.dns.get(name))
+
+    def _gossip(self, me: Machine) -> None:
+        for other in self.running():
+            if self._reaches(me, other):
+                me.heard_s[other.name] = self.now_s
+        seen = tuple(
+            (self.now_s - me.heard_s.get(name, -inf) < NOTICED_S, other.incarnation)
+            for name, other in self.machines.items()
+        )
+        if seen != me.seen and me.node is not None:
+            me.seen, me.next_s = seen, 0.0
+            hosts = [
+                Host(
+                    id=each.id,
+                    name=each.name,
+                    addresses=(each.address,),
+                    present=present,
+                    incarnation=incarnation,
+                )
+                for each, (present, incarnation) in zip(self.machines.values(), seen, strict=True)
+                if incarnation
+            ]
+            me.node.set_hosts(hosts, self.now)
+
+    def _later(self, machine: Machine, delay_s: float, action: Callable[[], None]) -> None:
+        """Has something happen in the agent that runs now, unless that has ended by then."""
+        node = machine.node
+
+        def happen() -> None:
+            if machine.node is node:
+                machine.next_s = 0.0
+                action()
+
+        heapq.heappush(self._events, (self.now_s + delay_s, next(self._order), happen))
+
+    def _turn(self, me: Machine) -> None:
+        if (node := me.node) is None or self.now_s < me.next_s:
+            return
+        work = node.turn(self.now)
+        me.next_s = work.next_s
+        for target in work.probes:
+            self.probed.add((me.name, target.check.name))
+            result = self._probe(me, target)
+            self._later(me, result.took_ms / 1000, partial(self._finish, node, target, result))
+        if work.names is not None:
+            found = {name: tuple(filter(None, [self._resolve(me, name)])) for name in work.names}
+            self._later(me, 0.0, lambda: node.looked([f"{me.address}/24"], found, self.now))
+        if work.witness:
+            answers = any(
+                is_public(m.address) and m is not me and self._reaches(me, m) for m in self.running()
+            )
+            self._later(me, 0.0 if answers else 2.0, lambda: node.own.witnessed(answers, self.now_s))
+        for key, outbox, news in work.messages:
+            self._send(me, next(m for m in self.machines.values() if m.key == key), outbox, news)
+
+    def _finish(self, node: CheckNode, target: Target, result: ProbeResult) -> None:
+        node.own.finish(target, result, self.now_s)
+
+    def _probe(self, me: Machine, target: Target) -> ProbeResult:
+        address = self._resolve(me, target.host) if target.is_name else target.host
+        if address is None:
+            return ProbeResult(result="no_name", detail="no such name", took_ms=1)
+        status = self.statuses.get(address, 200)
+        if (
+            status is None
+            or not self._has_route(me, address)
+            or not (is_public(address) or site_of(address) == me.site)
+        ):
+            return ProbeResult(
+                result="timeout", detail="no answer", address=address, took_ms=timeout_ms(target.check)
+            )
+        result = "open" if status == 200 else "http"
+        return ProbeResult(result=result, detail=str(status), status=status, address=address, took_ms=20)
+
+    def _send(self, me: Machine, to: Machine, outbox: Outbox, news: News) -> None:
+        arrives = self._reaches(me, to) and self.rng.random() >= self.loss
+        if arrives and (node := to.node) is not None:
+            copy = msgspec.msgpack.decode(msgspec.msgpack.encode(news), type=News)
+            for delay_s in (0.0, 3.0)[: 1 + (self.rng.random() < self.loss)]:  # a request may come twice
+                self._later(to, delay_s, lambda: node.receive(me.key, copy, self.now))
+        self._later(me, 0.0 if arrives else 1.0, lambda: outbox.sent(arrives, self.now_s))

@@ -1,0 +1,216 @@
+"""Histories of checks in a simulated mesh: who probes, and what keepers say through deaths, splits and lost lines."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from agent.checks.reports import Runs
+from agent.core.lists.listing import Query
+from agent.core.spec.spec_file import CheckSpec
+from tests.sim.checks.world import World
+
+HOME = {"nas": "192.168.1.2", "pi": "192.168.1.3", "tv": "192.168.1.4"}
+SITES = {**HOME, "office": "10.7.0.2", "vps": "198.51.100.2"}
+CALM_S = 45.0
+"""Time after which every keeper has to know the truth."""
+
+
+def check(name: str, host: str, **keys: Any) -> CheckSpec:
+    return CheckSpec(name=name, url=f"http://{host}/", **{"every": "4s", **keys})
+
+
+def started(addresses: dict[str, str], *checks: CheckSpec, **names: dict[str, str]) -> World:
+    """Returns a world that has run for a while. `names`: the /etc/hosts of some hosts."""
+    world = World(addresses, checks)
+    world.dns["shop.example"] = "203.0.113.1"
+    for name, own in names.items():
+        world.machines[name].names = own
+    world.start()
+    world.run(12)
+    return world
+
+
+def probers(world: World, name: str) -> set[str]:
+    return {host for host, probed in world.probed if probed == name}
+
+
+def test_probers_are_spread_over_networks_or_are_those_that_can_reach_the_target() -> None:
+    world = started(
+        SITES,
+        check("public", "shop.example"),
+        check("router", "192.168.1.1"),
+        check("nowhere", "172.20.0.1", count=5),
+        check("local", "wiki.lan"),
+        check("unknown", "typo.example", count=5),
+        check("chosen", "192.168.1.1", on="node=vps"),
+        office={"wiki.lan": "10.7.0.9"},
+    )
+    assert {"office", "vps"} < probers(world, "public") and len(probers(world, "public")) == 3
+    assert [probers(world, name) for name in ("router", "nowhere", "local", "unknown", "chosen")] == [
+        *(set(HOME), set(SITES), {"office"}, set(SITES), {"vps"})
+    ]
+    assert world.rows()["unknown"].reason == "down from 5 of 5: no such name"
+    world.kill("office")
+    world.run(25)
+    local = world.rows()["local"]
+    assert (local.state, local.reason) == ("unknown", "the hosts that can reach it are away")
+
+
+def test_name_with_another_address_on_one_host_is_partial_and_says_so() -> None:
+    world = started(HOME, check("shop", "shop.example"), nas={"shop.example": "192.168.1.9"})
+    world.statuses["192.168.1.9"] = 404
+    world.run(10)
+    row = world.rows()["shop"]
+    assert (row.state, row.reason) == (
+        "partial",
+        "only from nas: the name has another address there (192.168.1.9): 404",
+    )
+
+
+def test_lost_line_is_reported_once_and_no_check_is_ever_down() -> None:
+    checks = check("fast", "shop.example", every="2s"), check("slow", "203.0.113.2", every="1h")
+    world, states = started(HOME, *checks, check("router", "192.168.1.1")), set[str]()
+
+    def note() -> None:
+        states.update(row.state for keeper in world.keepers() for row in world.rows(keeper).values())
+
+    world.lost_lines.add("192.168.1")
+    world.run(40, note)
+    assert world.cut_off_hosts() == sorted(HOME)
+    assert {name: row.state for name, row in world.rows().items()} == {
+        "fast": "unknown",
+        "slow": "unknown",
+        "router": "up",
+    }
+    world.lost_lines.clear()
+    world.run(15, note)
+    assert not world.cut_off_hosts() and {row.state for row in world.rows().values()} == {"up"}
+    assert states.isdisjoint({"down", "partial"})
+
+
+@pytest.mark.parametrize(
+    ("addresses", "statuses"),
+    [
+        (HOME, (None, 200)),
+        (HOME, (502, 502)),
+        ({"nas": "192.168.1.2", "a": "198.51.100.2", "b": "192.0.2.2"}, (None, None)),
+    ],
+    ids=["another answers", "they answer with an error", "a public node answers"],
+)
+def test_failing_targets_are_not_taken_for_the_line(
+    addresses: dict[str, str], statuses: tuple[int | None, ...]
+) -> None:
+    world = started(addresses, check("one", "203.0.113.1"), check("two", "203.0.113.2"))
+    world.statuses = dict(zip(("203.0.113.1", "203.0.113.2"), statuses, strict=True))
+    world.run(20)
+    assert [row.state for row in world.rows().values()] == [
+        "up" if each == 200 else "down" for each in statuses
+    ]
+    assert not world.cut_off_hosts()
+
+
+def test_check_of_a_dead_host_is_never_down_without_naming_the_host_as_absent() -> None:
+    world = started(
+        HOME,
+        check("files", "nas.lan", every="2s", timeout=0.1),
+        **{n: {"nas.lan": HOME["nas"]} for n in HOME},
+    )
+    blamed = set[bool]()
+
+    def note() -> None:
+        rows = (world.rows(keeper)["files"] for keeper in world.keepers())
+        blamed.update(row.hosts[0].absent for row in rows if row.state == "down")
+
+    world.statuses[HOME["nas"]] = None
+    world.kill("nas")
+    world.run(20, note)
+    world.start("nas")
+    world.run(25, note)
+    assert blamed == {True}
+    world.run(10)
+    assert [(host.node, host.absent) for host in world.rows()["files"].hosts] == [("nas", False)]
+
+
+def test_failed_run_and_the_past_outlive_every_host_that_knew_them() -> None:
+    world = World(SITES, [CheckSpec(name="backup", heartbeat="1d"), check("shop", "203.0.113.1")])
+    world.statuses["203.0.113.1"] = 502
+    world.start("nas")
+    world.run(10)
+    node = world.machines["nas"].node
+    assert node is not None
+    node.put_own_runs(
+        "backup", Runs(ended_at_ms=world.now.ms, detail="exit status 1", lines=("disk full",)), world.now
+    )
+    world.statuses.clear()
+    for old, new in (("nas", "pi"), ("pi", "vps")):
+        world.start(new)
+        world.run(10)
+        world.kill(old)
+    world.run(15)
+    backup, shop = world.rows()["backup"], world.rows(query=Query(name="shop"))["shop"]
+    assert (backup.state, backup.last_lines, backup.hosts[0].node) == ("down", ("disk full",), "nas")
+    assert shop.history and [change.state for change in shop.history.changes] == ["down", "up"]
+    assert shop.uptime and 0.6 < shop.uptime < 0.9
+
+
+def play(seed: int) -> None:
+    """Plays random faults. No keeper may ever contradict what has been true of a target for a while."""
+    rng = random.Random(seed)
+    addresses = [f"203.0.113.{number}" for number in range(1, 5)]
+    checks = [
+        check(address, address, count=5 if at < 2 else rng.choice((1, 3)))
+        for at, address in enumerate(addresses)
+    ]
+    world, changed_s, log = World(SITES, checks, seed), dict.fromkeys(addresses, 0.0), []
+    world.loss = rng.choice((0.0, 0.1))
+    brief = Query(brief=True)
+
+    def watch() -> None:
+        for keeper in world.keepers() if world.now_s % 2 == 0 else ():
+            for name, row in world.rows(keeper, brief).items():
+                wrong = ("up", "partial") if name in world.statuses else ("down",)
+                is_lasting = world.now_s - changed_s[name] > 25
+                assert not (is_lasting and row.state in wrong), (seed, log, world.now_s, keeper.name, row)
+
+    world.start()
+    world.run(10)
+    for _ in range(8):
+        host, address = rng.choice(list(SITES)), rng.choice(addresses)
+        match fault := rng.choice(("host", "host", "target", "line", "split")):
+            case "host" if world.machines[host].node is None:
+                world.start(host)
+            case "host" if len(world.running()) > 1:
+                world.kill(host)
+            case "target":
+                changed_s[address] = world.now_s
+                if world.statuses.pop(address, None) is None:
+                    world.statuses[address] = 502
+            case "line":
+                world.lost_lines ^= {world.machines[host].site}
+            case "split":
+                world.split_off = set() if world.split_off else set(rng.sample(list(SITES), 2))
+        log.append((world.now_s, fault, host, address))
+        world.run(rng.choice((1, 4, 10, 30)), watch)
+    world.lost_lines, world.split_off, world.loss = set(), set(), 0.0
+    world.run(CALM_S, watch)
+    assert len(world.keepers()) == min(3, len(world.running())), (seed, log)
+    for keeper in world.keepers():
+        assert not world.cut_off_hosts(keeper), (seed, log)
+        for each in checks:
+            row = world.rows(keeper)[each.name]
+            assert row.state == ("down" if each.name in world.statuses else "up"), (seed, log, row)
+            assert len(row.results) == min(each.count or 0, len(world.running())), (seed, log, row)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_verdicts_are_true_through_deaths_splits_and_lost_lines(seed: int) -> None:
+    play(seed)
+
+
+@pytest.mark.soak
+def test_verdicts_are_true_in_many_more_histories(rng: random.Random) -> None:
+    for _ in range(300):
+        play(rng.getrandbits(32))
