@@ -55,6 +55,7 @@ class CauseCode(StrEnum):
     CLOCK = "clock"
     SERVICE = "service"
     FILE_SYSTEM = "file_system"
+    HARDWARE = "hardware"
     STOPPING = "stopping"
     DRAINED = "drained"
 

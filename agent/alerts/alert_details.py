@@ -57,7 +57,7 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     node, now_ms = alert.node_id, wall_ms()
 
     async def changed() -> list[str]:
-        query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - CHANGED_BEFORE_MS))
+        query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - CHANGED_BEFORE_MS), brief=True)
         return change_lines((await sources.gather(CHANGES, query)).rows, alert)
 
     async def waiting() -> list[str]:

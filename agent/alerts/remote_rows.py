@@ -25,7 +25,7 @@ from agent.core.views.registry import VIEWS
 from agent.core.views.services import with_services
 from agent.mesh.federation.federation import Federation
 
-POLL_EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0) | {"disks": 10.0}
+POLL_EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0) | {"disks": 10.0, "hardware": 20.0}
 """Seconds between two fetches of each view, while an alert uses it."""
 
 

@@ -9,12 +9,14 @@ from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED
 from agent.alerts.causes import ailment, death, same_row
 from agent.alerts.check_matches import end_of_check, match_of_check
 from agent.alerts.disk_alerts import DISK_ENDS, disk_match
+from agent.core.lists.hardware import FAILING
 from agent.core.views.checks import CheckRow
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.disks import DiskRow
 from agent.core.views.failures import FailureRow
 from agent.core.views.fleet import NodeRow
 from agent.core.views.formatting import mappings
+from agent.core.views.hardware import HardwareRow
 from agent.core.views.jobs import JobRow, host_outcome
 from agent.core.views.meshes import MeshRow
 from agent.core.views.node_causes import DAEMON_CODES, ailments
@@ -45,6 +47,8 @@ def make_match(row: Any, now: float) -> Match:
         match = disk_match(row)
     elif isinstance(row, CheckRow):
         match = match_of_check(row, now)
+    elif isinstance(row, HardwareRow):
+        match = _of_hardware(row, now)
     elif isinstance(row, MeshRow):
         text = _with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
         match = Match(row.name, None, None, text, _seconds(row.expired_ms(now)), more="qd meshes")
@@ -233,6 +237,21 @@ def _of_window(row: JobRow, now: float) -> Match:
     )
 
 
+def _of_hardware(row: HardwareRow, now: float) -> Match:
+    """All nodes of one machine have one alert."""
+    group = f"{row.text('machine') or row.node_id}/{row.subject}"[:256]
+    setting = f'ignore_hardware = ["{row.name}"]'
+    return _match(row, row.name, row.paragraph(now), now)._replace(
+        since_s=_seconds(row.figure("since_ms")),
+        state=row.text("state"),
+        title=f"{row.subject} on {row.node}",
+        details=(f"If it doesn't matter: {setting} in config.toml on {row.node}"[:1024],),
+        more=f"qd hardware {row.node}",
+        causes=(same_row("hardware", group, row.text("state")),),
+        group=group,
+    )
+
+
 def end_text(alert: Alert, row: Any) -> str:
     """Returns the sentence about the end of an alert. `row` is its row now, or that of its node; None if it has gone."""
     after, place = f"after {lasted_text(alert)}", alert.title or alert.subject
@@ -253,6 +272,8 @@ def end_text(alert: Alert, row: Any) -> str:
         return f"{row.name} on {row.node} runs again {after}"
     if isinstance(row, DaemonRow) and row.state == "stopped":
         return f"{place} is stopped now, {after}"
+    if alert.state == FAILING:  # it may have been replaced, or no longer answer
+        return f"{place} is no longer listed as failing, {after}"
     if alert.state in DISK_ENDS:
         return f"{place} {DISK_ENDS[alert.state]} {after}"
     if isinstance(row, JobRow):

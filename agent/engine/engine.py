@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -272,6 +272,10 @@ class Engine:
     def publish_nowait(self, event: Event) -> None:
         """Publishes an event without waiting. Events are folded in the order of these calls, once the queue has room."""
         self.loop.publish_nowait(event)
+
+    def record_usage_from(self, take: Callable[[], Mapping[str, object]]) -> None:
+        """Adds the keys that `take` returns to each record of the load."""
+        self._history.take_usage = take
 
     def record_vitals(self, vitals: Vitals) -> None:
         """Takes a sample of this host's load, and looks if a full disk has room again."""

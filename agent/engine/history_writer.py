@@ -7,7 +7,7 @@ executor records how actions ended.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -45,6 +45,8 @@ class HistoryWriter:
         self._journal = journal
         self._counts = counts
         self._pid_of = pid_of
+        self.take_usage: Callable[[], Mapping[str, object]] = dict
+        """Returns the keys of a record of the load that tell which services used the host since the last one."""
         self._vitals_stored_at = float("-inf")
         self._vitals: tuple[int, Vitals] | None = None
         """The last sample with its wall time; None if it is stored already."""
@@ -78,6 +80,7 @@ class HistoryWriter:
         }
         body[FIGURES_KEY] = [_mean(values) for values in zip(*map(figures_of, self._unstored), strict=True)]
         self._unstored.clear()
+        body |= self.take_usage()
         running, total = self._counts()
         self._journal.append(VITALS_KIND, {**body, "running": running, "total": total}, at_ms=at_ms)
         if self._hour != at_ms // HOUR_MS:

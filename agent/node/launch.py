@@ -80,6 +80,8 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         ("changes", parts.api.methods.changes.tracker.run),
     ):
         base.tasks.of(name).keep_running(work)
+    if gossip.swim.local.record.is_host:  # on a laptop it is read only when somebody asks
+        base.tasks.of("hardware").keep_running(workload.hardware.run)
     if context.settings.stdin_goodbye:
         stop_at_end_of_stdin(base.life)
     context.events.emit(

@@ -16,13 +16,14 @@ from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS, DU, ListedDisk
 from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.patches import PATCHES
-from agent.core.lists.processes import PROCESSES
+from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
@@ -62,6 +63,7 @@ from agent.rpc.node_page import NodePages
 from agent.rpc.node_table import NodeTable
 from agent.rpc.node_trouble import NodeTrouble
 from agent.rpc.op_methods import OpMethods
+from agent.rpc.past_usage import PastUsage
 from agent.rpc.reach_methods import ReachMethods
 from agent.rpc.read_methods import ReadMethods
 from agent.rpc.remote_logs import RemoteLogs
@@ -190,7 +192,12 @@ class NodeMethods:
         """Makes the methods that gather rows from all nodes."""
         context, swim, workload = self._context, self._gossip.swim, self._workload
         fanout, chains, name_of = self._fanout, workload.chains, self._name_of
-        trouble = NodeTrouble(self._local_node, workload.failed_services, workload.disks.trouble_began_ms)
+        trouble = NodeTrouble(
+            self._local_node,
+            workload.failed_services,
+            workload.disks.trouble_began_ms,
+            workload.hardware.trouble_began_ms,
+        )
         self.changes = ChangeMethods(
             context,
             swim,
@@ -251,6 +258,11 @@ class NodeMethods:
 
         serve(DISKS, disks)
         serve(DU, workload.folders.report)
+        usage = PastUsage(
+            self._context, self._gossip.swim, self._fanout, self._lists, workload.chains, self._name_of
+        )
+        serve(USAGE, usage.own, usage.gather)
+        serve(HARDWARE, workload.hardware.rows)
         serve(SERVICES, services, fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)

@@ -38,9 +38,11 @@ from agent.exec.jobs.job_manager import JobManager
 from agent.exec.patch_watch import PatchWatch
 from agent.host.disks.disk_watch import DiskWatch
 from agent.host.disks.folder_walks import FolderWalks
+from agent.host.hardware.monitor import HardwareMonitor
 from agent.host.kernel_log import KernelLog
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
+from agent.host.services.usage_sampler import UsageSampler
 from agent.host.vitals import VitalsSampler, permille
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.federation.fanout import Fanout
@@ -75,6 +77,7 @@ class Workload(msgspec.Struct, frozen=True):
     patches: PatchWatch
     disks: DiskWatch
     folders: FolderWalks
+    hardware: HardwareMonitor
     jobs: JobManager
     secrets: SecretSync
     checks: CheckManager
@@ -156,6 +159,9 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
 
     patches = PatchWatch(context, failed_services.is_reporter)
     stack.add(patches)
+    usage = UsageSampler(host_services.owners)
+    stack.add(usage)
+    engine.record_usage_from(usage.take)
 
     def record_vitals(vitals: Vitals) -> None:
         vitals = msgspec.structs.replace(vitals, patches=patches.counts())
@@ -164,6 +170,8 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         if context.settings.kind != "console" and not context.settings.workstation:
             with contained("reports"):
                 host_reporter.take_vitals(vitals)
+            if gives_logs:
+                usage.take_vitals(vitals)
         gossip.pool.flush()
         context.topics.view_changed.publish(())
 
@@ -189,6 +197,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         patches,
         disks,
         folders,
+        _make_hardware(context, swim, engine, stack),
         jobs,
         secrets,
         checks,
@@ -210,6 +219,17 @@ def _make_disks(
     stack.add(disks)
     stack.add(folders)
     return disks, folders
+
+
+def _make_hardware(context: NodeContext, swim: Swim, engine: Engine, stack: PartStack) -> HardwareMonitor:
+    def mark(text: str) -> None:
+        if swim.local.record.is_host:
+            engine.set_mark(Cause(CauseCode.HARDWARE), text)
+
+    file = context.place.path / "hardware.json"
+    monitor = HardwareMonitor(file, context.settings.ignore_hardware, lambda: id_text(_reporter(swim)), mark)
+    stack.add(monitor)
+    return monitor
 
 
 def _reporter(swim: Swim) -> int:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core.chain.admin.admin_state import Spec
 from agent.core.chain.journal.load_records import Source, records
 from agent.core.chain.verify import Feed
 from agent.core.lists.changes import CHANGES
@@ -26,6 +27,7 @@ from agent.mesh.federation.fanout import Answers, Fanout
 from agent.process.event_log import wall_ms
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
+from agent.rpc.spec_methods import stored_spec
 from discovery.identity import id_text
 from discovery.levels import SKIPPED_CHANGES, supports
 from discovery.member import Member
@@ -70,6 +72,8 @@ class ChangeMethods:
         self._is_reporter = is_reporter
         self.tracker = ChangeTracker(context, is_reporter=is_reporter, images=lambda: host_services.images)
         self._check: asyncio.Task[None] | None = None
+        self._with_other_daemons: dict[str, bool] = {}
+        """By the id of each spec that was compared with the one before."""
 
     async def own_changes(self, query: Query) -> Report[Row]:
         """Returns the changes that this node knows, newest first: of itself and of departed nodes, or of the selected
@@ -160,19 +164,30 @@ class ChangeMethods:
         return [{**row_of(change), **about} for change in changes]
 
     def spec_rows(self, query: Query) -> list[Row]:
-        """Returns the specs that were applied: each once, at the node that took it, or at each selected node."""
+        """Returns the specs that were applied: each once, at the node that took it, or at each selected node. A brief query
+        gets only those that changed a daemon: no other can have caused trouble on a host."""
         rows: list[Row] = []
-        before: str | None = None
+        before = in_force = None
         since_ms, selected = _since_ms(query), query.nodes
         for spec in self._chains.admin.state().specs:
-            if spec.at_ms >= since_ms:
+            if spec.at_ms >= since_ms and (not query.brief or self._changes_daemons(in_force, spec)):
                 change = Change(spec.at_ms, "spec", spec.op_id, before, spec.op_id, spec.by)
                 for node in (
                     [spec.position.node] if selected is None else [int(each, 16) for each in selected]
                 ):
                     rows += self._rows(node, [change])
-            before = spec.op_id
+            before, in_force = spec.op_id, in_force if spec.undone else spec
         return rows
+
+    def _changes_daemons(self, before: Spec | None, spec: Spec) -> bool:
+        """Returns False if two specs are known to have the same daemons."""
+        if spec.op_id not in self._with_other_daemons:
+            old, new = (stored_spec(self._chains, each) for each in (before, spec))
+            if old is None or new is None:
+                return True
+            daemons = [{daemon.name: daemon for daemon in each.daemon} for each in (old, new)]
+            self._with_other_daemons[spec.op_id] = daemons[0] != daemons[1]
+        return self._with_other_daemons[spec.op_id]
 
 
 async def _read(source: Source, feed: Feed, query: Query, wanted: Wanted) -> list[Change]:

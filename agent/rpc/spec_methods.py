@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from agent.core.chain.admin.admin_rules import SPECS_KEPT
@@ -74,7 +74,9 @@ class SpecMethods:
     async def _compare(self, specs: Sequence[Spec]) -> dict[str, str]:
         """Returns what each spec changed, by id, for as many as can be compared in time, newest first."""
         found: dict[str, str] = {}
-        read = lru_cache(maxsize=2)(self._read)  # each spec is compared with both its neighbours
+        read = lru_cache(maxsize=2)(
+            partial(stored_spec, self._chains)
+        )  # each spec is compared with both its neighbours
         until = time.monotonic() + COMPARE_S
         for at in range(len(specs) - 1, -1, -1):
             if at == 0 and len(specs) >= SPECS_KEPT:
@@ -93,12 +95,13 @@ class SpecMethods:
                 found[spec.op_id] = self._changes[key]
         return found
 
-    def _read(self, spec: Spec | None) -> FleetSpec | None:
-        """Returns the content of a spec, an empty one for None; None if this version can't read it, or has no copy."""
-        if spec is None:
-            return FleetSpec()
-        content = self._chains.admin.spec_bytes(spec)
-        try:
-            return None if content is None else read_spec(content.decode("utf-8", "replace"), in_force=True)
-        except LocalError:
-            return None
+
+def stored_spec(chains: NodeChains, spec: Spec | None) -> FleetSpec | None:
+    """Returns the content of a spec, an empty one for None; None if this version can't read it, or has no copy."""
+    if spec is None:
+        return FleetSpec()
+    content = chains.admin.spec_bytes(spec)
+    try:
+        return None if content is None else read_spec(content.decode("utf-8", "replace"), in_force=True)
+    except LocalError:
+        return None

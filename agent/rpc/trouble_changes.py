@@ -97,7 +97,7 @@ class TroubleChanges:
 
     async def _before(self, node: str, began_ms: int) -> list[Row]:
         """Returns the changes of a node's host in the hour before a time, nearest first."""
-        query = Query(nodes=(node,), since_ms=max(0, began_ms - BEFORE_MS))
+        query = Query(nodes=(node,), since_ms=max(0, began_ms - BEFORE_MS), brief=True)
         read = self._changes.known_rows if node == id_text(self._context.id) else self._changes.departed_rows
         rows = [*await read(query, lambda change: change.at_ms <= began_ms), *self._changes.spec_rows(query)]
         found = sorted((row for row in rows if row["at_ms"] <= began_ms), key=lambda row: -row["at_ms"])

@@ -28,6 +28,7 @@ BROKEN = {
     "agent.exec.jobs.job_manager:JobManager.begin": "jobs",
     "agent.host.changes.tracker:ChangeTracker.run": "changes",
     "agent.host.disks.disk_watch:DiskWatch.run": "disks",
+    "agent.host.hardware.monitor:HardwareMonitor.run": "hardware",
     "agent.host.services.failed_services:FailedServices.run": "services",
     "agent.mesh.admission.key_rotation:KeyRotation.run": "keys",
     "agent.mesh.federation.name_conflict:NameConflicts.run": "names",

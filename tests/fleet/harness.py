@@ -185,6 +185,7 @@ class Fleet:
             "QD_CPU_BUDGET": "100",
             "QD_MEM_BUDGET": "100",
             "QD_IGNORE_DISKS": "*",
+            "QD_IGNORE_HARDWARE": "*",
             "QD_REBOOT_COMMAND": "false",
             "QD_SSH_PORT": str(closed_port()),
             "HOME": str(home),

@@ -14,6 +14,7 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
@@ -169,6 +170,11 @@ def list_command(spec: ListSpec[Any], about: str = "", *, refresh: str = "") -> 
 
 
 failures = list_command(FAILURES, "List recent failures on all nodes, also on dead ones.")
+hardware = list_command(
+    HARDWARE,
+    "List drives, RAID arrays, pools and temperature sensors, with a verdict and its reason. Trouble comes first.",
+    refresh="Read them now. No sleeping disk is woken.",
+)
 chains = list_command(
     CHAINS,
     "List the chains and stored files of a mesh, and which nodes have copies.\n\n"

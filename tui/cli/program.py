@@ -49,6 +49,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "forget": ("tui.cli.forget:forget", "Remove nodes that are gone for good."),
     "get": ("tui.cli.artifacts:get", "Download a file that `qd put` stored."),
     "help": ("tui.cli.program:help_", "List all commands, or explain one."),
+    "hardware": ("tui.cli.lists:hardware", "List drives, RAID arrays, pools and sensors, with a verdict."),
     "history": ("tui.cli.history:history", "Show the load and traffic of a host over time."),
     "incident": ("tui.cli.incident:incident", "Save what happened in the fleet to a file, and open one."),
     "init": ("tui.cli.home_commands:init", "Create a mesh on this machine."),
@@ -104,7 +105,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
     "See what is going on": (
         "status",
         *("nodes", "node", "services", "daemons", "top", "logs", "changes", "events", "failures", "history"),
-        *("disks", "du"),
+        *("disks", "du", "hardware"),
         *("checks", "check", "alerts", "meshes", "chains", "audit", "search", "view", "incident"),
     ),
     "Reach hosts": (

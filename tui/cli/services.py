@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
 
 import click
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import CUT
-from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES
+from agent.core.lists.listing import AWAY, CUT
+from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
 from tui.cli.common import Scope, node_names, out, run, say, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.targets import is_term
+from tui.cli.time_options import time_option
+from tui.exit_codes import USAGE as WRONG_USE
+from tui.exit_codes import Fail
+
+MINUTE_MS = 60_000
 
 
 @click.command()
@@ -95,22 +101,45 @@ def _unknown_service(name: str, known: Iterable[str]) -> Refused:
     envvar="QD_BY",
     help="Sort by CPU (cpu) or memory (mem).",
 )
+@time_option("at", "Show the services that used the most in that minute, also of a dead host")
 @scoped("limit", limit="How many processes to show. Default: 20.")
-def top(scope: Scope, nodes: tuple[str, ...], by: str) -> int:
+def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
     """List the processes that use the most CPU or memory, on all hosts or on those of NODEs.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
     \b
-    Example:
+    Examples:
       qd top web-1 --by mem
+      qd top web-1 --at 03:12
     """
     limit = LIMIT if scope.more["limit"] is None else scope.more["limit"]
-    found = run(read_list(scope, PROCESSES, nodes, by=by, limit=min(limit, LIMIT_MAX)))
     key = "mem_bytes" if by == "mem" else "cpu"
+    if at is not None:
+        return _top_at(scope, nodes, at, key, limit)
+    found = run(read_list(scope, PROCESSES, nodes, by=by, limit=min(limit, LIMIT_MAX)))
     found.rows = sorted(PROCESSES.unique(found.rows), key=lambda row: -(row[key] or 0))[:limit]
     found.notes = [note for note in found.notes if note.code != CUT or limit > LIMIT_MAX]  # as it was asked
     return print_list(scope, PROCESSES, found, by_name=bool(nodes))
+
+
+def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, key: str, limit: int) -> int:
+    """Prints the services of a past minute, by the figure `key`."""
+    from agent.core.views.formatting import date
+
+    if at_ms > time.time() * 1000 + MINUTE_MS:
+        raise Fail(
+            WRONG_USE, f"--at {date(at_ms)}: that is in the future; give a time that has passed, such as 40m"
+        )
+    middle_ms = at_ms + MINUTE_MS // 2 if at_ms % MINUTE_MS == 0 else at_ms  # 03:12 means that whole minute
+    found = run(read_list(scope, USAGE, nodes, at_ms=max(0, middle_ms)))
+    found.rows = sorted(found.rows, key=lambda row: -(row[key] or 0))[:limit]
+    found.notes = [note for note in found.notes if note.code != AWAY]
+    if len(ends := {row["at_ms"] for row in found.rows}) == 1 and not scope.json:
+        say(f"the minute before {date(ends.pop())}")
+    return print_list(
+        scope, PROCESSES, found, by_name=bool(nodes), empty=f"nothing is recorded of {date(at_ms)}"
+    )
 
 
 def _all_well(rows: Sequence[Row]) -> str:

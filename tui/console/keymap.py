@@ -297,6 +297,12 @@ ACTIONS: tuple[Action, ...] = (
         "Show load over a longer time: an hour, 6 hours, a day, a week, 30 days, a year",
         "Look", PAGE, None, 38,
     ),
+    Action(
+        "point_earlier", ("left",), "who it was",
+        "Go back in the plots, and show the services that used the most CPU and memory then",
+        "Look", PAGE, None, 39,
+    ),
+    Action("point_later", ("right",), "later", "Go forward in the plots", "Look", PAGE),
     Action("span_less", ("]",), "shorter", "Show load over a shorter time", "Look", PAGE),
     Action(
         "copy", ("y",), "copy",

@@ -16,13 +16,14 @@ from agent.core.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.core.views.graph import load_graph, load_graphs, read_shares
 from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
 from agent.core.views.spans import Line
-from tui.model import disk_section, node_sections, service_sections
+from tui.model import disk_section, hardware_section, node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.check_page import checks_of_node
 from tui.model.last_seen import last_seen, section_title
 from tui.model.page_parts import LABEL_CELLS, fact, section
 from tui.model.page_rows import RowLine
 from tui.model.patch_section import patch_lines
+from tui.model.plot_point import PlotPoint, usage_lines, with_pointer
 
 GRAPH_LINES = 6
 """Height of a graph, including its title and axis."""
@@ -79,7 +80,13 @@ def load_lines(
         isinstance(course, Mapping)
         and sum(value is not None for value in read_shares(course.get("cpu"))) >= GRAPH_SAMPLES_MIN
     ):
-        return [*lines, *load_graphs(course, cells, GRAPH_LINES, glyphs=glyphs, role="spark")]
+        graphs = load_graphs(course, cells, GRAPH_LINES, glyphs=glyphs, role="spark")
+        if isinstance(point := document.get("point"), PlotPoint):  # below the plots of CPU and memory
+            graphs = with_pointer(graphs, point, course, cells, glyphs)
+            graphs[2 * GRAPH_LINES : 2 * GRAPH_LINES] = usage_lines(point, wall_ms, cells, glyphs)
+        return [*lines, *graphs]
+    if isinstance(point := document.get("point"), PlotPoint):
+        lines += usage_lines(point, wall_ms, cells, glyphs)
     seen = [None if value is None else value / 1000 for value in row.history]
     if wall_ms is None or not row.present or not any(value is not None for value in seen):
         return lines
@@ -349,6 +356,7 @@ def _reported_sections(
         ("units and containers", service_sections.services(document, cells, glyphs)),
         ("patches", patch_lines(document, cells)),
         ("disks", disk_section.disks(document, cells, glyphs)),
+        ("hardware", hardware_section.hardware(document, cells, glyphs)),
         ("checks", checks_of_node(document, row.id, cells, glyphs)),
         ("busiest processes", service_sections.processes(document, cells, glyphs)),
     )

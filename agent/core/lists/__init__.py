@@ -16,12 +16,13 @@ from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS, DU
 from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.patches import PATCHES
-from agent.core.lists.processes import PROCESSES
+from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
@@ -35,6 +36,8 @@ LISTS: dict[str, ListSpec[Any]] = {
         PROCESSES,
         DISKS,
         DU,
+        USAGE,
+        HARDWARE,
         CHAINS,
         FAILURES,
         ALERTS,

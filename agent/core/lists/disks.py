@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 
 STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
 """States of a file system, the worst first."""
@@ -41,9 +41,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     share: Annotated[bool | None, Doc("true for a network share")] = None
     node_id: NodeId = None
-    machine: Annotated[
-        str | None, Doc("the same for all nodes of a mesh that share a machine", kind="word")
-    ] = None
+    machine: Machine = None
 
 
 DISKS = ListSpec(

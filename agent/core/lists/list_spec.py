@@ -34,6 +34,7 @@ class Doc(NamedTuple):
 
 Node = Annotated[str | None, Doc("the node that reports it")]
 NodeId = Annotated[str | None, Doc("the id of its node", kind="word")]
+Machine = Annotated[str | None, Doc("the same for all nodes of a mesh that share a machine", kind="word")]
 Mesh = Annotated[str | None, Doc("its mesh", kind="word")]
 
 

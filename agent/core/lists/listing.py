@@ -39,6 +39,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     refresh: bool = False
     """Has each host read anew what it otherwise reads now and then. Needs the role `operate`."""
     since_ms: Count | None = None
+    at_ms: Count | None = None
+    """A moment of the past. With `since_ms`: the busiest one between the two."""
     skip: Count = 0
     """Number of each node's newest rows to leave out."""
     limit: Count | None = None

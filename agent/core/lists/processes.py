@@ -36,3 +36,19 @@ PROCESSES = ListSpec(
     command="top",
     rest=f"a filter or `qd top --limit` looks at the {LIMIT_MAX} busiest",
 )
+
+
+class ListedUsage(ListedProcess, frozen=True, kw_only=True):
+    at_ms: Annotated[int, Doc("the end of that minute, by the clock of its node")]
+
+
+USAGE = ListSpec(
+    "usage",
+    ListedUsage,
+    "the services that used the most CPU and memory in the minute at `Query.at_ms`",
+    identity=("node_id", "at_ms", "service", "command"),
+    asks="nodes",
+    role="operate",
+    other_meshes=None,
+    command="",
+)

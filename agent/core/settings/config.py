@@ -60,6 +60,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ignore_services: tuple[str, ...] = ()
     refresh_patches: bool = True
     ignore_disks: tuple[str, ...] = ()
+    ignore_hardware: tuple[str, ...] = ()
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

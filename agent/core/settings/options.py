@@ -245,6 +245,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="PATH",
     ),
     Option(
+        "ignore_hardware",
+        parse.text,
+        "Drive, array, pool or sensor of this host that is neither watched nor listed, by its name in `qd hardware`, such "
+        "as /dev/sdc or md4.",
+        many=True,
+        metavar="NAME",
+    ),
+    Option(
         "metrics",
         parse.listen_at,
         "Serve metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",

@@ -23,6 +23,7 @@ BUILTIN: Mapping[str, AlertRule] = {
         ("service failed", "daemons failing:yes", "1m"),
         ("out of memory", "failures source:oom", 0),
         ("disk full", "disks state:full,read_only,hanging", "1m"),
+        ("hardware failing", "hardware state:failing", "1m"),
         ("check failed", "checks state:down", 0),
         ("certificate expires", "checks expiring:yes", 0),
         ("job failed", "jobs trouble:yes", "10s"),

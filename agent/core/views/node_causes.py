@@ -10,7 +10,7 @@ from discovery.lifecycle import Cause, CauseCode
 BUSY_CODES = frozenset({CauseCode.CPU, CauseCode.LOOP})
 """Causes that mean a high load, which passes by itself."""
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
-MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM})
+MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
 """Causes that leave the state of a node as it is."""
 CAUSES_MAX = 16
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +11,7 @@ from agent.core.lists.listing import UNPLACED, Listing
 from agent.core.lists.services import KINDS, SERVICES, STATES
 from agent.core.unanswered import Unanswered
 from agent.core.views import formatting
+from agent.core.views.glyphs import UNICODE
 from agent.core.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.core.views.safe_text import clean
 from agent.core.views.table import text_cell, text_column
@@ -25,10 +26,16 @@ SIGNS = {
 }
 
 
+def _ailment(row: Mapping[str, object]) -> str:
+    """Returns the health of a service that runs and isn't well; else an empty string."""
+    is_ailing = row.get("state") == "running" and row.get("health") in ("unhealthy", "degraded")
+    return str(row["health"]) if is_ailing else ""
+
+
 def service_key(row: Row) -> tuple[int, int, str, str]:
     """Sort key: trouble first, then by kind, name and node."""
     state, kind = clean(row.get("state")), clean(row.get("kind"))
-    rank = STATES.index(state) if state in STATES else -1
+    rank = STATES.index("restarting" if _ailment(row) else state) if state in STATES else -1
     place = KINDS.index(kind) if kind in KINDS else len(KINDS)
     return rank, place, clean(row.get("name")), clean(row.get("node"))
 
@@ -114,6 +121,8 @@ def distinct_services(rows: Sequence[Row]) -> list[Row]:
 
 
 def _state(row: ListRow) -> str:
+    if ailment := _ailment(row.data):
+        return f"{UNICODE.state('degraded')} {ailment}"
     return f"{SIGNS.get(row.text('state'), '?')} {row.text('state') or formatting.UNKNOWN}"
 
 

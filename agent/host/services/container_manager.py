@@ -18,10 +18,9 @@ from agent.host.services.container_state import (
     parse_time_ms,
     podman_still_works_on,
 )
-from agent.host.services.container_units import ended_with_engine, is_engine_stopping
+from agent.host.services.container_units import ended_with_engine, is_engine_stopping, running_engines
 from agent.host.services.containers import Container, Containers, age_ms, control_container
 from agent.host.services.docker_api import ANSWER_TIMEOUT_S, DockerApi
-from agent.host.services.engine_sockets import look_for_engines
 from agent.host.services.manager_watch import ManagerWatch
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused, Unreachable
@@ -39,7 +38,7 @@ class ContainerManager(ManagerWatch):
         self._end_events: dict[str, list[EndEvent]] = {}
 
     async def _receive_changes(self) -> None:
-        engines = [DockerApi(path) for path in (await look_for_engines()).found]
+        engines = (await running_engines(first_start=True)).engines
         if not engines:
             return
         tasks = [asyncio.get_running_loop().create_task(self._receive_events(engine)) for engine in engines]
@@ -64,7 +63,7 @@ class ContainerManager(ManagerWatch):
 
     async def _find(self, name: str) -> Container | None:
         """Finds a container. Unreachable if an engine that may have it gives no answer."""
-        found = await self._containers.look_up(name, ANSWER_TIMEOUT_S)
+        found = await self._containers.look_up(name, ANSWER_TIMEOUT_S, first_start=True)
         if found.container is None and not (found.answered and found.has_engine):
             raise Unreachable("; ".join(found.notes) or "this host has no container engine")
         return found.container

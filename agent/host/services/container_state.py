@@ -140,6 +140,15 @@ def ended_on_request(details: Mapping[str, object], events: Iterable[EndEvent]) 
     )
 
 
+def ended_as_if_stopped(state: Mapping[str, object], policy: str) -> bool:
+    """Returns True if a container whose events its engine has forgotten was most likely stopped. Docker keeps 256 events,
+    and none over its restart. `docker stop` ends with SIGKILL where a program ignores SIGTERM, and Docker starts any other
+    container with these policies again."""
+    if state.get("OOMKilled") or state.get("Error") or state.get("Status") == "dead":
+        return False
+    return state.get("ExitCode") == 128 + signal.SIGKILL or policy in ("always", "unless-stopped")
+
+
 def podman_still_works_on(state: Mapping[str, object], events: Iterable[EndEvent], now_ms: int) -> bool:
     """Returns True if Podman may still restart a container that has ended, or tell that somebody had stopped it."""
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.host.services.docker_api import DockerApi
+from agent.host.services.engine_sockets import look_for_engines
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd
 from agent.host.services.unit_details import starts_with_host
@@ -29,6 +30,47 @@ class BootRules(NamedTuple):
     """Restart policies that the engine follows then; None if that is not known."""
     units: frozenset[str] = frozenset()
     """Units that run one container each, and start with the host."""
+
+
+class RunningEngines(NamedTuple):
+    """Engines that may be asked, and a sentence for each whose containers can't be shown. `all_run` is False if one is
+    stopped."""
+
+    engines: list[DockerApi]
+    notes: list[str]
+    all_run: bool
+
+
+async def running_engines(*, first_start: bool = False) -> RunningEngines:
+    """Finds the engines, without a Docker that is stopped: systemd would start it at the first question. With `first_start`
+    one that hasn't run since the boot may be started in that way."""
+    sockets, notes = await look_for_engines()
+    engines = [
+        engine for engine in map(DockerApi, sockets) if not await _waits_behind_socket(engine, first_start)
+    ]
+    all_run = len(engines) == len(sockets)
+    stopped = "docker is stopped, so its containers are not shown; `systemctl start docker` starts it"
+    return RunningEngines(engines, notes if all_run else [*notes, stopped], all_run)
+
+
+async def _waits_behind_socket(engine: DockerApi, first_start: bool) -> bool:
+    """Returns True if Docker doesn't run, and systemd listens in its place. Podman's service only runs for questions."""
+    service, socket = DOCKER_UNITS
+    found = (
+        None
+        if engine.is_podman
+        else await _read_unit(engine, service, "Unit.ActiveState", "Unit.ActiveExitTimestamp")
+    )
+    if (
+        found is None
+        or found[0] not in ("inactive", "failed", "deactivating")
+        or (first_start and not found[1])
+    ):
+        return False
+    state, listens = await _read_unit(engine, socket, "Unit.ActiveState", "Socket.Listen") or ("", ())
+    return state == "active" and any(
+        str(engine.socket) in (path, path.removeprefix("/var")) for _, path in listens
+    )
 
 
 async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRules:

@@ -18,13 +18,14 @@ from agent.host.services.container_state import (
     container_state,
     crash_reason,
     end_event,
+    ended_as_if_stopped,
     ended_on_request,
     mapping,
     parse_time_ms,
 )
-from agent.host.services.container_units import BootRules, read_boot_rules, starts_again
+from agent.host.services.container_units import BootRules, read_boot_rules, running_engines, starts_again
 from agent.host.services.docker_api import DockerApi
-from agent.host.services.engine_sockets import look_for_engines, status_command
+from agent.host.services.engine_sockets import status_command
 from agent.host.services.service import (
     CRASH_SHOWN_MS,
     START_CHECK_S,
@@ -152,17 +153,19 @@ class Containers:
         """True if the last list had a container with a health check or a recent crash. Both change while it runs."""
         self.images: dict[str, str] = {}
         """Image of each container in the last list, by the container's name."""
+        self.names: dict[str, str] = {}
+        """Name of each container in the last list, by its id."""
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Commands that the engines carry out now, by container and verb."""
 
     async def rows(self) -> HostContainers:
         """Lists all containers."""
-        sockets, notes = await look_for_engines()
+        engines, notes, _ = await running_engines()
         complete = True
         rows: dict[str, Service] = {}
         ids: dict[str, str] = {}
         images: dict[str, str] = {}
-        for engine in map(DockerApi, sockets):
+        for engine in engines:
             try:
                 async with asyncio.timeout(LIST_TIMEOUT_S):
                     listed = await self._inspect_all(engine)
@@ -186,7 +189,7 @@ class Containers:
                 notes.append(f"{engine.name}: no answer yet, so its containers are not shown; try again")
         self.needs_polling = any(row.health is not None for row in rows.values())
         self._ends = {id_: end for id_, end in self._ends.items() if id_ in ids}
-        self.images = images
+        self.images, self.names = images, ids
         return HostContainers(list(rows.values()), ids, notes, complete)
 
     async def failed(self) -> list[Service]:
@@ -217,6 +220,13 @@ class Containers:
             return known[1]
         until_s = min(ended_ms, wall_ms() - EVENTS_AFTER_S * 1000) // 1000 + EVENTS_AFTER_S
         events = await _past_events(container, ended_ms // 1000 - EVENTS_BEFORE_S, until_s)
+        if not events and wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
+            policy = (
+                "no" if container.engine.is_libpod else container.policy
+            )  # Podman starts none after a boot
+            stopped = ended_as_if_stopped(container.state, policy)
+            self._ends |= {} if events is None else {container.id: (ended_at, stopped)}
+            return stopped
         if events is None:
             return False
         ends = [end for event in events if (end := end_event(event, ended_ms)) is not None]
@@ -231,6 +241,8 @@ class Containers:
         if state == "failed" and (was_stopped or stopped_by):
             how = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
             state, reason, bad = "stopped", f"stopped by {stopped_by or 'somebody on its host'}{how}", False
+            if not stopped_by and container.name in self._wanted_as():
+                reason = None  # its daemon knows why: this node may have stopped it
         health = container_health(container.state) if state == "running" else None
         under_way = [VERB_STATES[verb] for id_, verb in self._commands if id_ == container.id]
         if state == "running" and under_way:
@@ -257,11 +269,13 @@ class Containers:
         """Finds a container by name in any engine that answers."""
         return (await self.look_up(name)).container
 
-    async def look_up(self, name: str, timeout_s: float = LIST_TIMEOUT_S) -> LookUp:
-        """Looks for a container by name in all engines. `timeout_s`: the time for each."""
-        sockets, notes = await look_for_engines()
-        answered = True
-        for engine in map(DockerApi, sockets):
+    async def look_up(
+        self, name: str, timeout_s: float = LIST_TIMEOUT_S, *, first_start: bool = False
+    ) -> LookUp:
+        """Looks for a container by name in all engines. `timeout_s`: the time for each. `first_start`: as in
+        `running_engines`."""
+        engines, notes, answered = await running_engines(first_start=first_start)
+        for engine in engines:
             try:
                 async with asyncio.timeout(timeout_s):
                     found = await inspect_container(engine, name)
@@ -276,7 +290,7 @@ class Containers:
             else:
                 if found is not None and found.name == name:
                     return LookUp(found, [], True)
-        return LookUp(None, notes, answered, bool(sockets))
+        return LookUp(None, notes, answered, bool(engines))
 
     async def control(self, verb: str, name: str, node: str) -> tuple[str, State, str | None]:
         """Starts, stops or restarts a container and returns (result, state, reason). Refused if that fails."""
@@ -291,6 +305,10 @@ class Containers:
         again = ""
         if verb == "stop" and container.unit and await starts_again(container.engine, container.unit):
             again = f"{container.unit} starts it again; `qd stop {node}/{container.unit}` stops both"
+        elif verb == "stop" and container.policy == "always":
+            when = "its host" if container.engine.is_podman else "Docker or its host"
+            update = f"{container.engine.name} update --restart unless-stopped {name}"
+            again = f"its restart policy `always` starts it again with {when}; `{update}` changes that"
         key = container.id, verb
         if (command := self._commands.get(key)) is None:  # a second signal makes some programs end at once
             command = self._commands[key] = asyncio.get_running_loop().create_task(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,9 @@ begins the answer for a log with its first line.
 BODY_MAX_BYTES = 16 << 20
 HEAD_MAX_BYTES = 64 << 10
 FRAME_MAX_BYTES = 1 << 20
+PIECE_BYTES = 16 << 10
+"""Size of the pieces in which Docker stores a long line."""
+_TIME = re.compile(rb"\A\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d) ")
 
 
 class DockerApi:
@@ -107,17 +111,18 @@ class DockerApi:
         if since_ms is not None:
             query["since"] = f"{since_ms / 1000:.3f}"
         async with self._request("GET", f"/containers/{quote(container)}/logs", query) as body:
-            texts = body if tty else _read_frames(body)
-            incomplete = b""
-            async for part in texts:
-                *lines, incomplete = (incomplete + part).split(b"\n")
+            incomplete: dict[int, bytes] = {}
+            async for output, part in ((0, part) async for part in body) if tty else _read_frames(body):
+                begun = incomplete.pop(output, b"")
+                # The engine stores a long line in pieces, and sends each behind a time.
+                *lines, rest = (begun + (_TIME.sub(b"", part, 1) if begun and not tty else part)).split(b"\n")
+                if len(rest) > FRAME_MAX_BYTES:
+                    lines, rest = [*lines, rest], b""
+                incomplete[output] = rest
                 for line in lines:
-                    yield line
-                if len(incomplete) > FRAME_MAX_BYTES:
-                    yield incomplete
-                    incomplete = b""
-            if incomplete:
-                yield incomplete
+                    yield _without_inner_times(line) if tty else line
+            for rest in filter(None, incomplete.values()):
+                yield _without_inner_times(rest) if tty else rest
 
     async def _versioned(self, path: str) -> str:
         """Returns a path with the engine's own version of the API: requests without one are deprecated."""
@@ -216,8 +221,19 @@ async def _empty_body() -> AsyncIterator[bytes]:
     yield b""
 
 
-async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Contents of both outputs. They arrive in frames: 1 byte for the output, 3 empty bytes, 4 bytes for the length."""
+def _without_inner_times(line: bytes) -> bytes:
+    """Returns a line of a terminal's log, which has no frames, without the time in front of each further piece."""
+    if len(line) <= PIECE_BYTES or (time := _TIME.match(line)) is None:
+        return line
+    pieces, rest = [time[0]], line
+    while rest:
+        rest = _TIME.sub(b"", rest, 1)
+        pieces, rest = [*pieces, rest[:PIECE_BYTES]], rest[PIECE_BYTES:]
+    return b"".join(pieces)
+
+
+async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[tuple[int, bytes]]:
+    """Yields the output and the content of each frame: 1 byte for the output, 3 empty bytes, 4 bytes for the length."""
     buffer = b""
     async for part in body:
         buffer += part
@@ -225,7 +241,7 @@ async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             size = int.from_bytes(buffer[4:8], "big")
             if len(buffer) < 8 + size:
                 break
-            yield buffer[8 : 8 + size]
+            yield buffer[0], buffer[8 : 8 + size]
             buffer = buffer[8 + size :]
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import grp
 import os
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,10 +14,12 @@ from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
+from discovery.wording import some_names
 
 FOLDERS = "a folder of the container engines"
 DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
 PODMAN = Path("/run/podman/podman.sock")
+USER_FOLDERS = Path("/run/user")
 PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
 """Folder that Podman makes for its first container."""
 
@@ -55,7 +59,29 @@ def find_engines() -> EngineSockets:
             continue
     if not any("podman" in str(path) for path in found) and (note := _podman_note(uid, bool(found))):
         notes.append(note)
+    if uid == 0 and (users := _users_with_containers()):
+        notes.append(of_other_users(users))
     return EngineSockets(found, notes)
+
+
+def _users_with_containers() -> list[int]:
+    """Returns the ordinary users who have started a container of Podman since the boot, or run a Docker of their own."""
+    with contextlib.suppress(OSError):
+        folders = (
+            folder for folder in USER_FOLDERS.iterdir() if folder.name.isdecimal() and folder.name != "0"
+        )
+        return [
+            int(folder.name)
+            for folder in folders
+            if any(folder.glob("containers/*-containers/*")) or (folder / "docker.sock").is_socket()
+        ]
+    return []
+
+
+def of_other_users(uids: Iterable[int]) -> str:
+    """Returns the sentence about containers that other users run without root."""
+    names = sorted(set(map(user_of, uids)))
+    return f"containers of user {some_names(names)} are not shown; an agent that runs as that user shows them"
 
 
 def denied_access(socket: Path) -> str:

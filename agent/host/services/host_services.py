@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -19,6 +20,7 @@ from agent.core.spec.unit_names import possible_names
 from agent.daemons.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
+from agent.host.services.engine_sockets import of_other_users
 from agent.host.services.failing import FailingServices
 from agent.host.services.process_table import (
     Process,
@@ -45,6 +47,8 @@ from agent.host.services.systemd_services import SystemdServices, user_bus_notes
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
 from discovery.errors import Refused
+
+HIDDEN = "/proc hides the processes of other users (hidepid), so they are not shown; an agent that runs as root shows them"
 
 
 class UnknownService(Refused):
@@ -104,7 +108,10 @@ class HostServices:
         found = [*daemons, *adopted]
         shown = sort_services(found if every else short_list(found))
         owners = ProcessOwners(scan, ids, daemons)
-        return Report(self._rows(map(owners.with_usage, shown)), unit_notes + more_notes)
+        return Report(
+            self._rows(map(owners.with_usage, shown)),
+            list(dict.fromkeys([*unit_notes, *more_notes, *unseen_notes(scan, ids)])),
+        )
 
     def brief(self, failed: Iterable[Service]) -> Report[Row]:
         """Lists the daemons and these units and containers, without their use of the host."""
@@ -123,7 +130,7 @@ class HostServices:
         """Lists the processes that use most CPU time or memory."""
         limit = min(LIMIT if query.limit is None else query.limit, LIMIT_MAX)
         scan, (_, ids, notes, _) = await asyncio.gather(self._processes.sample(), self._containers.rows())
-        owners = ProcessOwners(scan, ids, [_daemon_service(row, self._stopped_by) for row in self._daemons()])
+        owners = self.owners(scan)
 
         def weight(process: Process) -> tuple[float, float]:
             cpu, memory = scan.cpu.get(process.pid, 0.0), process.private + process.shared
@@ -145,7 +152,13 @@ class HostServices:
         ]
         unnamed = any(process.container is not None and process.container not in ids for process in largest)
         cut = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
-        return Report(rows, notes if unnamed else [], cut)
+        return Report(rows, [*(notes if unnamed else ()), *([] if 1 in scan.processes else [HIDDEN])], cut)
+
+    def owners(self, scan: ProcessScan) -> ProcessOwners:
+        """Returns the service of each process. It asks no engine: containers have their names of the last list."""
+        return ProcessOwners(
+            scan, self._containers.names, [_daemon_service(row, self._stopped_by) for row in self._daemons()]
+        )
 
     async def failed_units(self) -> list[Service]:
         """Returns the systemd services that have failed."""
@@ -252,6 +265,19 @@ class HostServices:
         async with contextlib.aclosing(lines):
             async for line in lines:
                 yield line
+
+
+def unseen_notes(scan: ProcessScan, ids: Mapping[str, str]) -> list[str]:
+    """Returns a sentence for each part of the host that is hidden from this agent. `ids`: the containers that it sees."""
+    users = {
+        int(manager[1])
+        for process in scan.processes.values()
+        if process.container
+        and process.container not in ids
+        and (manager := re.match(r"user@(\d+)\.", process.unit or ""))
+    } - {os.geteuid()}
+    # Root has its note from the search for engines, which also finds containers that have ended.
+    return [of_other_users(users)] * bool(users and os.geteuid()) + [HIDDEN] * (1 not in scan.processes)
 
 
 def own_unit() -> str | None:

@@ -103,6 +103,10 @@ def _options(query: LogQuery, backwards: bool) -> list[str]:
         options.append(f"--until=@{(query.until_ms + 1) / 1000:.3f}")
     if _GREPPED.fullmatch(query.text):
         options.append(f"--grep={re.escape(query.text)}")
+    if (
+        backwards
+    ):  # before systemd 245, --reverse with --lines leaves out the newest lines. The reader stops by itself.
+        return options
     if query.follow and query.selects:
         options.append("--lines=all")
     elif (

@@ -26,15 +26,39 @@ CPU_MIN = 0.01
 COMMAND_MAX_CHARS = 200
 YIELD_EVERY = 64
 """Number of processes that are read between two pauses: less than a millisecond of work."""
-_TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
-class _Use(NamedTuple):
+class Use(NamedTuple):
     """Memory of a process in pages, and the CPU time in clock ticks that it has used since it started at `start`."""
 
     pages: int
     ticks: int
     start: int
+    reaped_ticks: int = 0
+    """CPU time of its children that have ended."""
+
+
+class UseReader:
+    """Reads the use of each process of this host."""
+
+    def __init__(self, proc: Path = Path("/proc")) -> None:
+        self._proc = proc
+        self._kernel_threads: set[str] = set()
+        """Threads of the kernel, often most of the table. They aren't read again."""
+
+    async def read(self) -> dict[int, Use]:
+        found = {}
+        names = {name for name in os.listdir(self._proc) if name.isdecimal()}  # noqa: PTH208
+        self._kernel_threads &= names
+        for count, name in enumerate(names - self._kernel_threads, 1):
+            if count % YIELD_EVERY == 0:
+                await asyncio.sleep(0)
+            if (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
+                found[int(name)] = use
+            else:
+                self._kernel_threads.add(name)
+        return found
 
 
 class LargestProcesses:
@@ -42,17 +66,16 @@ class LargestProcesses:
 
     def __init__(self, proc: Path = Path("/proc")) -> None:
         self._proc = proc
-        self._uses: dict[int, _Use] = {}
-        self._kernel_threads: set[str] = set()
-        """Threads of the kernel, often most of the table. They aren't read again."""
+        self._uses: dict[int, Use] = {}
+        self._reader = UseReader(proc)
         self._read_at = time.monotonic()
 
     async def rows(self) -> list[dict[str, Any]]:
         """Returns a row for each process as in `qd top`, the one with most memory first."""
         before, passed_s = self._uses, max(0.001, time.monotonic() - self._read_at)
-        uses = self._uses = await self._read_uses()
+        uses = self._uses = await self._reader.read()
         self._read_at = time.monotonic()
-        ticks = passed_s * _TICKS_A_SECOND * (os.cpu_count() or 1)
+        ticks = passed_s * TICKS_A_SECOND * (os.cpu_count() or 1)
         cpu = {pid: _ticks_since(before.get(pid), use) / ticks for pid, use in uses.items()} if before else {}
         chosen = dict.fromkeys(nlargest(BY_MEMORY, uses, key=lambda pid: uses[pid].pages))
         chosen |= dict.fromkeys(
@@ -69,30 +92,22 @@ class LargestProcesses:
                 rows.append(row | {"service": unit or (process.container or "")[:12] or None})
         return sorted(rows, key=lambda row: -row["mem_bytes"])
 
-    async def _read_uses(self) -> dict[int, _Use]:
-        found = {}
-        names = {name for name in os.listdir(self._proc) if name.isdecimal()}  # noqa: PTH208
-        self._kernel_threads &= names
-        for count, name in enumerate(names - self._kernel_threads, 1):
-            if count % YIELD_EVERY == 0:
-                await asyncio.sleep(0)
-            if (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
-                found[int(name)] = use
-            else:
-                self._kernel_threads.add(name)
-        return found
 
-
-def _read_use(path: str) -> _Use | None:
+def _read_use(path: str) -> Use | None:
     try:
         fields = read_text(path).rpartition(")")[2].split(None, 22)
         if int(fields[6]) & KERNEL_THREAD:
             return None
-        return _Use(int(fields[21]), int(fields[11]) + int(fields[12]), int(fields[19]))
+        return Use(
+            int(fields[21]),
+            int(fields[11]) + int(fields[12]),
+            int(fields[19]),
+            int(fields[13]) + int(fields[14]),
+        )
     except (OSError, IndexError, ValueError):
         return None
 
 
-def _ticks_since(before: _Use | None, use: _Use) -> int:
+def _ticks_since(before: Use | None, use: Use) -> int:
     """Returns the CPU time since an earlier reading. A process that began after it counts from its start."""
     return max(0, use.ticks - (before.ticks if before is not None and before.start == use.start else 0))

@@ -10,9 +10,10 @@ from textual.app import ComposeResult
 
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import DISKS
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.patches import PATCHES
-from agent.core.lists.processes import PROCESSES
+from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
 from agent.core.views.daemons import DaemonRow
 from agent.core.views.disks import DiskRow
@@ -27,7 +28,7 @@ from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
-from tui.model import disk_section, node_page, service_sections
+from tui.model import disk_section, node_page, plot_point, service_sections
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -41,6 +42,10 @@ MOST_CELLS = 180
 SPANS = (("hour", 1), ("6 hours", 6), ("day", 24), ("week", 7 * 24), ("30 days", 30 * 24), ("year", 366 * 24))
 """Periods for the graphs of loads, with their hours."""
 STEPS = 120
+POINT_LINES = 2 * node_page.GRAPH_LINES + 8
+"""Lines that are kept in view for a point: two plots, and the first services."""
+KEY_REPEAT_S = 0.1
+"""Pause before the services of a point are asked for, so that a key that is held down asks once."""
 
 
 class NodeView(ConsoleView):
@@ -64,16 +69,18 @@ class NodeView(ConsoleView):
         self._node = ""
         self._request: asyncio.Task[None] | None = None
         self._host_rows: dict[str, Any] = {}
-        """Services, disks and busiest processes of the host. They are loaded separately, so that the page doesn't wait
-        for them."""
+        """Services, disks, hardware and busiest processes of the host. They are loaded separately, so that the page
+        doesn't wait for them."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = float("-inf")
+        self._point: plot_point.PlotPoint | None = None
+        self._pointing: asyncio.Task[None] | None = None
 
     def compose(self) -> ComposeResult:
         yield self.sheet
 
     def on_unmount(self) -> None:
-        for task in (self._request, self._looking, self._tracing):
+        for task in (self._request, self._looking, self._tracing, self._pointing):
             if task is not None:
                 task.cancel()
 
@@ -87,7 +94,7 @@ class NodeView(ConsoleView):
             for task in (self._looking, self._tracing):
                 if task is not None:
                     task.cancel()
-            self._looking = self._tracing = None
+            self._looking = self._tracing = self._point = None
             self.sheet.cursor = None
             if self.sheet.is_mounted:
                 self.sheet.scroll_to(y=0, animate=False, immediate=True)
@@ -206,11 +213,12 @@ class NodeView(ConsoleView):
             client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
             client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
             client.fetch(DISKS, Query(nodes=(node,))),
+            client.fetch(HARDWARE, Query(nodes=(node,))),
             client.fetch(CHECKS, Query(nodes=(node,))),
             return_exceptions=True,
         )
         if node == self._node:
-            keys = ("services", "processes", "patches", "disks", "checks")
+            keys = ("services", "processes", "patches", "disks", "hardware", "checks")
             self._host_rows = {
                 key: answer.rows
                 for key, answer in zip(keys, found, strict=True)
@@ -233,6 +241,7 @@ class NodeView(ConsoleView):
 
     def _stretch(self, by: int) -> None:
         self.span = max(0, min(len(SPANS) - 1, self.span + by))
+        self._point = None
         self._traced_at = float("-inf")
         self._ask()
         self.app.say(f"loads of the last {SPANS[self.span][0]}")
@@ -242,6 +251,49 @@ class NodeView(ConsoleView):
 
     def do_span_less(self) -> None:
         self._stretch(-1)
+
+    def do_point_earlier(self) -> None:
+        self._move_point(-1)
+
+    def do_point_later(self) -> None:
+        self._move_point(1)
+
+    def _move_point(self, by: int) -> None:
+        """Moves the point in the plots, scrolls to it, and loads its services."""
+        self._point = plot_point.moved(
+            self._point, by, SPANS[self.span][1] * 3_600_000, int(self.app.wall_ms())
+        )
+        if self._pointing is not None:
+            self._pointing.cancel()
+        if self._point is not None and (client := self.app.session.client) is not None:
+            self._pointing = asyncio.create_task(self._ask_usage(client, self._point))
+        self._show_point()
+
+    def _show_point(self) -> None:
+        self.sheet.remake()
+        titles = (
+            at for at, line in enumerate(self.sheet.lines) if line and line[0][0].startswith(plot_point.TITLE)
+        )
+        if (title := next(titles, None)) is not None:
+            plots, top = max(0, title - 2 * node_page.GRAPH_LINES), round(self.sheet.scroll_y)
+            if not top <= plots <= top + self.sheet.size.height - POINT_LINES:
+                self.sheet.reveal(plots)
+
+    async def _ask_usage(self, client: Any, point: plot_point.PlotPoint) -> None:
+        await asyncio.sleep(KEY_REPEAT_S)
+        try:
+            if (row := self.row()) is not None:
+                client = await client_for(self.app, client, row.mesh)
+            found = await client.fetch(USAGE, point.query(self._node))
+            found.notes = [note for note in found.notes if note.code != AWAY]
+            answered = point._replace(
+                rows=found.rows, note="; ".join(["nothing is recorded", *found.lines()])
+            )
+        except QuarterdeckError as why:
+            answered = point._replace(note=str(why))
+        if self._point is point:
+            self._point = answered._replace(note=clean(answered.note))
+            self._show_point()
 
     def do_everything(self) -> None:
         """Switches between all units and containers, and those in trouble."""
@@ -256,7 +308,11 @@ class NodeView(ConsoleView):
         app = self.app
         now = app.now()
         age = None if self._doc is None else (now - self._doc_at) * 1000
-        doc = None if self._doc is None else {**self._doc, **self._host_rows, **self._course}
+        doc = (
+            None
+            if self._doc is None
+            else {**self._doc, **self._host_rows, **self._course, "point": self._point}
+        )
         return node_page.node_page(
             self.row(),
             doc,

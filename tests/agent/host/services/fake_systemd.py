@@ -24,6 +24,7 @@ SIGNATURES = {
     "Asserts": "a(sbbsi)",
     "ExecCondition": "a(sasbttttuii)",
     "ExecStart": "a(sasbttttuii)",
+    "Listen": "a(ss)",
     "TimersCalendar": "a(sst)",
     "TimersMonotonic": "a(stt)",
 }
@@ -57,7 +58,7 @@ class FakeSystemd:
             "ExecMainStatus": 0, "ExecMainCode": 0, "TriggeredBy": [], "ExecCondition": [],
             "WantedBy": [], "RequiredBy": [], "ExecMainStartTimestamp": 0, "ActiveEnterTimestamp": 0,
             "ExecMainStartTimestampMonotonic": 1, "RandomizedDelayUSec": 0, "Type": "simple", "Job": [0, "/"],
-            "StandardOutput": "journal", "LogNamespace": "",
+            "StandardOutput": "journal", "LogNamespace": "", "ActiveExitTimestamp": 0,
             **{f"{kind}{key}": value for kind in ("Condition", "Assert")
                for key, value in {"TimestampMonotonic": 1, "Result": True, "s": []}.items()},
             **more,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from agent.host.services.container_units import (
     ended_with_engine,
     is_engine_stopping,
     read_boot_rules,
+    running_engines,
     starts_again,
 )
 from agent.host.services.docker_api import DockerApi
@@ -108,3 +110,29 @@ def test_container_ended_with_docker_if_that_was_off_at_the_time(
             assert await is_engine_stopping(docker) is (engine == "docker")
 
     asyncio.run(scenario())
+
+
+def test_docker_that_was_stopped_is_not_asked_through_the_socket_of_systemd(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = str((socket_folder / "docker.sock").resolve())
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{path}")
+
+    async def asked(first_start: bool = False) -> bool:
+        found = await running_engines(first_start=first_start)
+        assert found.all_run or found.notes[0].startswith("docker is stopped")
+        return bool(found.engines)
+
+    async def main() -> None:
+        async with systemd(socket_folder, monkeypatch) as there:
+            there.add("docker.socket", Listen=[["Stream", path]])
+            there.add("docker.service", "inactive")
+            assert (await asked(), await asked(first_start=True)) == (False, True)
+            there.add("docker.service", "inactive", ActiveExitTimestamp=5)
+            assert (await asked(), await asked(first_start=True)) == (False, False)
+            there.add("docker.service", "active")
+            assert await asked()
+
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(path)
+        asyncio.run(main())

@@ -194,3 +194,54 @@ def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crash
         assert await containers.failed() == []
 
     run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@pytest.mark.parametrize(
+    ("ended", "policy", "state"),
+    [
+        ({"ExitCode": 137}, "no", "stopped"),
+        ({"ExitCode": 2}, "unless-stopped", "stopped"),
+        ({"ExitCode": 137, "OOMKilled": True}, "no", "failed"),
+        ({"ExitCode": 128, "Error": "port is taken"}, "always", "failed"),
+        ({"ExitCode": 3}, "on-failure", "failed"),
+    ],
+)
+def test_stop_by_hand_is_no_failure_when_the_engine_has_forgotten_it(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch, ended: dict[str, object], policy: str, state: str
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.state |= {"Status": "exited", "FinishedAt": "2020-01-02T03:04:05Z", **ended}
+        there.policy = policy
+        assert [(row.state, row.bad) for row in (await containers.rows()).rows] == [
+            (state, state == "failed")
+        ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_stop_says_that_the_policy_always_starts_it_again(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.policy = "always"
+        assert "its restart policy `always` starts it again" in str(
+            (await containers.control("stop", "box", "n1"))[2]
+        )
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_long_line_is_whole_and_the_other_output_stays_out_of_it(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stamp, piece = b"2026-01-02T03:04:05.5Z ", b"x" * docker_api.PIECE_BYTES
+
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.log = [(1, stamp + piece), (2, stamp + b"warn\n"), (1, stamp + b"end\n")]
+        assert [line["line"] async for line in containers.read_log("box", 10, False)] == [
+            "warn",
+            f"{piece.decode()}end",
+        ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+    assert docker_api._without_inner_times(stamp + piece + stamp + b"end") == stamp + piece + b"end"

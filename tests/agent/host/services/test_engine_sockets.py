@@ -79,3 +79,14 @@ def test_runtime_folder_of_another_login_is_ignored(tmp_path: Path, monkeypatch:
     assert runtime_folder() == tmp_path
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "closed"))  # as `su` leaves it
     assert runtime_folder() == Path(f"/run/user/{os.geteuid()}")
+
+
+def test_containers_of_ordinary_users_are_named_to_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "54321/containers/vfs-containers/ab").mkdir(parents=True)
+    (tmp_path / "54322/containers/vfs-containers").mkdir(parents=True)
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(engine_sockets, "USER_FOLDERS", tmp_path)
+    assert find_engines().notes[-1].startswith("containers of user 54321 are not shown")

@@ -10,7 +10,7 @@ import pytest
 
 from agent.core.ops.message import Service
 from agent.daemons.log_query import LogQuery
-from agent.host.services.host_services import HostServices, ProcessOwners
+from agent.host.services.host_services import HIDDEN, HostServices, ProcessOwners, unseen_notes
 from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.service import Service as ServiceRow
 from discovery.errors import Refused
@@ -120,3 +120,9 @@ def test_service_whose_manager_hangs_is_not_called_missing(
         with pytest.raises(Refused, match=f"can't be looked up: {words}") as of_log:
             asyncio.run(services.find_log("nginx"))
     assert of_log.value.code == why.value.code == "no_answer"
+
+
+def test_hidden_processes_are_said() -> None:
+    first = Process(1, 0, 1, 0, 0.0, 0, 0, 0, None, None)
+    assert unseen_notes(ProcessScan(0.0, {1: first}, {}), {}) == []
+    assert unseen_notes(ProcessScan(0.0, {}, {}), {}) == [HIDDEN]

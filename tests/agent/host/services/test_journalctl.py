@@ -84,6 +84,7 @@ options = dict(word.lstrip("-").partition("=")[::2] for word in sys.argv[1:])
 rows = [(1000 * at, f"line {{at}}\\nmore of {{at}}") for at in range(100)]
 cursor = options.get("cursor")
 if "reverse" in options:
+    assert "lines" not in options, "before systemd 245 that leaves out the newest lines"
     rows = [row for row in rows if cursor is None or row[0] <= int(cursor)][::-1]
 else:
     rows = [row for row in rows if cursor is None or row[0] >= int(cursor)]
@@ -122,7 +123,7 @@ def test_page_of_a_journal_is_read_from_its_place_and_no_further(
                     place = lines[0].number
                     passed = lines + passed
             assert passed == (every[100:124] if step > 0 else every[76:100])
-        assert len(printed.read_text()) <= 16 * 4
+            assert step < 0 or len(printed.read_text()) <= 8 * 4
         newest = await page(LogQuery(3))
         assert [line.line for line in newest] == ["more of 98", "line 99", "more of 99"]
 

@@ -1,0 +1,1 @@
+"""Drives, RAID arrays, pools and sensors of this host. The agent runs `monitor`; all else runs in a reader's process."""

@@ -1,0 +1,160 @@
+"""Finds the drives of this host, and asks those that are awake. Blocks.
+
+`smartctl -n standby` leaves a sleeping disk alone, but not in every USB enclosure. And each question sets back the timer
+after which a disk falls asleep. So the kernel's count of traffic decides which disks with a motor are asked."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agent.core.noisy_units import matches_any
+from agent.host.hardware import drive_reports as reports
+from agent.host.hardware.drive_reports import VIRTUAL, Found, Unreadable
+from agent.host.hardware.programs import output_of
+from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest
+from agent.host.hardware.signs import traffic_of
+from agent.host.temperature import entries, read_word
+
+AT_ONCE = 16
+LEFT_ALONE_MS = 6 * 3_600_000
+"""Time for which a disk without traffic isn't asked. The longest timer of ATA is five and a half hours."""
+REMEMBERED_MS = 30 * reports.DAY_MS
+"""Time for which the counts of a drive that has gone are kept."""
+NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
+NO_RIGHTS = "the agent's user may not ask it (permission denied); an agent that runs as root may"
+_DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
+_DISK = re.compile(r"([sh]d[a-z]+)|(nvme\d+)(?:c\d+)?n\d+")
+
+
+class _Answer(NamedTuple):
+    """One drive: its row, unless it is virtual; its new figures; the disk whose traffic is awaited."""
+
+    device: Device | None
+    drive: Drive | None = None
+    waits_for: str | None = None
+
+
+def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware:
+    """Returns the drives. Those that haven't answered at the monotonic time `until` are unknown."""
+    try:
+        found = _scan()
+    except Unreadable as why:
+        names = {
+            *_real_disks(Path(request.root)),
+            *(drive.name for drive in request.known if shutil.which("smartctl")),
+        }
+        return Hardware(
+            [Device("drive", name, "unknown", str(why), at_ms=now_ms) for name in sorted(names)],
+            request.known,
+        )
+    pool = ThreadPoolExecutor(AT_ONCE)
+    asked: dict[str, Future[_Answer]] = {
+        each.label: pool.submit(_read_drive, each, request, now_ms)
+        for each in found
+        if not matches_any(each.label, request.ignored)
+    }
+    done, _ = wait(asked.values(), max(0.0, until - time.monotonic()))
+    pool.shutdown(wait=False, cancel_futures=True)
+    answers = [
+        future.result()
+        if future in done
+        else _Answer(Device("drive", name, "unknown", "no answer in time", at_ms=now_ms))
+        for name, future in asked.items()
+    ]
+    new = [answer.drive for answer in answers if answer.drive is not None]
+    replaced = [reports.earlier_of(drive, request.known) for drive in new]
+    kept = [
+        # Another drive has its name now. Its own counts are found again by its serial number.
+        replace(drive, name="") if any(drive.name == each.name for each in new) else drive
+        for drive in request.known
+        if drive not in replaced and now_ms - drive.at_ms < REMEMBERED_MS
+    ]
+    return Hardware(
+        [answer.device for answer in answers if answer.device is not None],
+        sorted(
+            [*new, *(drive for drive in kept if drive.name or drive.serial)], key=lambda drive: drive.name
+        ),
+        [answer.waits_for for answer in answers if answer.waits_for],
+    )
+
+
+def _scan() -> list[Found]:
+    """Returns the drives that smartctl finds. Unlike `--scan-open`, this touches none. Raises Unreadable."""
+    if shutil.which("smartctl") is None:
+        raise Unreadable(NO_SMARTCTL)
+    return reports.parse_report(output_of("smartctl", "--scan", "--json").text).devices
+
+
+def _real_disks(root: Path) -> Iterator[str]:
+    """Yields the devices that smartctl would be asked about. A container sees its host's disks only in /sys."""
+    for disk in entries(root / "sys/block", "*"):
+        found = _DISK.fullmatch(disk.name)
+        if found and (root / "dev" / disk.name).exists() and not _is_left_out(disk):
+            yield f"/dev/{found[1] or found[2]}"
+
+
+def _is_left_out(disk: Path) -> bool:
+    """Returns True for a virtual disk, a memory stick or a card reader: none of them has a health to tell."""
+    maker = f"{read_word(disk / 'device/vendor')} {read_word(disk / 'device/model')}"
+    is_stick = read_word(disk / "removable") == "1" and _is_usb(disk)
+    return is_stick or VIRTUAL.search(maker) is not None
+
+
+def _is_usb(disk: Path) -> bool:
+    return re.search(r"/usb\d+/", str(disk.resolve())) is not None
+
+
+def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
+    name, node = found.label, Path(found.name).name
+    disk = Path(request.root, "sys/block", f"{node}n1" if node.startswith("nvme") else node)
+    if name == found.name and _is_left_out(disk):
+        return _Answer(None)
+    last = next((drive for drive in request.known if drive.name == name), None)
+    model, traffic = read_word(disk / "device/model"), traffic_of(disk) if name == found.name else ""
+
+    def unasked(remark: str) -> Device:
+        if last is None:
+            return Device("drive", name, "unknown", remark, model=model or None, at_ms=now_ms)
+        return reports.device_of(last, now_ms, remark)
+
+    if read_word(disk / "queue/rotational") == "1" and not (last and last.is_solid):
+        if read_word(disk / "device/power/runtime_status") == "suspended":
+            return _Answer(unasked("asleep, and not woken"))
+        if _is_usb(disk) and disk.name not in request.busy:
+            return _Answer(
+                unasked("a USB disk is asked only while in use, so that it can sleep"), waits_for=disk.name
+            )
+        if (
+            request.drives == "used"
+            and last
+            and last.traffic == traffic
+            and now_ms - last.at_ms < LEFT_ALONE_MS
+        ):
+            return _Answer(unasked("not in use, so it is left to fall asleep"))
+    # The scan calls each SATA disk `scsi`; without a type smartctl finds out itself.
+    kind = () if found.type in ("", "scsi", "ata") else ("-d", found.type)
+    try:
+        words = ("--json", "-n", "standby", "-i", "-H", "-A", "-l", "error", *kind, found.name)
+        report = reports.parse_report(output_of("smartctl", *words).text)
+    except Unreadable as why:
+        return _Answer(Device("drive", name, "unknown", str(why), model=model or None, at_ms=now_ms))
+    if report.is_asleep:
+        return _Answer(unasked("asleep, and not woken"))
+    if VIRTUAL.search(report.model or ""):
+        return _Answer(None)
+    drive = replace(reports.drive_of(name, report, now_ms), traffic=traffic)
+    if drive.passed is None and not drive.counts and report.error:
+        why_not = NO_RIGHTS if _DENIED.search(report.error) else report.error
+        return _Answer(
+            Device("drive", name, "unknown", why_not, model=drive.model or model or None, at_ms=now_ms)
+        )
+    drive = reports.with_past(drive, reports.earlier_of(drive, request.known))
+    return _Answer(reports.device_of(drive, now_ms), drive)

@@ -1,0 +1,76 @@
+"""The question to the reader of hardware, and its answer."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+Verdict = Literal["ok", "warning", "failing", "unknown"]
+
+
+class Count(msgspec.Struct, frozen=True, array_like=True):
+    """A count of a drive's defects. If it has grown, `before` is the count before that, and `grew_at_ms` says when."""
+
+    value: int
+    before: int = 0
+    grew_at_ms: int = 0
+
+
+class Device(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A drive, array, pool or sensor, as it was at `at_ms`. Times are Unix milliseconds."""
+
+    kind: Literal["drive", "raid", "pool", "sensor"]
+    name: str
+    state: Verdict
+    reason: str | None = None
+    temperature: float | None = None
+    model: str | None = None
+    serial: str | None = None
+    at_ms: int = 0
+    since_ms: int = 0
+    """When it was first seen in this state."""
+
+
+class Drive(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The last figures that a drive gave. They outlast its sleep, a reading that fails, and the agent."""
+
+    name: str
+    at_ms: int
+    model: str | None = None
+    serial: str | None = None
+    passed: bool | None = None
+    """Its own verdict."""
+    complaints: tuple[str, ...] = ()
+    """Its reasons for a bad verdict."""
+    counts: dict[str, Count] = {}
+    """By what is counted, in words."""
+    temperature: float | None = None
+    wear: int | None = None
+    """Percentage of its rated life that is used."""
+    is_solid: bool = False
+    """True if it says that it has no motor."""
+    traffic: str = ""
+    """Sectors that the kernel had read and written by then."""
+
+
+class HardwareRequest(msgspec.Struct, frozen=True):
+    """Asks for arrays, pools and sensors, and perhaps for drives."""
+
+    drives: Literal["none", "used", "all"] = "none"
+    """`used`: not those that may be about to fall asleep."""
+    known: list[Drive] = []
+    busy: list[str] = []
+    """Disks of `Hardware.waiting` that had traffic just now, so that they are awake."""
+    ignored: tuple[str, ...] = ()
+    root: str = "/"
+    """The folder with /proc, /sys and /dev."""
+
+
+class Hardware(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All that a host has found."""
+
+    devices: list[Device] = []
+    known: list[Drive] = []
+    waiting: list[str] = []
+    """Disks, as /sys/block names them, that can only be asked right after they had traffic."""

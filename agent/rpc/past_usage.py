@@ -1,0 +1,122 @@
+"""The list `usage`: the services that used most of a host in a past minute. Each node reads its own journal; for a node that
+is gone, the holders of its journal answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from agent.core.chain.journal.load_records import Source, records
+from agent.core.chain.journal.postmortem import VITALS_KIND
+from agent.core.chain.journal.usage_records import UsageReader
+from agent.core.chain.verify import Feed
+from agent.core.lists.listing import Listing, Note, Query, Report
+from agent.core.lists.processes import USAGE, ListedUsage
+from agent.core.node_context import NodeContext
+from agent.core.rights import OBSERVE, OPERATE, require_max_role
+from agent.engine.node_chains import NodeChains
+from agent.mesh.federation.fanout import Fanout
+from agent.rpc.lists import Lists
+from agent.rpc.load_history import copied_feeds, departed_feeds
+from discovery.errors import Refused
+from discovery.identity import id_text
+from discovery.swim import Swim
+
+SPAN_MAX_MS = 4 * 24 * 3_600_000
+"""The longest time in which the busiest minute is looked for; a point in the plot of a year is three days."""
+
+
+class PastUsage:
+    """Reads and gathers the rows of `qd top --at`."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        swim: Swim,
+        fanout: Fanout,
+        lists: Lists,
+        chains: NodeChains,
+        name_of: Callable[[int], str],
+    ) -> None:
+        self._context = context
+        self._swim = swim
+        self._fanout = fanout
+        self._lists = lists
+        self._chains = chains
+        self._name_of = name_of
+
+    async def own(self, query: Query) -> Report[ListedUsage]:
+        """Returns the rows of this node and of departed nodes whose journals it holds, or those of the selected nodes."""
+        journal, store = self._chains.journal, self._chains.store
+        copies = departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store)
+        feeds: list[tuple[int, Source, Feed]] = [(node, store, feed) for node, feed in copies]
+        rows = []
+        for node, source, feed in [(self._context.id, journal, journal.feed()), *feeds]:
+            if (query.nodes is None or id_text(node) in query.nodes) and self._max_role(node) != OBSERVE:
+                rows += await self._read(node, source, feed, query)
+        return Report(rows)
+
+    def _max_role(self, node: int) -> str | None:
+        member = self._swim.local if node == self._context.id else self._swim.members.get(node)
+        return None if member is None else member.record.max_role
+
+    async def _read(self, node: int, source: Source, feed: Feed, query: Query) -> list[ListedUsage]:
+        if query.at_ms is None:
+            return []
+        reader = UsageReader(query.at_ms, query.since_ms and max(query.since_ms, query.at_ms - SPAN_MAX_MS))
+        span = reader.from_ms, reader.to_ms
+        for record in records(source, feed.chain, feed.writer, feed.base, feed.head, *span, (VITALS_KIND,)):
+            if record is None:
+                await asyncio.sleep(0)
+            else:
+                reader.add(record)
+        if (minute := reader.found) is None:
+            return []
+        return [
+            ListedUsage(
+                node=self._name_of(node),
+                node_id=id_text(node),
+                mesh=self._context.mesh,
+                pid=None,
+                cpu=cpu,
+                mem_bytes=mem_bytes,
+                service=None if name.startswith("[") else name,
+                command=name.strip("[]") if name.startswith("[") else None,
+                at_ms=minute.to_ms,
+            )
+            for name, cpu, mem_bytes in minute.services
+        ]
+
+    async def gather(self, query: Query) -> Listing:
+        """Returns the rows of all nodes of this mesh, or of the selected ones, each from the newest copy of its journal."""
+        if query.at_ms is None:
+            return Listing()
+        members = self._fanout.live_members()
+        live = {id_text(member.id) for member in members} | {id_text(self._context.id)}
+        if query.nodes is not None and live.issuperset(query.nodes):
+            members = [member for member in members if id_text(member.id) in query.nodes]
+        found = await self._lists.ask(USAGE, query, members)
+        newest = {row["node_id"]: row["at_ms"] for row in sorted(found.rows, key=lambda row: row["at_ms"])}
+        found.rows = [row for row in found.rows if row["at_ms"] == newest[row["node_id"]]]
+        if query.nodes is not None:
+            self._explain(found, {self._name_of(int(node, 16)): int(node, 16) for node in query.nodes})
+        return found
+
+    def _explain(self, found: Listing, selected: dict[str, int]) -> None:
+        """Says why a selected node has no rows. Nodes that were only asked for their copies aren't missed otherwise."""
+        lacking = {
+            name: node
+            for name, node in selected.items()
+            if all(row["node_id"] != id_text(node) for row in found.rows)
+        }
+        holders = [name for name in found.missing.names if name not in lacking]
+        silent_holders = bool(found.missing.silent.intersection(holders))
+        found.missing = found.missing.without(holders)
+        for name, node in lacking.items():
+            try:
+                require_max_role(name, self._max_role(node) or OPERATE, OPERATE)
+            except Refused as why:
+                found.missing.refused[name] = why
+            if name not in found.missing.names:
+                more = ", or the nodes with a copy of its journal didn't answer" * silent_holders
+                found.notes.append(Note(name, f"its agent didn't run then, or was older than 0.4.0{more}"))

@@ -1,0 +1,65 @@
+"""The monitor of hardware, with its reader's function in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.lists.listing import Query
+from agent.host.hardware import monitor
+from agent.host.hardware.monitor import HardwareMonitor
+from agent.host.hardware.read_host import read_host
+from agent.host.hardware.readings import Hardware, HardwareRequest
+from tests.agent.host.hardware.fake_host import FakeHost, ata
+
+MDSTAT = "md0 : active raid1 sda[0] sdb[1]\n      100 blocks {}\n"
+
+
+class ReaderHere:
+    async def run(self, request: HardwareRequest, timeout_s: float) -> Hardware:
+        return read_host(request)
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
+    made = FakeHost(tmp_path)
+    monkeypatch.setenv("PATH", str(made.bin))
+    for name, value in (("READER", ReaderHere()), ("FIRST_S", 0), ("SIGNS_EVERY_S", 0.01)):
+        monkeypatch.setattr(monitor, name, value)
+    return made
+
+
+def test_counts_and_verdicts_outlast_a_restart_and_a_calm_reading_writes_nothing(host: FakeHost) -> None:
+    file = host.root / "hardware.json"
+
+    async def states_of_new_agent(query: Query) -> list[str]:
+        report = await HardwareMonitor(file, (), str, lambda phrase: None, host.root).rows(query)
+        return [row.state for row in report.rows]
+
+    async def play() -> None:
+        host.drives(sda=ata(3))
+        assert await states_of_new_agent(Query(refresh=True)) == ["ok"]
+        written = file.read_bytes()
+        assert await states_of_new_agent(Query(refresh=True)) == ["ok"] and file.read_bytes() == written
+        host.drives(sda=ata(4))
+        assert await states_of_new_agent(Query(refresh=True)) == ["failing"]
+        assert await states_of_new_agent(Query(brief=True)) == ["failing"]
+        assert await states_of_new_agent(Query(refresh=True)) == ["failing"]
+
+    asyncio.run(play())
+
+
+def test_array_that_loses_a_member_marks_the_node_until_it_is_whole(host: FakeHost) -> None:
+    async def play() -> None:
+        phrases = asyncio.Queue[str]()
+        host.write({"proc/mdstat": MDSTAT.format("[2/1] [U_]")})
+        watched = HardwareMonitor(host.root / "hardware.json", (), str, phrases.put_nowait, host.root)
+        running = asyncio.create_task(watched.run())
+        assert await phrases.get() == "md0 is failing" and watched.trouble_began_ms() is not None
+        host.write({"proc/mdstat": MDSTAT.format("[2/2] [UU]")})
+        assert await phrases.get() == "" and watched.trouble_began_ms() is None
+        running.cancel()
+
+    asyncio.run(asyncio.wait_for(play(), 60))

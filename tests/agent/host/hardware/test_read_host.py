@@ -1,0 +1,154 @@
+"""Drives, pools and sensors of a host that consists of files and two scripts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.host.hardware import programs
+from agent.host.hardware.drives import NO_RIGHTS, NO_SMARTCTL
+from agent.host.hardware.read_host import read_host
+from agent.host.hardware.readings import Hardware, HardwareRequest
+from tests.agent.host.hardware.fake_host import ASLEEP, FakeHost, ata
+
+POOL = """  pool: {0}
+ state: {1}
+  scan: {2}
+config:
+
+\tNAME        STATE     READ WRITE CKSUM
+\t{0}        {1}       0     0     0
+\t  mirror-0  {1}       0     0     0
+\t    sda     ONLINE       0     0     {3}
+\t    sdb     {4}
+\tspares
+\t  sdc       {5}
+
+errors: No known data errors
+"""
+SOUND = "ONLINE       0     0     0"
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
+    made = FakeHost(tmp_path)
+    monkeypatch.setenv("PATH", str(made.bin))
+    return made
+
+
+def read(host: FakeHost, before: Hardware | None = None, **more: Any) -> Hardware:
+    asked = {"drives": "all", "known": before.known if before else [], "root": str(host.root), **more}
+    return read_host(HardwareRequest(**asked))
+
+
+def verdicts(found: Hardware) -> dict[str, tuple[str, str | None]]:
+    return {device.name: (device.state, device.reason) for device in found.devices}
+
+
+def test_without_smartctl_real_disks_are_unknown_and_virtual_ones_are_left_out(host: FakeHost) -> None:
+    models = {
+        "sda": "WDC WD40",
+        "sdb": "QEMU HARDDISK",
+        "vda": "",
+        "nvme0n1": "Amazon Elastic Block Store",
+        "nvme1n1": "SSD",
+    }
+    host.write({f"sys/block/{name}/device/model": model for name, model in models.items()})
+    assert verdicts(read(host)) == {}  # as in a container
+    host.write({f"dev/{name}": "" for name in models})
+    assert verdicts(read(host)) == dict.fromkeys(("/dev/nvme1", "/dev/sda"), ("unknown", NO_SMARTCTL))
+
+
+def test_drive_that_tells_nothing_is_unknown_with_the_reason(host: FakeHost) -> None:
+    denied = {
+        "smartctl": {
+            "messages": [{"string": "open device: /dev/sda failed: Permission denied", "severity": "error"}]
+        }
+    }
+    host.drives(sda=denied, sdb=[1], sdc=ASLEEP, sdd=ata(model="VBOX HARDDISK"), sde=ata())
+    assert verdicts(read(host, ignored=("/dev/sde",))) == {
+        "/dev/sda": ("unknown", NO_RIGHTS),
+        "/dev/sdb": ("unknown", "smartctl's output can't be read"),
+        "/dev/sdc": ("unknown", "asleep, and not woken"),
+    }
+    assert [" -n standby " in words for words in host.asked()] == [True] * 4
+
+
+def test_program_that_hangs_gives_unknown(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(programs, "PROGRAM_LIMIT_S", 0.05)
+    host.program("zpool", "#!/bin/sh\nexec /bin/sleep 60")
+    host.write({"proc/spl/kstat/zfs/tank/state": "SUSPENDED", "proc/spl/kstat/zfs/boot/state": "ONLINE"})
+    why = "zpool gave no answer within 0.05 s"
+    assert verdicts(read(host)) == {"boot": ("unknown", why), "tank": ("failing", f"suspended; {why}")}
+
+
+def test_counts_follow_a_drive_through_sleep_and_to_another_name(host: FakeHost) -> None:
+    host.drives(sda=ata(3), sdb=ata(50, serial="S2"))
+    found = read(host)
+    host.drives(sda=ASLEEP, sdb=[])
+    found = read(host, found)
+    assert verdicts(found)["/dev/sda"] == ("ok", "3 replaced sectors; asleep, and not woken")
+    host.drives(sda=ata(50, serial="S2"), sdb=ata(4), sdc=ata(70, serial="new"))
+    assert [device.state for device in read(host, found).devices] == ["ok", "failing", "ok"]
+
+
+def test_disk_without_traffic_is_left_to_fall_asleep(host: FakeHost) -> None:
+    host.drives(sda=ata())
+    host.write({"sys/block/sda/queue/rotational": "1", "sys/block/sda/stat": "1 0 8 0 1 0 8 0"})
+    found = read(host, read(host, drives="used"), drives="used")
+    assert len(host.asked()) == 1 and found.devices[0].state == "ok"
+    host.write({"sys/block/sda/stat": "1 0 8 0 2 0 16 0"})
+    read(host, found, drives="used")
+    assert len(host.asked()) == 1
+
+
+def test_usb_disk_is_asked_only_right_after_traffic(host: FakeHost) -> None:
+    host.drives(sda=ata())
+    host.write({"sys/devices/usb2/2-1/sda/queue/rotational": "1", "sys/block/x": ""})
+    (host.root / "sys/block/sda").symlink_to("../devices/usb2/2-1/sda")
+    assert (read(host).waiting, host.asked()) == (["sda"], [])
+    assert verdicts(read(host, busy=["sda"])) == {"/dev/sda": ("ok", None)}
+
+
+def test_pool_fails_when_degraded_and_a_scrub_is_no_trouble(host: FakeHost) -> None:
+    pools = [
+        ("calm", "ONLINE", "scrub in progress since Sun\n\t0B repaired, 12.50% done", "2", SOUND, "AVAIL"),
+        ("hurt", "DEGRADED", "none requested", "0", "FAULTED     12     0     0  too many errors", "INUSE"),
+        ("bare", "ONLINE", "none requested", "0", SOUND, "UNAVAIL"),
+    ]
+    host.write({"bin/status": "\n".join(POOL.format(*pool) for pool in pools)})
+    host.program("zpool", '#!/bin/sh\n/bin/cat "${0%/*}/status"')
+    host.write({f"sys/fs/btrfs/{name}/missing": "0" for name in ("one/devinfo/1", "two/devinfo/1")})
+    host.write({"sys/fs/btrfs/two/devinfo/2/missing": "1", "sys/fs/btrfs/two/label": "data"})
+    assert verdicts(read(host)) == {
+        "calm": ("ok", "errors on sda; scrubbing, 12.50 %"),
+        "hurt": ("failing", "degraded; sdb is faulted"),
+        "bare": ("warning", "sdc is unavail"),
+        "data": ("failing", "degraded: device 2 of 2 is missing"),
+    }
+    host.write({"bin/status": "no pools available\n"})
+    assert list(verdicts(read(host))) == ["data"]
+
+
+def test_sensor_has_its_own_limit_and_phantoms_are_left_out(host: FakeHost) -> None:
+    chips = {
+        "hwmon0": {"name": "nic", "temp1_input": "91000", "temp1_crit": "110000"},
+        "hwmon1": {"name": "nic", "temp1_input": "61000", "temp1_max": "60000", "temp1_crit": "90000"},
+        "hwmon2": {"name": "ssd", "temp1_input": "40000", "temp1_max": "65261850", "temp2_input": "-273150"},
+        "hwmon3": {"name": "board", "temp1_input": "112000", "temp1_label": "AUXTIN1", "temp1_max": "80000"},
+        "hwmon4": {"name": "drivetemp", "temp1_input": "30000"},
+    }
+    host.write(
+        {
+            f"sys/class/hwmon/{chip}/{name}": text
+            for chip, files in chips.items()
+            for name, text in files.items()
+        }
+    )
+    assert verdicts(read(host)) == {
+        "nic": ("ok", "its limit is 110 °C"),
+        "nic (2)": ("warning", "above its limit of 60 °C"),
+        "ssd temp1": ("ok", None),
+    }

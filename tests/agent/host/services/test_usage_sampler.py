@@ -1,0 +1,37 @@
+"""The use of services from one record to the next."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from types import SimpleNamespace
+from typing import Any
+
+from agent.core.chain.journal.usage_records import KEY
+from agent.host.services.largest_processes import Use
+from agent.host.services.usage_sampler import UsageSampler, used_ticks
+
+
+def test_time_of_children_that_ended_counts_once_for_their_parent() -> None:
+    before = {1: Use(0, 10, 1, 500), 2: Use(0, 300, 2), 3: Use(0, 40, 3), 4: Use(0, 7, 4)}
+    now = {1: Use(0, 11, 1, 500 + 300 + 40 + 25), 4: Use(0, 2, 99)}  # 4 is a new process with the same id
+    assert used_ticks(before, now, {1: 0, 2: 1, 3: 2, 4: 0}) == {1: 26, 4: 2}
+
+
+def test_service_that_worked_is_in_the_next_record_and_only_there() -> None:
+    owners: Any = SimpleNamespace(
+        service_of=lambda process: "mine" if process.pid == os.getpid() else "others"
+    )
+
+    async def play() -> tuple[Any, Any]:
+        sampler = UsageSampler(lambda scan: owners)
+        await sampler.sample()
+        until = sum(os.times()[:2]) + 0.05
+        while sum(os.times()[:2]) < until:
+            pass
+        await sampler.sample()
+        return sampler.take(), sampler.take()
+
+    first, second = asyncio.run(play())
+    (cpu, memory), *_ = (figures for name, *figures in first[KEY][3] if name == "mine")
+    assert cpu > 0 and memory > 100 and second == {}
