@@ -114,3 +114,15 @@ def test_host_that_is_away_is_named_and_keeps_its_own_changes(fleet: Fleet) -> N
         lambda: "n1: sees no other host" in fleet.qd("orders", "--via", "n1").stderr,
         "it says that it is alone",
     )
+
+
+def test_only_a_spec_that_changed_a_daemon_is_offered_as_a_cause(fleet: Fleet, tmp_path: Path) -> None:
+    fleet.agent("n1").start().wait("node.ready")
+    daemon = '[[daemon]]\nname = "bad"\ncommand = ["false"]\n'
+    alert = '[[alert]]\nname = "hot"\nwhen = "fleet cpu>99"\n'
+    for text in (alert, alert + daemon):
+        (spec := tmp_path / "fleet.toml").write_text(text)
+        assert fleet.qd("apply", str(spec), "--yes", "--no-wait").returncode == 0
+    causes = wait_for(lambda: fleet.qd_json("node", "n1")["changes"], "the node has trouble")
+    specs = [row["subject"] for row in fleet.qd_json("changes") if row["kind"] == "spec"]
+    assert [row["subject"] for row in causes if row["kind"] == "spec"] == specs[1:]

@@ -185,6 +185,11 @@ def test_full_disk_reaches_the_phone_with_what_fills_it(
     hosts[0].output("umount /mnt")
 
 
+def test_hardware_and_a_past_minute_can_be_asked_for(user: User) -> None:
+    assert user.types("qd hardware web-1 --refresh")
+    wait_for(lambda: ".service" in user.types("qd top web-1 --at 30s"), "a minute is recorded", 150)
+
+
 def test_command_runs_on_all_hosts(user: User) -> None:
     assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
     with user.opens("qd ssh web-1") as shell:

@@ -50,6 +50,7 @@ class Mesh:
         self.daemons: list[dict[str, Any]] = []
         self.failures: list[dict[str, Any]] = []
         self.disks: list[dict[str, Any]] = []
+        self.hardware: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
@@ -180,6 +181,7 @@ class Mesh:
             ("daemons", self.daemons),
             ("disks", self.disks),
             ("failures", failures),
+            ("hardware", self.hardware),
             ("jobs", self.jobs),
         ):
             if name in evaluator.views:

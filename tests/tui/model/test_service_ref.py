@@ -138,3 +138,10 @@ def test_invalid_rows_of_one_host_leave_the_others() -> None:
     joined = with_services(Listing([{"name": "d", "node_id": []}]), [odd, unit])
     assert [row["name"] for row in joined.rows][-1] == "nginx"
     assert "nginx" in list_table("services", distinct_services([odd, unit]))
+
+
+def test_service_that_runs_and_is_unhealthy_is_not_shown_as_running() -> None:
+    table = list_table(
+        "services", [{"name": "api", "kind": "daemon", "state": "running", "health": "unhealthy"}]
+    )
+    assert "unhealthy" in table and "running" not in table

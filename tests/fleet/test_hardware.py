@@ -1,0 +1,56 @@
+"""`qd hardware` and `qd top --at` with real agents."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.agent.host.hardware.fake_host import FakeHost, ata
+from tests.fleet.harness import Fleet, wait_for
+from tests.fleet.node_files import stored_chains
+
+pytestmark = pytest.mark.fleet
+NOT_THE_DRIVE = ("[!/]*", "/dev/[!t]*")
+"""Patterns for all that this machine may have itself."""
+
+
+def test_drive_whose_count_grows_is_failing_and_marks_its_node(fleet: Fleet, tmp_path: Path) -> None:
+    host = FakeHost(tmp_path / "host")
+    host.drives(test=ata(3))
+    agent = fleet.agent("n1", *(word for pattern in NOT_THE_DRIVE for word in ("--ignore-hardware", pattern)))
+    agent.env["PATH"] = f"{host.bin}:{agent.env['PATH']}"
+    del agent.env["QD_IGNORE_HARDWARE"]
+    agent.start().wait("node.ready")
+    (row,) = fleet.qd_json("hardware", "n1", "--refresh")
+    assert list(row)[:8] == ["node", "mesh", "kind", "name", "state", "reason", "temperature", "age_ms"]
+    assert (row["name"], row["state"], row["temperature"]) == ("/dev/test", "ok", 34)
+    host.drives(test=ata(11))
+    assert "replaced sectors grew from 3 to 11" in fleet.qd("hardware", "--refresh").stdout
+    (node,) = fleet.qd_json("nodes")
+    assert "/dev/test is failing" in node["reason"] and node["state"] == "alive"
+
+
+@pytest.mark.slow
+def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    first, second = fleet.boot("n1", "n2")
+    hog = "import time; held = b'x' * 700_000_000; time.sleep(600)"
+    (spec := tmp_path / "fleet.toml").write_text(
+        f'[[daemon]]\nname = "hog"\non = "name=n1"\ncommand = ["{sys.executable}", "-c", "{hog}"]\n'
+    )
+    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+
+    def hogs(*words: str) -> list[tuple[object, ...]]:
+        rows = fleet.qd_json("top", "n1", "--at", "1s", "--by", "mem", *words)
+        return [(row["node"], row["pid"], row["mem_bytes"] > 6e8) for row in rows if row["service"] == "hog"]
+
+    wait_for(lambda: b"top" in stored_chains(fleet, second), "the neighbour has a minute", 200)
+    assert wait_for(hogs, "a minute with the daemon is recorded", 200) == [("n1", None, True)]
+    first.signal(signal.SIGKILL)
+    second.wait("node.changed", node="n1", to="dead")
+    assert wait_for(lambda: hogs("--via", "n2"), "the copy has it") == [("n1", None, True)]
+    assert "nothing is recorded" in fleet.qd("top", "n1", "--at", "3h", "--via", "n2").stderr
