@@ -37,10 +37,20 @@ class Reader(Generic[Request, Answer]):
     """`module:name`."""
     request: type[Request]
     answer: type[Answer]
+    is_heavy: bool = True
+    """True if it runs at idle priority. A light one doesn't, so that it keeps its time limits on a busy host."""
 
     async def run(self, request: Request, timeout_s: float) -> Answer:
-        """Returns the function's answer, computed at idle priority. Raises ReaderFailed. None of its processes stays."""
-        words = (sys.executable, "-P", "-m", "agent.process.reader_main", self.function, str(timeout_s))
+        """Returns the function's answer. Raises ReaderFailed. None of its processes stays."""
+        words = (
+            sys.executable,
+            "-P",
+            "-m",
+            "agent.process.reader_main",
+            self.function,
+            str(timeout_s),
+            *["idle"] * self.is_heavy,
+        )
         given = msgspec.json.encode(request)
         try:
             end, output = await run_to_end(

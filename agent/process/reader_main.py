@@ -1,4 +1,4 @@
-"""The process of a `Reader`: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS`.
+"""The process of a `Reader`: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS [idle]`.
 
 Reads the request from stdin. Its last line is the answer, or the error if its exit status isn't 0."""
 
@@ -14,7 +14,6 @@ import typing
 from pathlib import Path
 
 import msgspec
-import psutil
 
 from agent.process.host_text import error_text
 
@@ -22,7 +21,7 @@ _GRACE_S = 5.0
 """Time after its limit at which a reader ends itself, because the agent that would have done so is gone."""
 
 
-def main(function: str, limit_s: str) -> int:
+def main(function: str, limit_s: str, priority: str = "") -> int:
     """Calls the function, and prints its answer or its error."""
     timer = threading.Timer(float(limit_s) + _GRACE_S, os.killpg, (os.getpid(), signal.SIGKILL))
     timer.daemon = True
@@ -31,25 +30,28 @@ def main(function: str, limit_s: str) -> int:
         for stream in (1, 2):  # nothing that the function or its programs print gets into the answer
             os.dup2(nowhere.fileno(), stream)
         try:
-            line, status = _answer(function), 0
+            line, status = _answer(function, priority == "idle"), 0
         except Exception as why:
             line, status = " ".join(error_text(f"{type(why).__name__}: {why}").split()).encode(), 1
         output.write(b"\n" + line + b"\n")
     return status
 
 
-def _answer(function: str) -> bytes:
+def _answer(function: str, is_idle: bool) -> bytes:
     module, _, name = function.partition(":")
     read = getattr(importlib.import_module(module), name)
     request = msgspec.json.decode(
         sys.stdin.buffer.read(), type=next(iter(typing.get_type_hints(read).values()))
     )
-    _lower_priority()
+    if is_idle:
+        _lower_priority()
     return msgspec.json.encode(read(request))
 
 
 def _lower_priority() -> None:
     """Puts this process last for processor and disk, and first for the kernel's choice when memory runs out."""
+    import psutil  # late: a light reader does without
+
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, 19)
     with contextlib.suppress(OSError, psutil.Error):

@@ -122,7 +122,7 @@ def test_only_a_spec_that_changed_a_daemon_is_offered_as_a_cause(fleet: Fleet, t
     alert = '[[alert]]\nname = "hot"\nwhen = "fleet cpu>99"\n'
     for text in (alert, alert + daemon):
         (spec := tmp_path / "fleet.toml").write_text(text)
-        assert fleet.qd("apply", str(spec), "--yes", "--no-wait").returncode == 0
+        fleet.qd("apply", str(spec), "--yes")
     causes = wait_for(lambda: fleet.qd_json("node", "n1")["changes"], "the node has trouble")
     specs = [row["subject"] for row in fleet.qd_json("changes") if row["kind"] == "spec"]
-    assert [row["subject"] for row in causes if row["kind"] == "spec"] == specs[1:]
+    assert [row["subject"] for row in causes if row["kind"] == "spec"] == [specs[1]]

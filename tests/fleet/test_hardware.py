@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 from pathlib import Path
@@ -40,7 +41,7 @@ def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
     first, second = fleet.boot("n1", "n2")
     hog = "import time; held = b'x' * 700_000_000; time.sleep(600)"
     (spec := tmp_path / "fleet.toml").write_text(
-        f'[[daemon]]\nname = "hog"\non = "name=n1"\ncommand = ["{sys.executable}", "-c", "{hog}"]\n'
+        f'[[daemon]]\nname = "hog"\non = "node=n1"\ncommand = ["{sys.executable}", "-c", "{hog}"]\n'
     )
     assert fleet.qd("apply", str(spec), "--yes").returncode == 0
 
@@ -48,8 +49,11 @@ def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
         rows = fleet.qd_json("top", "n1", "--at", "1s", "--by", "mem", *words)
         return [(row["node"], row["pid"], row["mem_bytes"] > 6e8) for row in rows if row["service"] == "hog"]
 
-    wait_for(lambda: b"top" in stored_chains(fleet, second), "the neighbour has a minute", 200)
     assert wait_for(hogs, "a minute with the daemon is recorded", 200) == [("n1", None, True)]
+    wait_for(
+        lambda: re.search(b"top.{1,400}hog", stored_chains(fleet, second), re.DOTALL),
+        "the neighbour has that minute",
+    )
     first.signal(signal.SIGKILL)
     second.wait("node.changed", node="n1", to="dead")
     assert wait_for(lambda: hogs("--via", "n2"), "the copy has it") == [("n1", None, True)]

@@ -27,7 +27,7 @@ from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 
-READER = Reader("agent.host.hardware.read_host:read_host", HardwareRequest, Hardware)
+READER = Reader("agent.host.hardware.read_host:read_host", HardwareRequest, Hardware, is_heavy=False)
 FIRST_S = 3.0
 SIGNS_EVERY_S = 30.0
 FIND_EVERY_S = 300.0

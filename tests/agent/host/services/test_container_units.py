@@ -124,7 +124,8 @@ def test_docker_that_was_stopped_is_not_asked_through_the_socket_of_systemd(
         return bool(found.engines)
 
     async def main() -> None:
-        async with systemd(socket_folder, monkeypatch) as there:
+        async with systemd(socket_folder) as (there, address), asyncio.timeout(60):
+            monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             there.add("docker.socket", Listen=[["Stream", path]])
             there.add("docker.service", "inactive")
             assert (await asked(), await asked(first_start=True)) == (False, True)
