@@ -391,9 +391,7 @@ class Evaluator:
             if self._groups.rows_of(alert.key):
                 continue
             if alert.cause == CUT_OFF:
-                missed = self._missed_by(alert)
-                is_back = self._sees(alert) or self._is_forgotten(alert.node_id or "")
-                is_over = is_back and (not missed or any(row.present for row in missed))
+                is_over = self._has_contact_again(alert, now)
             else:
                 node = (alert.node_id or "") if alert.cause == DEAD else alert.row
                 row = self._fleet.get(node) if alert.name in names else None
@@ -405,6 +403,16 @@ class Evaluator:
                     continue
             if is_over:
                 self.evaluation.clear(alert.key, now)
+
+    def _has_contact_again(self, alert: Alert, now: Now) -> bool:
+        """Returns True if the node that had lost contact has answered since one of those that it missed is back. It may
+        have gone itself, and still count as present."""
+        node, missed = alert.node_id or "", self._missed_by(alert)
+        if not self._sees(alert) and not self._is_forgotten(node):
+            return False
+        answered_s = self._peers.answered_at(node) if self._sees(alert) else now.s
+        returns_s = [now.s - (row.since_ms(now.s) or 0.0) / 1000 for row in missed if row.present]
+        return not missed or any(answered_s >= at_s for at_s in returns_s)
 
     def to_greet(self, leads: Container[str], now: Now) -> tuple[set[str], float]:
         """Returns the ids of the missing nodes that are about to be reported, and the time at which the next ones are."""

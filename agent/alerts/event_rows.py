@@ -8,6 +8,8 @@ from agent.core.views.failures import FailureRow
 from agent.daemons.supervisor import UNWATCHED_END
 from agent.host.host_events import CLOCK_WAIT_MS, FIRST_WAIT_MS
 
+OUTAGE = "outage"
+"""Id of the rows of the last outage of all hosts, and their key with the list of these."""
 REPEATED_WITHIN_MS = 600_000.0
 """Longest time between a failure and its repetition. Daemons are started again after 5 minutes at most."""
 KILL_WAIT_MS = 15_000.0
@@ -21,9 +23,11 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
     of them share. `everybody_here`: all hosts have answered."""
     kills = [row for row in rows if row.source == "oom" and (row.age_ms(now) or 0.0) >= KILL_WAIT_MS]
     boots = _with_outages([row for row in rows if row.source == "boot"], now, everybody_here)
+    outage_ms = min((row.age_ms(now) or 0.0 for row in boots if OUTAGE in row.data), default=0.0)
+    boots = [row for row in boots if OUTAGE not in row.data or (row.age_ms(now) or 0.0) == outage_ms]
     newest = {}
     for row in sorted([*kills, *boots], key=lambda row: -(row.age_ms(now) or 0.0)):
-        row.id = "outage" if "outage" in row.data else f"{row.node_id}/{row.source}/{row.target}"[:256]
+        row.id = OUTAGE if OUTAGE in row.data else f"{row.node_id}/{row.source}/{row.target}"[:256]
         newest[row.id, row.node_id] = row
     return [*first_failures([row for row in rows if not row.is_event]), *newest.values()]
 
@@ -63,6 +67,6 @@ def _with_outages(boots: Sequence[FailureRow], now: float, everybody_here: bool)
         is_whole = everybody_here and min(map(age_ms, group.values())) >= 2 * REPORTED_MS
         if age_ms(first) >= FIRST_WAIT_MS or (is_whole and (lengths or age_ms(first) >= CLOCK_WAIT_MS)):
             hosts = [{"node": row.node, "node_id": row.node_id} for row in group.values()]
-            shared = {"outage": hosts, "down_ms": min(lengths, default=None), "age_ms": age_ms(first)}
+            shared = {OUTAGE: hosts, "down_ms": min(lengths, default=None), "age_ms": age_ms(first)}
             found += [FailureRow({**row.data, **shared}, now) for row in group.values()]
     return found

@@ -23,6 +23,11 @@ def test_messages_keep_their_promises_in_any_history(seed: int) -> None:
         assert not faults, f"history {number}: {faults[0]}\n{history.story()}"
 
 
+@pytest.mark.parametrize("number", [811, 2889])
+def test_history_that_once_broke_a_promise(number: int) -> None:
+    assert History(number).play() == []
+
+
 def take_a_full_disk_for_the_failure_of_a_daemon(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RuleMatcher, "_is_about_failure", lambda self, row, now: True)
 

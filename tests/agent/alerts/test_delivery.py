@@ -305,3 +305,14 @@ def test_host_that_stays_off_after_a_power_cut_is_reported() -> None:
     mesh.change("dead", 2)
     mesh.boot_after_outage(300)
     assert mesh.titles(170) == [] and mesh.titles(20) == [DOWN]
+
+
+def test_boot_after_a_power_cut_is_no_news_when_the_first_host_is_away() -> None:
+    mesh = Mesh(size=2, contacts="a")
+    mesh.has_everybody = False
+    boot(mesh, 1)
+    mesh.run(60)
+    boot(mesh, 2)
+    assert mesh.titles(200) == ["a: unplanned reboot: all hosts were down (n1, n2)"]
+    del mesh.failures[0]
+    assert mesh.titles() == []
