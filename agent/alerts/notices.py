@@ -211,7 +211,7 @@ class Round:
                 for other in self._naming.get(cause, ())
             )
         }
-        if not untold:
+        if not untold or self._is_said_by_neighbour(alert, target):
             return _COVERED
         if all(self._promised_by.get((target, cause), alert.id) != alert.id for cause in untold):
             return _WAITS
@@ -221,6 +221,19 @@ class Round:
                 # an absence that is too short for the rule on nodes is too short for the others
                 return _COVERED if alert.cause == DEAD else _WAITS
         return FIRING
+
+    def _is_said_by_neighbour(self, alert: Alert, target: object) -> bool:
+        """Returns True for a lost contact to nodes that the notifier before, which is still in sight, has reported."""
+        if alert.cause != CUT_OFF or not alert.causes:
+            return False
+        return any(
+            other.cause == CUT_OFF
+            and other.is_firing
+            and set(alert.causes) <= set(other.causes)
+            and self._evaluator.is_in_sight(other)
+            and self._has_reached(other, target)
+            for other in self._naming.get(alert.causes[0], ())
+        )
 
     @functools.cached_property
     def _naming(self) -> dict[str, list[Alert]]:
