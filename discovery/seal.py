@@ -36,6 +36,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from discovery.errors import LocalError, RemoteError
 from discovery.topic import Topic
 
+BACKBONE = "backbone"
+"""Name of the pool between meshes, and the mesh name in its member records; a member's real mesh is in its tag `mesh`."""
 WIRE_VERSION = 1
 KEY_BYTES = 32
 SALT_RANDOM_BYTES = 8

@@ -131,6 +131,8 @@ class UdpMux:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters: Counter[str] = Counter()
+        self.is_expected: Callable[[bytes], bool] = lambda packet: False
+        """Returns True for a datagram of a pool that this node knows, but hasn't joined. It is dropped and not counted."""
         self._sock = sock
         self._sockets = {str(sock.getsockname()[0]): sock}
         """All sockets by their address, `sock` included."""
@@ -233,7 +235,8 @@ class UdpMux:
                 self.counters[why.code] += 1
                 self._on_incompatible(addr, why.theirs, why.ours)
             except SealError as why:
-                self.counters[why.code] += 1
+                if not (isinstance(why, UnknownKey | Forged) and self.is_expected(packet)):
+                    self.counters[why.code] += 1
             else:
                 pool.receive(body, sender, addr, now)
                 if pool not in heard:

@@ -8,6 +8,7 @@ publisher.
 configured, `nats_backbone` replaces it; that module is imported only then, because its library is an optional extra.
 """
 
-from discovery.backbone.gossip_backbone import BACKBONE, RENEWAL_TOPIC, GossipBackbone
+from discovery.backbone.gossip_backbone import RENEWAL_TOPIC, GossipBackbone
+from discovery.seal import BACKBONE
 
 __all__ = ["BACKBONE", "RENEWAL_TOPIC", "GossipBackbone"]

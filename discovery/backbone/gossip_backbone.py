@@ -21,7 +21,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity, verify
 from discovery.lifecycle import State
 from discovery.member import Addr, Member, Record
-from discovery.seal import Keyring, Opener, Sealer
+from discovery.seal import BACKBONE, Keyring, Opener, Sealer
 from discovery.shared_key import SharedKeys
 from discovery.summary import (
     SUMMARY_TOPIC,
@@ -36,8 +36,6 @@ from discovery.swim.delegate import AGE_MAX_MS
 from discovery.swim.effects import Effect
 from discovery.udp_mux import UdpMux
 
-BACKBONE = "backbone"
-"""Name of the pool, and the mesh name in its member records; a member's real mesh is in its tag `mesh`."""
 RENEWAL_TOPIC = 3
 """Topic of notes with a summary that is sent directly and never passed on."""
 DIRECT_RECIPIENTS = 32

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections import Counter
 from math import inf
@@ -30,6 +31,7 @@ from discovery.lease_claim import TIERS
 from discovery.lifecycle import Evidence, State
 from discovery.links import Link
 from discovery.member import Addr, Member
+from discovery.seal import BACKBONE, Keyring, Opener, Replayed, SealError
 from discovery.summary import SignedSummary
 from discovery.swim.effects import Effect, Evicted, Joined, PushPull
 
@@ -61,6 +63,7 @@ class NodeBackbone:
     ) -> None:
         me = self._context = context
         self._port = pool.port
+        self._port.is_expected = self._is_greeting
         self._swim = pool.swim
         self._node_tasks = tasks
         """Tasks without which the node can't go on. Single exchanges are in `_tasks`."""
@@ -121,6 +124,26 @@ class NodeBackbone:
                 return
         if self._nats is None:
             self._start_pool()
+
+    def _is_greeting(self, packet: bytes) -> bool:
+        """Returns True for a datagram of the backbone while this node isn't on it. Members greet every node that they hear
+        of, because any may stand in for its mesh."""
+        if self._pool is not None or self._opener is None:
+            return False
+        try:
+            self._opener.open(packet, time.monotonic())
+        except SealError as why:
+            return isinstance(why, Replayed)
+        return True
+
+    @functools.cached_property
+    def _opener(self) -> Opener | None:
+        try:
+            return Opener(
+                Keyring([read_secret(self._context.home.backbone_key_file, "backbone key")]), BACKBONE
+            )
+        except LocalError:
+            return None
 
     # --- the gossip pool
 
