@@ -141,6 +141,10 @@ class NodeResolver:
         present = [m.record for m in (self._swim.local, *self._swim.members.values()) if m.present]
         for record in present:
             missing.pop(record.id, None)
+        names = {record.name for record in (*present, *(entry.record for entry in self._inventory.away()))}
+        for node, record in list(missing.items()):  # only its id selects a node that has lost its name
+            if record.name in names and self._inventory.is_forgotten(record) and text != id_text(node):
+                del missing[node]
         hosts = {node: self._inventory.machine(node) for node in missing}
         tests: tuple[Callable[[Record], bool], ...] = (
             lambda record: text in (record.name, id_text(record.id)),

@@ -35,6 +35,7 @@ from agent.mesh.inventory.inventory_entry import (
     merge_entries,
     open_card,
     read_entry,
+    replaced_nodes,
     sign_card,
     with_death,
 )
@@ -75,6 +76,7 @@ class Inventory:
         """Names of forgotten nodes, in the order in which they were forgotten."""
         self._ended: dict[int, Ended] = {}
         self._away: list[Entry] | None = None
+        self._replaced: set[int] | None = None
         self._checksum: tuple[int, bytes] | None = None
         self.version = 0
         """Increases when the result of `away` may have changed."""
@@ -210,7 +212,7 @@ class Inventory:
             self._context.journal.set(key, value)
 
     def _invalidate(self) -> None:
-        self._away = self._checksum = None
+        self._away = self._checksum = self._replaced = None
         self.version += 1
         self._context.topics.view_changed.publish(())
         self._check_dead_in(CHECK_DELAY_S)
@@ -311,7 +313,11 @@ class Inventory:
         return self._entries.get(node)
 
     def is_forgotten(self, record: Record) -> bool:
-        """Returns True if a dead node was forgotten and must not be shown any more."""
+        """Returns True if a dead node was forgotten or replaced, and must not be shown any more."""
+        if self._replaced is None:
+            self._replaced = replaced_nodes(self._all_entries())
+        if record.id in self._replaced:
+            return True
         ended = self._ended.get(record.id)
         return ended is not None and ended.incarnation is not None and record.incarnation <= ended.incarnation
 

@@ -162,27 +162,29 @@ def is_expected_away(entry: Entry, ended: Ended | None) -> bool:
     )
 
 
-def away_entries(entries: Iterable[Entry], there: Container[int], ended: Mapping[int, Ended]) -> list[Entry]:
-    """Returns the absent nodes, the last one to leave first. `there` contains the present ones.
-
-    A host that was installed again has another id. If its name and hostname are the same, the old entry is left
-    out.
-    """
-    found, hosts = [], dict[tuple[str, str], Entry]()
+def replaced_nodes(entries: Iterable[Entry]) -> set[int]:
+    """Returns the ids of the nodes whose host was installed again: a newer node has the same name and hostname."""
+    namesakes: dict[tuple[str, str], list[Entry]] = {}
     for entry in entries:
         if entry.card is not None:
-            key = entry.record.name, entry.card.machine.host
-            if key not in hosts or entry.began_ms > hosts[key].began_ms:
-                hosts[key] = entry
-        if entry.id in there or entry.known.gone is None or is_expected_away(entry, ended.get(entry.id)):
-            continue
-        found.append(entry)
-    kept = [
+            namesakes.setdefault((entry.record.name, entry.card.machine.host), []).append(entry)
+    return {
+        entry.id for same in namesakes.values() for entry in sorted(same, key=lambda each: -each.began_ms)[1:]
+    }
+
+
+def away_entries(entries: Iterable[Entry], there: Container[int], ended: Mapping[int, Ended]) -> list[Entry]:
+    """Returns the absent nodes that no other has replaced, the last one to leave first. `there` contains the present
+    ones."""
+    entries = list(entries)
+    replaced = replaced_nodes(entries)
+    found = [
         entry
-        for entry in found
-        if entry.card is None or hosts[entry.record.name, entry.card.machine.host] is entry
+        for entry in entries
+        if entry.id not in there and entry.id not in replaced
+        if entry.known.gone is not None and not is_expected_away(entry, ended.get(entry.id))
     ]
-    return sorted(kept, key=lambda entry: (-last_seen_ms(entry), entry.id))
+    return sorted(found, key=lambda entry: (-last_seen_ms(entry), entry.id))
 
 
 def dead_from_ms(entry: Entry, start_ms: int) -> int | None:

@@ -20,6 +20,7 @@ from agent.mesh.inventory.inventory_entry import (
     is_expected_away,
     merge_entries,
     read_entry,
+    replaced_nodes,
     sign_card,
     with_death,
 )
@@ -164,3 +165,8 @@ def test_node_away_counts_as_dead_from_the_time_that_its_goodbye_allows(
         due_ms = NOW_MS + dead_after_s * 1000
         assert with_death(away, due_ms, start_ms).dead
         assert not with_death(away, due_ms - 1, start_ms).dead
+
+
+def test_newest_node_of_a_name_and_hostname_replaces_all_others() -> None:
+    first, second, third = (entry(KEYS[n], host="web", start_ms=NOW_MS + n) for n in range(3))
+    assert replaced_nodes([third, first, second, entry(KEYS[3], host="other")]) == {first.id, second.id}
