@@ -256,12 +256,15 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
         if not programs:
             raise Fail(USAGE, "logs: `qd services` lists no programs; --all reads the logs of all that run")
         printed = [_ProgramLog(scope, program.name, query, labelled=True) for program in programs]
-        status = await _merged(programs, printed, query)
+        notes = await _merged(programs, printed, query)
         if query.follow:
             await asyncio.gather(
-                *(_follow(resolver, program, log) for program, log in zip(programs, printed, strict=True))
+                *(
+                    _follow(resolver, program, log, notes)
+                    for program, log in zip(programs, printed, strict=True)
+                )
             )
-        return status
+        return max(notes.values(), default=OK)
 
 
 async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
@@ -297,12 +300,13 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     return found
 
 
-async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], query: LogQuery) -> int:
-    """Prints what the logs have now."""
+async def _merged(
+    programs: Sequence[Program], logs: Sequence[_ProgramLog], query: LogQuery
+) -> dict[str, int]:
+    """Prints what the logs have now. Returns the lines that it has written to stderr, each with its exit status."""
     turns = asyncio.Semaphore(SIDE_BY_SIDE)
     found: list[tuple[float, int, dict[str, Any]]] = []
     notes: dict[str, int] = {}
-    """Lines for stderr, each with its exit status."""
 
     async def read(number: int, program: Program) -> None:
         count, at_ms = 0, 0.0
@@ -325,14 +329,26 @@ async def _merged(programs: Sequence[Program], logs: Sequence[_ProgramLog], quer
         logs[number].show(programs[number].target, item)
     for text in sorted(notes):
         say(text)
-    return max(notes.values(), default=OK)
+    return notes
 
 
-async def _follow(resolver: TargetResolver, program: Program, log: _ProgramLog) -> None:
-    """Prints the new lines of one program, over another connection whenever one is lost."""
+async def _follow(
+    resolver: TargetResolver, program: Program, log: _ProgramLog, notes: dict[str, int]
+) -> None:
+    """Prints the new lines of one program, over another connection whenever one is lost. Ends when the operator may no
+    longer read them, and adds that to `notes`."""
+    refusals = 0
     while True:
-        with contextlib.suppress(QuarterdeckError):  # it has no log yet, or its node is away
+        try:
             target = replace(program.target, client=await resolver.reach(program.target))
             async for _, item in log.items(target):
+                refusals = 0
                 log.show(target, item)
+        except QuarterdeckError as why:  # mostly it has no log yet, or its node is away
+            refusals = refusals + 1 if status_of(why) == NOT_AUTHORISED else 0
+            if refusals > 1:  # any new role ends a connection once
+                if (text := f"{program.label}: {why}") not in notes:
+                    say(text)
+                notes[text] = NOT_AUTHORISED
+                return
         await asyncio.sleep(FOLLOW_AGAIN_S)

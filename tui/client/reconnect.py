@@ -32,7 +32,7 @@ JUST_BACK_S = 2.0
 COMING_BACK = {"updating", "joining"}
 """States of a node that will soon answer."""
 NO_LONGER = NOT_AUTHORISED_CODES - {"role"}
-"""Refusals that a new connection can't change. A new role takes effect at the next login."""
+"""Refusals that a new connection can't change. A new role takes effect at the next login, which may be refused too."""
 
 
 async def reconnecting(
@@ -44,7 +44,7 @@ async def reconnecting(
     Raises at once what stops the first connection, and a refusal by the operator's rights. Otherwise raises the last
     error when no connection has held for SETTLED_S during BACK_WITHIN_S.
     """
-    attached, lost_at = False, None
+    attached, lost_at, had_other_role = False, None, False
     while True:
         began_at = time.monotonic()
         try:
@@ -55,9 +55,11 @@ async def reconnecting(
                         yield item
             why: QuarterdeckError = Unreachable("the agent has stopped, and no other one answers")
         except QuarterdeckError as lost:
-            if not attached or (isinstance(lost, Refused) and lost.code in NO_LONGER):
+            code = lost.code if isinstance(lost, Refused) else None
+            is_too_low = code == "role" and had_other_role and time.monotonic() - began_at < SETTLED_S
+            if not attached or code in NO_LONGER or is_too_low:
                 raise
-            why = lost
+            why, had_other_role = lost, had_other_role or code == "role"
         now = time.monotonic()
         if lost_at is None or now - began_at >= SETTLED_S:
             lost_at = now

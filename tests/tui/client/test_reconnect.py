@@ -111,3 +111,23 @@ def test_operator_whose_access_was_revoked_is_not_reconnected(code: str, connect
         assert met == connections
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("then", "got"), [("role", ["a"]), ("b", ["a", "b"])])
+def test_stream_ends_at_once_if_a_new_role_is_too_low(then: str, got: list[str]) -> None:
+    streams = iter([["a", "role"], [then, "revoked"], ["never"]])
+
+    async def items(client: None) -> AsyncIterator[str]:
+        for item in next(streams):
+            if item in ("role", "revoked"):
+                raise Refused(item, item)
+            yield item
+
+    async def main() -> None:
+        seen = []
+        with pytest.raises(Refused, match="role" if then == "role" else "revoked"):
+            async for item in reconnecting(contextlib.nullcontext, items):
+                seen.append(item)
+        assert seen == got
+
+    asyncio.run(main())
