@@ -252,7 +252,8 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
         return await run_one(targets[at], lambda item: shown.hear(at, item), turns)
 
     def end(at: int, outcome: ExecResult) -> None:
-        shown.ended(at, _outcome(outcome), outcome["result"] == "done" and outcome.get("status") == 0)
+        word, reason = _outcome(outcome)
+        shown.ended(at, word, outcome["result"] == "done" and outcome.get("status") == 0, reason)
 
     writing = asyncio.create_task(shown.write())
     try:
@@ -293,14 +294,14 @@ async def _print_json(
     return ended
 
 
-def _outcome(outcome: ExecResult) -> str:
-    """Describes how the program ended on one host."""
+def _outcome(outcome: ExecResult) -> tuple[str, str]:
+    """Returns how the program ended on one host, and the reason if it didn't run."""
     if outcome["result"] == "done":
-        return f"exit {outcome.get('status')}"
+        return f"exit {outcome.get('status')}", ""
     if outcome["result"] == "timed_out":
-        return "ended at its time limit; its outcome is unknown"
+        return "ended at its time limit; its outcome is unknown", ""
     code = f" ({outcome['code']})" if outcome["code"] else ""
-    return f"{outcome['result']}: {outcome['reason']}{code}"
+    return str(outcome["result"]), f"{outcome['reason']}{code}"
 
 
 def _status(outcome: ExecResult) -> int:

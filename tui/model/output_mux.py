@@ -46,6 +46,8 @@ class HostOutput:
         self.size = 0
         self.outcome: str | None = None
         """`exit 0`, or why there is no status; None while the program runs."""
+        self.reason = ""
+        """Explains the outcome. It is shown once, and not in the summary."""
         self.succeeded = False
         self.sample = ""
         """Start of its output."""
@@ -64,10 +66,10 @@ class HostOutput:
             if stream == "out" and len(self.sample) < SAMPLE_CHARS:
                 self.sample = (self.sample + text)[:SAMPLE_CHARS]
 
-    def end(self, outcome: str, ok: bool, now: float) -> None:
+    def end(self, outcome: str, ok: bool, now: float, reason: str = "") -> None:
         for stream in self._decoders:
             self.feed(stream, b"", now, last=True)
-        self.outcome, self.succeeded = outcome, ok
+        self.outcome, self.succeeded, self.reason = outcome, ok, reason
         self.pending_since = now if self.pending_since is None else self.pending_since
 
     def take(self) -> list[tuple[str, str]]:
@@ -113,9 +115,10 @@ def summary(voices: Sequence[HostOutput]) -> list[str]:
     ends: dict[str, list[HostOutput]] = {}
     for voice in voices:
         ends.setdefault(voice.outcome or "broken off, and ended there", []).append(voice)
-    (usual, most), *others = sorted(ends.items(), key=lambda end: -len(end[1]))
+    (usual, most), *others = sorted(ends.items(), key=lambda end: (-len(end[1]), not end[1][0].succeeded))
     of = f" of {len(voices)}" if others else ""
-    lines = [*_others(most), f"{len(most)}{of} hosts: {usual}"]
+    named = f" ({some_names([voice.name for voice in most], NAMES_MAX)})" if others and most[0].reason else ""
+    lines = [*_others(most), f"{len(most)}{of} hosts: {usual}{named}"]
     return lines + [f"{some_names([voice.name for voice in them], NAMES_MAX)}: {end}" for end, them in others]
 
 

@@ -50,8 +50,8 @@ class PrintedOutput:
             self._room.clear()
             await self._room.wait()
 
-    def ended(self, at: int, outcome: str, ok: bool) -> None:
-        self.voices[at].end(outcome, ok, time.monotonic())
+    def ended(self, at: int, outcome: str, ok: bool, reason: str = "") -> None:
+        self.voices[at].end(outcome, ok, time.monotonic(), reason)
         self._news.set()
 
     async def write(self) -> None:
@@ -89,7 +89,8 @@ class PrintedOutput:
                 self._end_line()
         if voice.outcome is not None and not voice.succeeded:
             self._end_line()
-            self._to.write(self._styled(f"{voice.name}: {voice.outcome}", fg="red", bold=True) + "\n")
+            line = ": ".join(filter(None, (voice.name, voice.outcome, voice.reason)))
+            self._to.write(self._styled(line, fg="red", bold=True) + "\n")
             self._headed = None
         self._to.flush()
 

@@ -442,7 +442,9 @@ class Router:
             tried.append(f"{name}: {why}")
             raise
         except QuarterdeckError as why:
-            tried.append(_attempt_text(name, why, name))
+            tried.append(
+                f"not through {name}" if isinstance(why, Unreachable) else _attempt_text(name, why, name)
+            )
             raise Unreachable(f"{name}: {why}") from why
         self._outgoing_relayed.add(link)
         link.on_close(lambda: self._outgoing_relayed.discard(link))

@@ -73,6 +73,11 @@ def test_host_that_differs_from_the_rest_is_named_with_the_first_line_that_does(
     ]
     assert summary([a, b, c]) == ["3 hosts: exit 0"]
     assert summary([e]) == []
+    f, g = outputs("f", "g")
+    for lost in (f, g):
+        lost.end("unreachable", False, 0.0, f"{lost.name} is behind NAT")
+    assert summary([f, a]) == ["1 of 2 hosts: exit 0", "f: unreachable"]
+    assert summary([f, g, a]) == ["2 of 3 hosts: unreachable (f, g)", "a: exit 0"]
     assert summary([a, e, *outputs("f", "g")]) == [
         "2 of 4 hosts: broken off, and ended there",
         "a: exit 0",
