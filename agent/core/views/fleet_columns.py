@@ -334,9 +334,9 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
     if row.state in ("draining", "updating") or row.maintenance:
         # The reason of a draining node begins with its state of maintenance.
         own = row.reason if row.state == "draining" else ""
-        head, _, rest = (own or ": ".join(filter(None, (stands, row.reason)))).partition(": ")
-        if row.state == "draining" and not rest and row.daemons and row.daemons[0]:
-            rest = f"{counted(row.daemons[0], 'daemon')} to stop"
+        text = own or ": ".join(filter(None, (stands, row.reason)))
+        if row.state == "draining" and own in ("", stands) and row.daemons and row.daemons[0]:
+            text = ": ".join(filter(None, (text, f"{counted(row.daemons[0], 'daemon')} to stop")))
         left = row.left_ms(now)
         count = ""
         if left is not None:  # first, because the end of the line may be cut
@@ -345,7 +345,7 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
                 if left > 0
                 else f"past its deadline by {formatting.age(-left)}"
             )
-        summary = ": ".join(filter(None, (", ".join(filter(None, (head, count))), rest)))
+        summary = ", ".join(filter(None, (count, text)))
         parts = (row.planned_text(now), summary) if row.flag("overdue") else (summary, row.planned_text(now))
         return "; ".join(filter(None, parts))
     cordoned = row.cordon_text(now)
