@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from itertools import islice
@@ -21,6 +22,7 @@ from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows, stamp
 from agent.rpc.node_table import NodeTable
 from discovery.identity import id_text
+from discovery.lifecycle import Evidence
 from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -28,6 +30,8 @@ from discovery.swim import Swim
 FRAME_GAP_S = 0.1
 KEEPALIVE_S = 1.0
 EVENTS_DEFAULT = 200
+UNHEARD_PROBES = 4
+"""Probe intervals without an answer of any host after which a console says so."""
 
 
 class Watchers(set["_Watcher"]):
@@ -66,6 +70,8 @@ class WatchMethods:
         self._counters = counters
         self._changed_members = swim.watch_changes(vitals=True)
         """Members whose rows have changed since the watchers were told."""
+        self._heard_at = -math.inf
+        """Time of an answer of a host, read again when it is too old."""
         self._own_stamp: object = None
         self._absence_version: object = None
         """State of the inventory and of the commands that wait for nodes, as the watchers were told."""
@@ -118,6 +124,8 @@ class WatchMethods:
             "events": events,
             "counters": new_counters,
         }
+        if not self._swim.local.record.is_host:
+            frame["unheard_ms"] = self._unheard_ms(now)
         if (
             full
             or remote_gone
@@ -137,6 +145,24 @@ class WatchMethods:
                 "wire": record.wire,
             }
         return frame
+
+    def _unheard_ms(self, now: float) -> int | None:
+        """Returns the time since any host has answered this console or workstation, if one should have by now. Its rows
+        are that old, although frames go on."""
+        limit_s = UNHEARD_PROBES * self._swim.config.probe_interval_s
+        if now - self._heard_at < limit_s:
+            return None
+        hosts = [member for member in self._swim.members.values() if member.record.is_host]
+        self._heard_at = max([self._heard_at, *(member.last_seen for member in hosts)])
+        silent = (
+            entry.record.is_host
+            and entry.known.gone is not None
+            and entry.known.gone.evidence is Evidence.SILENT
+            for entry in self._inventory.away()
+        )
+        is_missed = any(member.present for member in hosts) or any(silent)
+        unheard_s = now - self._heard_at
+        return round(unheard_s * 1000) if is_missed and limit_s <= unheard_s < math.inf else None
 
     def _distribute_changes(self) -> None:
         """Adds the changed members to the list of each watcher. Dead members may have been forgotten since the last

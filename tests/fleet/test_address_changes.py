@@ -155,3 +155,27 @@ def test_agent_bound_to_a_name_that_comes_later_runs_its_daemons_and_binds_it_th
         a.wait("node.ready", addr=f"127.0.0.9:{one.port}")
         a.wait("daemons.adopted", reason="web")
         assert not a.of("node.defect")
+
+
+def test_console_finds_hosts_by_mdns_and_announces_nothing(tmp_path: Path) -> None:
+    def answers_sent(host: Host) -> int:
+        listed = subprocess.run(
+            [*host.inside, "nft", "list ruleset"], capture_output=True, text=True, timeout=60
+        )
+        return int(listed.stdout.partition("counter packets ")[2].split()[0])
+
+    need("nft")
+    with lan(tmp_path) as net:
+        server, laptop = net.host(), net.host()
+        is_answer = "udp sport 5353 @th,80,1 1"  # the first bit of a DNS message's flags
+        count = (
+            f"table inet t {{ chain out {{ type filter hook output priority 0; {is_answer} counter; }}; }}"
+        )
+        agents = laptop.agent("mine", kind="console"), server.agent("web")
+        for host, agent in zip((laptop, server), agents, strict=True):
+            subprocess.run([*host.inside, "nft", count], check=True, timeout=60)
+            agent.argv.remove("--no-mdns")
+            host.fleet.env.pop("QD_NO_MDNS", None)
+            agent.start().wait("node.ready")
+        agents[0].wait("node.joined", node="web")
+        assert answers_sent(server) > 0 and answers_sent(laptop) == 0

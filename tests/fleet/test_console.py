@@ -127,3 +127,14 @@ def test_terminal_of_20_by_5_is_no_crash(fleet: Fleet) -> None:
         wait_for(lambda: screen.screen.strip(), "something on the screen")
         screen.keys("q")
         screen.shows("LEFT 0")
+
+
+@pytest.mark.soak
+def test_console_that_hears_no_host_says_how_old_its_data_is(fleet: Fleet) -> None:
+    (a,) = fleet.boot("a-one")
+    with console(fleet) as screen:
+        screen.shows("a-one", "alive", "you")
+        a.signal(signal.SIGSTOP)
+        screen.shows("no data from any host for")
+        a.signal(signal.SIGCONT)
+        wait_for(lambda: "no data from" not in screen.shows("a-one"), "the banner has gone")

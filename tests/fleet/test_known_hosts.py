@@ -172,6 +172,15 @@ def test_ssh_login_carries_the_connection_and_gives_no_role(
         wait_for(lambda: not left_over(), "ssh has ended")
 
 
+def test_spec_is_shown_with_a_warning_if_a_known_host_is_out_of_contact(site: Site, laptop: Fleet) -> None:
+    beyond = KnownHost(mesh="beta", name="far", id="00000000000000aa", addr=("127.0.0.1", free_port()))
+    remember(laptop, site.host("s"), replace(beyond, behind_nat=True))
+    done = laptop.qd("apply", "--show", "--mesh", "beta")
+    assert done.returncode == 0 and "s has no contact to far" in done.stderr
+    done = laptop.qd("nodes", "--via", "far")
+    assert done.returncode == 3 and "behind NAT; outside its network leave out --via" in done.stderr
+
+
 def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, laptop: Fleet) -> None:
     remember(laptop, site.host("a"), site.host("s"))
     home = Home.open(laptop.home)

@@ -112,6 +112,16 @@ def test_laptop_in_a_cafe_reaches_the_home_through_the_server(lab: HomeNetwork, 
     use_home_hosts(operator)
 
 
+def test_deploy_from_a_cafe_outlasts_the_restart_of_the_agent_that_carries_it(
+    lab: HomeNetwork, operator: Operator
+) -> None:
+    (row,) = operator.deploy("root@nas", "--kind", "storage", "--ssh-option", "ConnectTimeout=2", "--yes")
+    assert row["result"] == "done", row
+    assert "--kind storage" in lab.home["nas"].output("ps -eo args")
+    (row,) = operator.deploy("root@nas", "--kind", "compute", "--ssh-option", "ConnectTimeout=2", "--yes")
+    assert row["result"] == "done", row
+
+
 def test_console_in_a_cafe_reaches_the_home_from_its_own_node(lab: HomeNetwork, operator: Operator) -> None:
     with operator.terminal("qd") as console:
         console.shows("behind NAT")

@@ -11,7 +11,7 @@ from discovery.errors import LocalError
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, read_text, run, say, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
-from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.mesh_client import connect_to_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
 from tui.cli.specs import print_spec
 from tui.exit_codes import FAILED, OK, USAGE, Fail
@@ -151,6 +151,7 @@ async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, scope.more["timeout"] / 1000)
+        await tell_split(scope, goal.client, goal.mesh)
     if now.unread is not None and now.text is None:
         raise Fail(FAILED, f"apply --show: {now.unread}; ask a node of mesh {goal.mesh} with --via")
     if scope.json:

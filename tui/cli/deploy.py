@@ -336,7 +336,7 @@ async def _meet(work: HostTask, membership: MeshMembership, row: NodeRow, daemon
     work.step = "meet"
     assert work.host is not None and work.settings is not None
     work.agent, work.port = row, int(str(row["addr"]).rpartition(":")[2])
-    known = await membership.add_running(work.to, work.host, work.settings.name, row)
+    known = await membership.add_running(work.to, work.host, work.settings.name, work.settings.kind, row)
     await membership.remember(known)
     if await membership.sees(known, daemons):
         await forget_former(work, membership, known.id)

@@ -15,6 +15,7 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.settings.option_parsers import host_port
+from agent.core.views.node_kinds import is_host
 from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
 from agent.process.home import write_private
 from discovery.errors import QuarterdeckError, Refused, Unreachable
@@ -32,7 +33,7 @@ from tui.deploy.deploy_host import DeployHost
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.replica_check import able, handed_on, lost
 from tui.keys.known_agents import KnownAgents
-from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_host, is_up
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up, with_settings
 from tui.ops.op_result import TAKEN, OpResult
 
 SEEN_S = 45.0
@@ -138,8 +139,7 @@ class MeshMembership:
         if await self.find() is None and self.mesh in home.meshes():
             if self.failure is not None:
                 say(
-                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later. "
-                    "A reinstalled one gets only the kind and tags that you give now"
+                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later"
                 )
             bundle = bundle_of_home(home, self.mesh)
         else:
@@ -154,14 +154,13 @@ class MeshMembership:
         client = await self.find()
         return [] if client is None else list((await all_nodes(client, self.mesh))["rows"])
 
-    async def limited_names(self) -> list[str]:
-        """Returns the hosts that had a `max_role` below admin when this machine last heard of them."""
-        return [host.name for host in KnownHosts(self._scope.home).of(self.mesh) if host.limited]
+    def stored_hosts(self) -> list[KnownHost]:
+        """Returns the hosts as this machine last heard of them."""
+        return KnownHosts(self._scope.home).of(self.mesh)
 
     async def has_host(self, name: str) -> bool:
         """Returns True if the mesh has a node of that name, or this machine has deployed one."""
-        known = KnownHosts(self._scope.home).of(self.mesh)
-        return any(host.name == name for host in known) or any(
+        return any(host.name == name for host in self.stored_hosts()) or any(
             row["name"] == name for row in await self.rows()
         )
 
@@ -170,8 +169,7 @@ class MeshMembership:
         rows = []
         with contextlib.suppress(QuarterdeckError):
             rows = [] if self._client is None else await self._client.nodes(self.mesh)
-        hosts = [row for row in rows if row["kind"] != "console" and not row.get("workstation")]
-        return sorted(str(row["name"]) for row in hosts if row.get("behind_nat"))
+        return sorted(str(row["name"]) for row in rows if is_host(row) and row.get("behind_nat"))
 
     async def operators(self) -> set[str]:
         """Returns the fingerprints of the mesh's operators, revoked ones included; none if no agent answers."""
@@ -331,7 +329,7 @@ class MeshMembership:
 
     # --- which hosts this machine knows
 
-    async def add_running(self, to: str, host: DeployHost, name: str, row: NodeRow) -> KnownHost:
+    async def add_running(self, to: str, host: DeployHost, name: str, kind: str, row: NodeRow) -> KnownHost:
         """Lets this command reach the running agent of a host, whose address and key came over ssh."""
         pub, local = row.get("pub"), row.get("local")
         login = SshLogin(
@@ -341,7 +339,7 @@ class MeshMembership:
             python=f"{host.place.code}/current/bin/python3",
             agent=host_port(local) if local else None,
         )
-        known = self._running[name] = KnownHost(
+        known = KnownHost(
             mesh=self.mesh,
             name=name,
             id=row["id"],
@@ -349,10 +347,10 @@ class MeshMembership:
             addr=host_port(str(row["addr"])),
             hostname=await host.ssh.hostname(),
             login=login,
-            limited=row.get("max_role") not in (None, "admin"),
+            kind=kind,
         )
-        self._silent = False
-        return known
+        self._running[name], self._silent = with_settings(known, row), False
+        return self._running[name]
 
     async def remember(self, host: KnownHost) -> None:
         """Stores a host: later commands of this home, and its own nodes, find the mesh there."""

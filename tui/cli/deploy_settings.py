@@ -19,16 +19,17 @@ async def choose_settings(
     there: Sequence[HostTask], membership: MeshMembership, given: dict[str, Any]
 ) -> None:
     """Decides the settings of each node. A host keeps its earlier settings unless new ones were typed."""
-    from tui.deploy.node_names import former_name, known_nodes, node_name
+    from tui.deploy.node_names import former_name, known_nodes, node_name, remembered_nodes
 
     nodes = known_nodes(await membership.rows())
     hosts = _able_hosts(there, membership.mesh, given["name"])
+    met = {host.name: (host.facts["hostname"], host.facts["address"]) for _, host in hosts}
+    nodes += remembered_nodes(membership.stored_hosts(), nodes, met)
     away = {node.name for node in nodes if node.away}
     taken = {node.name for node in nodes if not node.away}
     # also while its agent is stopped, a name belongs to the host that has it on record
     records = [record for _, host in hosts for record in (host.record, *host.other_records()) if record]
     taken |= {record["name"] for record in records if record["mesh"] == membership.mesh}
-    unknown_limits = [] if nodes or given["max_role"] else await membership.limited_names()
     names: dict[str, str] = {}
     for work, host in hosts:
         name = given["name"] or former_name(nodes, host.facts["hostname"], host.facts["address"])
@@ -49,8 +50,6 @@ async def choose_settings(
                 f"was node {name}, which runs on another host now; remove what is left with `qd undeploy {work.to}`, "
                 "and deploy it again"
             )
-        elif host.stand["blank"] and name in unknown_limits:
-            work.fail(f"node {name} had a max_role, and no host answers that knows which; give --max-role")
         else:
             taken.add(name)
             work.former = [
@@ -125,7 +124,11 @@ async def forget_former(work: HostTask, membership: MeshMembership, node: str) -
     for former in work.former:
         if former.id == node:
             continue
-        if why := await membership.forget(former.id):
+        if former.is_remembered:  # the others drop a node when they meet a newer one of its name and hostname
+            work.tell(
+                f"has taken the place of the former {former.name}, with the kind and tags that this machine last saw"
+            )
+        elif why := await membership.forget(former.id):
             work.tell(
                 f"the former {former.name} is still listed as away: {why}; run `qd forget {former.id}` later"
             )

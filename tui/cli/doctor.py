@@ -183,7 +183,10 @@ def local_checks(home: Home, entries: list[RunEntry], asks_hosts: bool = False) 
             _check(
                 "nodes",
                 False if home == deployed_home() else None,
-                no_agent_text(home, "start one with `qd agent`; with `--kind console` it runs no daemons"),
+                no_agent_text(
+                    home,
+                    "`qd deploy HOST` adds a host, or finishes one, and needs none; `qd agent` starts one",
+                ),
             )
         )
     return checks

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from tui.deploy.packages import Bundle
 
 KEYS = ("host", "node", "result", "step", "reason", "version", "took_ms")
+DETOUR_S = 45
+"""Time for `qd connect`, which may need an ssh login of its own."""
 hosts_argument = click.argument("hosts", nargs=-1, required=True, metavar="[USER@]HOST...")
 
 
@@ -103,7 +105,10 @@ async def inspect_hosts(
     turn = asyncio.Lock()
 
     async def meet(work: HostTask) -> None:
-        ssh = await stack.enter_async_context(login(work.to, scope.more["ssh_option"], work.tell, turn))
+        detour = () if removes else _detour(scope, work.row["host"])  # it would end with the agent
+        ssh = await stack.enter_async_context(
+            login(work.to, scope.more["ssh_option"], work.tell, turn, detour)
+        )
         work.step = "look"
         work.host = await DeployHost.met(work.row["host"], ssh, request)
 
@@ -121,12 +126,25 @@ async def inspect_hosts(
             work.host = None
 
 
+def _detour(scope: Scope, typed: str) -> tuple[str, ...]:
+    """Returns the ssh options that lead to a member behind NAT through the other hosts; none for any other host."""
+    from tui.client.host_shell import through_mesh
+    from tui.keys.known_hosts import KnownHosts
+
+    known = [host for host in KnownHosts(scope.home).all() if host.listed and scope.mesh in (None, host.mesh)]
+    meant = [host for host in known if typed == (host.login.host if host.login else host.name)]
+    if len(meant) != 1 or sum(host.mesh == meant[0].mesh for host in known) < 2:
+        return ()
+    proxy = through_mesh(meant[0].id, ("--mesh", meant[0].mesh), scope.home, scope.operator_key)
+    return (*proxy, f"ConnectTimeout={DETOUR_S}")
+
+
 async def add_running_hosts(works: Sequence[HostTask], membership: MeshMembership) -> None:
     """Lets the command ask those of its hosts whose agent runs in the mesh, even if this machine doesn't know them yet."""
     for work in works:
         host, record = work.host, work.host and work.host.record
         if host and record and record["mesh"] == membership.mesh and (row := host.stand["row"]):
-            await membership.add_running(work.to, host, record["name"], row)
+            await membership.add_running(work.to, host, record["name"], record["kind"], row)
 
 
 def print_results(scope: Scope, works: Sequence[HostTask]) -> int:

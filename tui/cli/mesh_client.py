@@ -7,7 +7,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from agent.core.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
+from discovery.wording import some_names
 from tui.cli.common import Scope, say
 
 if TYPE_CHECKING:
@@ -54,7 +56,6 @@ async def attach_to_keeper(scope: Scope) -> Client:
     from tui.client import attach
     from tui.client.all_nodes import all_nodes
     from tui.client.mesh_clients import MeshClients
-    from tui.keys.known_hosts import is_host
 
     client = await attach_in_mesh(scope)
     if scope.via is not None or attach.given_client is not None:
@@ -106,3 +107,19 @@ async def tell_hidden(client: Client, mesh: str | None) -> None:
                 f"mesh {mesh}: its {total} node{'s are' if total != 1 else ' is'} hidden from mesh {client.mesh}; "
                 f"add the key of {client.mesh} to authorized_meshes on a node of {mesh}"
             )
+
+
+async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
+    """Names on stderr the hosts that may run beyond a split of the mesh, and may have got a newer spec there: those that
+    are silent, and those that this machine knows and the agent has never met."""
+    from tui.client.all_nodes import all_nodes
+    from tui.keys.known_hosts import KnownHosts
+
+    rows = list(filter(is_host, (await all_nodes(client, mesh))["rows"]))
+    names = {str(row["name"]) for row in rows if (row.get("evidence") or {}).get("kind") == "silent"}
+    names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row["name"] for row in rows}
+    if names:
+        say(
+            f"{client.name} has no contact to {some_names(sorted(names))}: if the mesh is split, a newer spec may be in "
+            f"force there; `qd apply --show --via {min(names)}` asks"
+        )

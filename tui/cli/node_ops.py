@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -283,9 +283,15 @@ def invalidate_placement(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 
 async def act_on_nodes(
-    verb: str, scope: Scope, fields: Fields, nodes: Sequence[str], order_ms: int | None = None
+    verb: str,
+    scope: Scope,
+    fields: Fields,
+    nodes: Sequence[str],
+    order_ms: int | None = None,
+    on_done: Callable[[str], None] = lambda node: None,
 ) -> int:
-    """Sends an op to the selected nodes. With `order_ms` it is left for those that are away, for that time."""
+    """Sends an op to the selected nodes. With `order_ms` it is left for those that are away, for that time. `on_done` gets
+    the id of each node that has carried it out."""
     from agent.core.ops.message import VERBS
     from tui.ops.sender import wait_for
 
@@ -341,6 +347,8 @@ async def act_on_nodes(
                 continue
             if result["result"] == "unreachable" and hint:
                 result["reason"] = "; ".join(filter(None, (result["reason"], hint)))
+            if result["result"] == "done":
+                on_done(target.id)
             sent.append((target, result))
         ordered = [] if order_ms is None else await leave_orders(scope, verb, away, fields, order_ms)
         taken = [each for each in sent if each[1]["result"] in (*TAKEN, "unknown")]

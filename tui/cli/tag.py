@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -11,6 +12,7 @@ from discovery.errors import QuarterdeckError
 from tui.cli.common import Scope, node_names, run, scoped
 from tui.cli.node_ops import ACTING, act_on_nodes
 from tui.exit_codes import USAGE, Fail
+from tui.keys.known_hosts import KnownHosts
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -40,8 +42,9 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     nodes = [word for word in words if word not in tags]
     if not nodes or not (tags or untag):
         raise Fail(USAGE, "tag: name at least one node, and a tag as KEY=VALUE or --untag KEY")
-    fields = {"add": typed_tags(tags, untag), "remove": list(dict.fromkeys(untag))}
-    return run(act_on_nodes("tag", scope, fields, nodes))
+    add, remove = typed_tags(tags, untag), list(dict.fromkeys(untag))
+    remember = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
+    return run(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
 
 
 async def tag_node(
@@ -54,6 +57,7 @@ async def tag_node(
     result = await OpSender(client, await scope.signer()).act("tag", node, fields)
     if result["result"] != "done":
         raise QuarterdeckError(str(result["reason"] or result["result"]))
+    KnownHosts(scope.home).retag(node, add, remove)
 
 
 def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:

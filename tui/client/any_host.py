@@ -120,10 +120,15 @@ class HostClient(Client):
 
 
 async def attach_any(
-    home: Home, hosts: Sequence[KnownHost], operator_key: Path | None, meshes: Collection[str] = ()
+    home: Home,
+    hosts: Sequence[KnownHost],
+    operator_key: Path | None,
+    meshes: Collection[str] = (),
+    advice: str = "",
 ) -> HostClient:
     """Returns a client of the first host that answers and accepts the operator's key, and remembers the hosts that it
-    knows. `meshes`, unless empty, are those that it may belong to. Raises a host's refusal, else NoHostAnswers."""
+    knows. `meshes`, unless empty, are those that it may belong to. Raises a host's refusal, else NoHostAnswers, with
+    `advice` if that is given."""
     keys = await login_keys(home, operator_key)
     routes = [Route(host, addr) for host in hosts for addr in host.addrs][:ADDRS_TRIED]
     routes += [Route(host, None) for host in hosts if host.login and host.addr][:LOGINS_TRIED]
@@ -147,7 +152,7 @@ async def attach_any(
             return client
         await client.close()
         failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} answers there")
-    raise _error(hosts, routes, failures)
+    raise _error(hosts, routes, failures, advice)
 
 
 async def agent_runs(host: KnownHost) -> bool:
@@ -243,7 +248,7 @@ def _is_refusal(why: QuarterdeckError) -> bool:
 
 
 def _error(
-    hosts: Sequence[KnownHost], routes: Sequence[Route], failures: dict[Route, QuarterdeckError]
+    hosts: Sequence[KnownHost], routes: Sequence[Route], failures: dict[Route, QuarterdeckError], advice: str
 ) -> QuarterdeckError:
     """Returns a refusal if there is one. Else the error names the hosts, and the most telling failure."""
     if refusal := next(filter(_is_refusal, failures.values()), None):
@@ -256,6 +261,8 @@ def _error(
     )
     if not telling:
         return NoHostAnswers(text)
+    if advice and not isinstance(failures[telling[0]], Refused):
+        return NoHostAnswers(f"{text}: {advice}")
     why, login = failures[telling[0]], telling[0].host.login
     cure = "check that a host is on, and that this machine has a network"
     if isinstance(why, Refused):

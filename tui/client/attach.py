@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.core.settings.option_parsers import host_port
+from agent.core.views.node_kinds import is_host
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
@@ -23,10 +24,11 @@ from tui.client.client import Client, Tell
 from tui.client.connect import BUSY_LIMIT_S, LOCAL_LIMIT_S, attach_entry, attach_outside
 from tui.client.reconnect import retry_while_updating
 from tui.keys.known_agents import KnownAgents
-from tui.keys.known_hosts import KnownHosts, is_host, is_up
+from tui.keys.known_hosts import KnownHosts, is_up
 
 HOSTS_ASKED = 8
 REACHED_S = 1.5
+BEHIND_NAT = "it is behind NAT; outside its network leave out --via, and another host passes the command on"
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
 given_client: Callable[[], Awaitable[Client]] | None = None
 """Connects to the agent that started this process (`tui.cli.ssh_session`), which may use no other one."""
@@ -193,7 +195,7 @@ async def _via_known(home: Home, via: str, operator_key: Path | None, tell: Tell
     if len(named) != 1:
         return await _attach_for(home, via, operator_key, tell) if via in meshes_with_hosts(home) else None
     try:
-        return await attach_any(home, named, operator_key)
+        return await attach_any(home, named, operator_key, advice=BEHIND_NAT * named[0].behind_nat)
     except NoHostAnswers:
         if home.running():
             return None
@@ -283,7 +285,7 @@ async def _via_elsewhere(home: Home, via: str, operator_key: Path | None, tell: 
     if (known := KnownHosts(home).with_id(str(row["id"]))) is not None and not home.running():
         from tui.client.any_host import attach_any
 
-        return await attach_any(home, [known], operator_key)
+        return await attach_any(home, [known], operator_key, advice=BEHIND_NAT * known.behind_nat)
     client = await attach_outside(home, parse_address(home, str(row["addr"])), operator_key, tell)
     shown = client.link.login.pub
     if shown is None or id_text(node_id(shown)) != row["id"]:

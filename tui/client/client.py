@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -45,6 +45,8 @@ class Client:
         """`ssh DESTINATION` if an ssh login carries the connection."""
         self.own_id: str | None = self.id
         """The node that tables mark as `you`; None for a host that only happened to answer first."""
+        self.former_ids: Collection[str] = ()
+        """The console's own nodes, which it has stopped because they reached no host."""
         self.no_changes = ""
         """The reason why no op for the whole mesh may be sent through this client, if there is one."""
 

@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from agent.core.views.node_kinds import is_host
 from agent.process.home import Home
 from agent.process.linux import IS_LINUX
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
-from tui.keys.known_hosts import KnownHosts
+from tui.keys.known_hosts import KnownHosts, is_up
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -24,6 +25,7 @@ JOIN_S = 5.0
 """Time for a node that answers to find a host."""
 JOINED_POLL_S = 0.05
 CUT_OFF_POLL_S = 2.0
+UNHEARD_MS = 3_000
 
 
 class ConsoleSource:
@@ -38,6 +40,8 @@ class ConsoleSource:
         self._own = list(dict.fromkeys([*own, *known]))
         self._known = known
         self._nodes: list[ConsoleNode] = []
+        self._ids: set[str] = set()
+        """Ids of the nodes that this console has stopped."""
         self._may_join = IS_LINUX and set(known) <= set(home.meshes())
         self._watching: asyncio.Task[None] | None = None
 
@@ -66,6 +70,7 @@ class ConsoleSource:
                 return self._watched(own)
             await self._stop_nodes()
             unless_returned.pop_all()
+            hosts.former_ids = self._ids
             return hosts
 
     async def stop(self) -> None:
@@ -82,6 +87,8 @@ class ConsoleSource:
         return [entry.mesh for entry in self._home.running() if entry.kind != "console"]
 
     async def _stop_nodes(self) -> None:
+        pids = {node.process.pid for node in self._nodes if node.process is not None}
+        self._ids |= {entry.id for entry in self._home.running() if entry.pid in pids}
         await stop_console_nodes(self._nodes)
         self._nodes = []
 
@@ -108,7 +115,7 @@ class ConsoleSource:
 
     async def _joined(self, hosts: Client) -> Client | None:
         """Returns a client of the console's node once it has joined every mesh that has answered; None if it can't."""
-        from tui.client.attach import sees_a_host
+        from tui.client.attach import reaches_a_host
 
         answered = [mesh for mesh in self._known if hosts.for_mesh(mesh).mesh == mesh]
         if not self._may_join or any(hosts.for_mesh(mesh).through for mesh in answered):
@@ -118,7 +125,7 @@ class ConsoleSource:
             for node in self._nodes:
                 if node.mesh in answered:
                     async with await node.connect() as client, asyncio.timeout(JOIN_S):
-                        while not await sees_a_host(client):  # noqa: ASYNC110 (another process knows it)
+                        while not await reaches_a_host(client):  # noqa: ASYNC110 (another process knows it)
                             await asyncio.sleep(JOINED_POLL_S)
             return await self._own_node()
         except (QuarterdeckError, TimeoutError):
@@ -126,14 +133,20 @@ class ConsoleSource:
             return None
 
     async def _close_when_cut_off(self, own: Client) -> None:
-        """Closes the client when the node sees no host although one answers: the machine has moved to another network. The
-        screen then connects again."""
-        from tui.client.attach import sees_a_host
-
+        """Closes the client when the node reaches no host although one answers: the machine has moved to another network,
+        or the only host with an open port is off. The screen then connects again."""
         while not own.closed:
             await asyncio.sleep(CUT_OFF_POLL_S)
             with contextlib.suppress(QuarterdeckError):
-                if own.mesh in self._known and not await sees_a_host(own):
+                if own.mesh in self._known and await _is_cut_off(own):
                     async with await self._attach_hosts() as hosts:
-                        if hosts.for_mesh(own.mesh).mesh == own.mesh:
+                        if hosts.for_mesh(own.mesh).mesh == own.mesh and await _is_cut_off(own):
                             await own.close()
+
+
+async def _is_cut_off(own: Client) -> bool:
+    """Returns True if no host has answered a node lately, or does now. Its verdicts would take half a minute."""
+    from tui.client.attach import reaches_a_host
+
+    ages_ms = (row["last_seen_ms"] or 0 for row in await own.nodes(own.mesh) if is_host(row) and is_up(row))
+    return all(age_ms > UNHEARD_MS for age_ms in ages_ms) and not await reaches_a_host(own)

@@ -83,7 +83,7 @@ class SshRoute:
             ours = ("ClearAllForwardings=yes", *ours)
         host = self.name
         if self.login is not None:
-            host = self.login.to.rpartition("@")[2]  # ~/.ssh/config may have its keys under this name
+            host = self.login.host  # ~/.ssh/config may have its keys under this name
             keys = (option for option in self.login.options if split_option(option)[0] in ABOUT_LOGIN)
             ours = (*ours, *keys)
             if not any(split_option(option)[0] == "user" for option in options):
@@ -187,7 +187,7 @@ async def _route(
         )
         if pin.key:
             return SshRoute(name, "direct", (*there, *pin.options))
-        names = [*([login.to.rpartition("@")[2]] if login else []), name, str(row.get("host") or name)]
+        names = [*([login.host] if login else []), name, str(row.get("host") or name)]
         known, asks = await asyncio.to_thread(_known_as, names, addr, key)
         if known:
             return SshRoute(name, "direct", (*there, f"HostKeyAlias={known}", "CheckHostIP=no"))
@@ -198,9 +198,10 @@ async def _route(
         return SshRoute(name, "direct", there, "" if asks else stranger)
     if why is not None:
         raise why
-    words = [sys.executable, "-P", "-m", "tui.cli", "connect", *_same_agent(client, home, operator_key), node]
-    proxy = f"ProxyCommand={escape_percent(shlex.join(words))}"
-    return SshRoute(name, "mesh", (proxy, "ProxyUseFdpass=no", "CanonicalizeHostname=no", *pin.options))
+    known_agent = client.entry is not None or KnownHosts(home).with_id(client.id) is not None
+    via = ("--via", client.id if known_agent else addr_text(client.link.addr))
+    proxy = through_mesh(node, via, home, operator_key)
+    return SshRoute(name, "mesh", (*proxy, "CanonicalizeHostname=no", *pin.options))
 
 
 async def stream_to(client: Client, node: str) -> Tunnel:
@@ -283,12 +284,13 @@ def _has_terminal() -> bool:
     return True
 
 
-def _same_agent(client: Client, home: Home, operator_key: Path | None) -> list[str]:
-    """Returns options with which another `qd` command reaches the agent of this client."""
-    known = client.entry is not None or KnownHosts(home).with_id(client.id) is not None
-    words = ["--via", client.id if known else addr_text(client.link.addr)]
+def through_mesh(node: str, agent: Sequence[str], home: Home, operator_key: Path | None) -> tuple[str, ...]:
+    """Returns the options with which ssh reaches the host of a node by `qd connect`. `agent`: the flags that choose the
+    agent to ask."""
+    words = [sys.executable, "-P", "-m", "tui.cli", "connect", *agent]
     words += ["--home", str(home.root)] if home.root is not None else []
-    return words + (["--operator-key", str(operator_key)] if operator_key is not None else [])
+    words += ["--operator-key", str(operator_key)] if operator_key is not None else []
+    return f"ProxyCommand={escape_percent(shlex.join([*words, node]))}", "ProxyUseFdpass=no"
 
 
 # --- the terminal

@@ -11,6 +11,7 @@ from typing import Any, Literal
 from agent.core.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.all_nodes import watch
+from tui.keys.known_hosts import is_up
 
 RETRY_FIRST_S = 1.0
 RETRY_MAX_S = 10.0
@@ -25,6 +26,18 @@ JOINING = "joining… looking for an agent"
 Phase = Literal["joining", "waiting", "live", "lost"]
 
 Connect = Callable[[], Awaitable[Any]]
+
+
+def as_seen_here(frame: Mapping[str, Any], client: Any) -> Mapping[str, Any]:
+    """Returns a frame of a host that stands in for the console's own node: that host isn't marked as `you`, and the node
+    that the console has given up isn't listed as dead."""
+    if getattr(client, "own_id", "") is not None:
+        return frame
+    mark = {"connection": "connected by ssh" if client.through else "connected"}
+    rows = [row | mark if row.get("id") == client.id else row for row in frame.get("rows") or ()]
+    ended = [row["id"] for row in rows if row.get("id") in client.former_ids and not is_up(row)]
+    kept = [row for row in rows if row.get("id") not in ended]
+    return {**frame, "rows": kept, "gone": [*(frame.get("gone") or ()), *ended]}
 
 
 class Session:
@@ -103,7 +116,7 @@ class Session:
                     if not live:
                         live = True
                         self._enter("live", None)
-                    self._on_frame(frame)
+                    self._on_frame(as_seen_here(frame, self.client))
                     # A stream that always has the next frame ready would keep the screen from ever being drawn.
                     await asyncio.sleep(0)
             finally:

@@ -99,7 +99,8 @@ class FrameLines:
         if session.phase == "live":
             if quiet is None or quiet < SILENT_AFTER_S * 1000:
                 return []
-            text = f"no data from {session.agent} for {formatting.age(quiet)}: {silence_text(app.fleet, now)}"
+            who = session.agent if app.fleet.unheard_ms is None else "any host"
+            text = f"no data from {who} for {formatting.age(quiet)}: {silence_text(app.fleet, now)}"
         elif session.phase == "joining":
             text = f"{JOINING}, {formatting.age((now - session.started) * 1000)}"
         elif session.phase == "waiting":

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import secrets
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from agent.process.systemd_unit import UnitPaths, unit_text
 from tui.deploy.host_facts import (
@@ -25,13 +27,15 @@ from tui.deploy.packages import Bundle
 from tui.deploy.platform import Platform
 from tui.deploy.python_choice import HostPython
 from tui.deploy.service_choice import Request, has_user_agent, means_system
-from tui.deploy.ssh_login import HostError, PasswordRefused, Ssh
+from tui.deploy.ssh_login import ConnectionLost, HostError, PasswordRefused, Ssh
 
 PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
 SYSTEM_UNITS = "/etc/systemd/system"
 GIVE_PASSWORD = "run the command on a terminal, or with --sudo-password-file FILE"
 UNNAMED = ("", "localhost", "(none)")
 """Names of hosts to which nobody gave one, without a domain."""
+LOGINS_AGAIN = 4
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -269,7 +273,9 @@ class DeployHost:
             return
         unzips = self.facts["gzip"]
         script = unpack_script(self.place.code, python.name, unzips)
-        await self.ssh.script(script, python.archive.path, unzip=not unzips, sudo=self._sudo)
+        await self._to_its_end(
+            partial(self.ssh.script, script, python.archive.path, unzip=not unzips, sudo=self._sudo)
+        )
         if self.runner is None:
             self.runner = python.path
             self.stand = await self._order("stand")
@@ -295,6 +301,7 @@ class DeployHost:
         fails its self-test; the version before runs again then."""
         row: NodeRow = await self._order(
             "run",
+            attempt=secrets.token_hex(8),
             version=parcel.version,
             unit=self._unit(settings),
             mesh=settings.mesh,
@@ -353,9 +360,15 @@ class DeployHost:
         place |= {"folder": self.facts["folder"], "units": self._units}
         place["ssh_port"] = self.facts["ssh_port"]
         python = self.python and self.python.record()
-        return await self.ssh.order(
-            {"do": do, **place, "python": python, **more},
-            payload,
-            python=shlex.quote(self.runner),
-            sudo=self._sudo,
-        )
+        order = {"do": do, **place, "python": python, **more}
+        step = partial(self.ssh.order, order, payload, python=shlex.quote(self.runner), sudo=self._sudo)
+        return await (step() if self._request.removes else self._to_its_end(step))
+
+    async def _to_its_end(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeats a step whose login has ended, because this deploy may have restarted an agent that carries it."""
+        for _ in range(LOGINS_AGAIN if self.ssh.has_proxy else 0):
+            try:
+                return await step()
+            except ConnectionLost:
+                await self.ssh.reopen()
+        return await step()

@@ -30,6 +30,8 @@ class Order(Record, total=False):
     max_role: str | None
     bind: str | None
     damaged: list[str]
+    attempt: str
+    """Random word of a `run`. The same order again only returns its result."""
 
 
 class Trouble(Exception):

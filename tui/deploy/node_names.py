@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from agent.engine.copies.member_fitness import CONSOLE
+from agent.core.views.node_kinds import is_host
 from discovery.identity import NODE_NAME
+from tui.keys.known_hosts import KnownHost
 
 NAME_MAX = 120
 """Longest hostname that is used for a node, which leaves room for a number."""
@@ -26,6 +27,8 @@ class KnownNode:
     kind: str
     tags: Mapping[str, str]
     max_role: str | None
+    is_remembered: bool = False
+    """True if no node that answers lists it, and this is what the operator's machine last saw of it."""
 
 
 def known_nodes(rows: Iterable[Mapping[str, Any]]) -> list[KnownNode]:
@@ -34,9 +37,7 @@ def known_nodes(rows: Iterable[Mapping[str, Any]]) -> list[KnownNode]:
         KnownNode(
             row["id"],
             row["name"],
-            (row["away"] or row["state"] in ("dead", "leaving"))
-            and row["kind"] != CONSOLE
-            and not row["workstation"],
+            (row["away"] or row["state"] in ("dead", "leaving")) and is_host(row),
             row["host"],
             str(row["addr"] or "").rpartition(":")[0].strip("[]"),
             row["kind"],
@@ -45,6 +46,23 @@ def known_nodes(rows: Iterable[Mapping[str, Any]]) -> list[KnownNode]:
         )
         for row in rows
     ]
+
+
+def remembered_nodes(
+    hosts: Iterable[KnownHost], listed: Collection[KnownNode], met: Mapping[str, tuple[str, str]]
+) -> list[KnownNode]:
+    """Returns the stored hosts whose names aren't `listed`, as nodes that are away. `met` has the hostname and address of
+    each host of this command, by its name for ssh."""
+    names = {node.name for node in listed}
+    found = []
+    for host in hosts:
+        if host.name not in names:
+            hostname, address = met.get(host.login.host if host.login else "", (None, ""))
+            tags = dict(host.tags)
+            found.append(
+                KnownNode(host.id, host.name, True, hostname, address, host.kind, tags, host.max_role, True)
+            )
+    return found
 
 
 def former_name(nodes: Iterable[KnownNode], hostname: str, address: str) -> str | None:

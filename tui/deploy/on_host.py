@@ -7,6 +7,7 @@ an answer: a step, or the result. Each order can be repeated and leaves what exi
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import json
@@ -17,9 +18,9 @@ import sys
 import tarfile
 import time
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypedDict
 
-from tui.deploy.agent_service import put
+from tui.deploy.agent_service import put, read
 from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
 from tui.deploy.host_config import setting
 from tui.deploy.host_facts import Installed, NodeRow, others
@@ -31,6 +32,18 @@ from tui.deploy.version_trial import VersionTrial
 
 OTHERS_S = 120.0
 """Time to wait for another deployment of this host."""
+
+
+class Outcome(TypedDict, total=False):
+    """The result of a `run`."""
+
+    attempt: str
+    done: NodeRow
+    failed: str
+
+
+def failed(why: Exception) -> Outcome:
+    return {"failed": str(why) if isinstance(why, Trouble) else f"{type(why).__name__}: {why}"}
 
 
 def main() -> None:
@@ -152,21 +165,11 @@ class Orders:
             os.setsid()
             for number in (signal.SIGHUP, signal.SIGPIPE, signal.SIGTERM):
                 signal.signal(number, signal.SIG_IGN)
-            answer: dict[str, NodeRow | str]
             try:
                 with Alone(self.here, mend=True):
-                    try:
-                        config = self.here.config.read()
-                        self.configure()
-                        answer = {
-                            "done": self.trial.tried(config) if self.here.has_run() else self.trial.begun()
-                        }
-                    finally:
-                        make_room(self.here)
-            except Trouble as why:
-                answer = {"failed": str(why)}
+                    answer = self.run_once()
             except Exception as why:
-                answer = {"failed": f"{type(why).__name__}: {why}"}
+                answer = failed(why)
             try:
                 os.write(writing, json.dumps(answer).encode())
             except OSError:
@@ -180,6 +183,24 @@ class Orders:
             raise Trouble(outcome["failed"])
         done: NodeRow = outcome["done"]
         return done
+
+    def run_once(self) -> Outcome:
+        """Returns the result of this attempt, which is kept for an operator who has lost the connection meanwhile."""
+        file, attempt = self.here.code / "last-run.json", self.order["attempt"]
+        if (answer := read(file, Outcome) or {}).get("attempt") == attempt:
+            return answer
+        try:
+            try:
+                config = self.here.config.read()
+                self.configure()
+                answer = {"done": self.trial.tried(config) if self.here.has_run() else self.trial.begun()}
+            finally:
+                make_room(self.here)
+        except Exception as why:
+            answer = failed(why)
+        with contextlib.suppress(OSError, Trouble):
+            put(file, json.dumps({**answer, "attempt": attempt}) + "\n")
+        return answer
 
     def self_test(self, _: Any) -> None:
         """Has the running agent start a harmless program. Trouble if it can't."""

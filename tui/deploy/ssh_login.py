@@ -59,6 +59,9 @@ CLOSE_LIMIT_S = 5.0
 SSH_FAILED = 255
 """Exit status of ssh when itself has failed."""
 CUT_SHORT = "its program ended without an answer; run the command again, it continues or starts over safely"
+BACK_WITHIN_S = 90.0
+"""Time for the agents that carry a login to be back: a failed upgrade takes two restarts."""
+BACK_EVERY_S = 1.0
 AGAIN_AFTER_S = (0.5, 1.0, 3.0)
 """Pauses before further tries at an sshd that has dropped the connection."""
 
@@ -71,6 +74,13 @@ class HostError(QuarterdeckError):
         super().__init__(text)
         self.unreachable = unreachable
         self.login = login
+
+
+class ConnectionLost(HostError):
+    """Raised when a login that was open has ended."""
+
+    def __init__(self) -> None:
+        super().__init__(LOST, unreachable=True)
 
 
 class PasswordRefused(HostError):
@@ -146,10 +156,13 @@ class Ssh:
         self._master: asyncio.subprocess.Process | None = None
         self._say = say
         self.sudo = Sudo()
+        self.has_proxy = False
+        """True if a ProxyCommand carries the login. That may be `qd connect`, which ends when an agent restarts."""
 
-    async def open(self, turn: asyncio.Lock) -> None:
+    async def open(self, turn: asyncio.Lock, detour: Sequence[str] = ()) -> None:
         """Logs in. HostError says why that failed. A connection that was dropped is tried again, by one login at a time
-        among those that share `turn`: together they may have made a jump host busy."""
+        among those that share `turn`: together they may have made a jump host busy. `detour`: options that lead through
+        the mesh, for a host that can't be reached otherwise."""
         failure = await self._try_login()
         for pause_s in AGAIN_AFTER_S:
             if failure is None or failure.cause != "dropped":
@@ -157,9 +170,29 @@ class Ssh:
             await asyncio.sleep(pause_s)
             async with turn:
                 failure = await self._try_login()
+        if failure is not None and failure.cause == "unreachable" and detour:
+            self._say("no direct connection; trying through the mesh")
+            self._options = (*detour, *self._options)
+            second = await self._try_login()
+            failure = failure if second is not None and second.cause in ("dropped", "unreachable") else second
         if failure is not None:
             unreachable = failure.cause in ("dropped", "unreachable")
             raise HostError(failure.text, unreachable=unreachable, login=failure.cause == "denied")
+
+    async def reopen(self) -> None:
+        """Logs in again after a lost connection, as soon as the host can be reached. ConnectionLost if it stays away."""
+        self._say("the connection ended, as it does when an agent on its way restarts; logging in again")
+        until = time.monotonic() + BACK_WITHIN_S
+        while True:
+            await self.close()
+            self._socket.unlink(missing_ok=True)
+            if (failure := await self._try_login()) is None:
+                return
+            if failure.cause in ("denied", "host_key"):
+                raise HostError(failure.text, login=failure.cause == "denied")
+            if time.monotonic() > until:
+                raise ConnectionLost()
+            await asyncio.sleep(BACK_EVERY_S)
 
     async def _try_login(self) -> SshFailure | None:
         """Starts the ssh that holds the login. Returns why it failed."""
@@ -175,7 +208,7 @@ class Ssh:
             "ControlPersist=no",
         ]
         settings = await asyncio.to_thread(ssh_settings, self._to, self._options)
-        jump = settings.get("proxyjump", "")
+        jump, self.has_proxy = settings.get("proxyjump", ""), "proxycommand" in settings
         strict = never_changed_key(settings.get("stricthostkeychecking", ""))
         through = await asyncio.to_thread(jump_options, jump, ["LogLevel=VERBOSE"]) if jump else ()
         ours = option_words(("ClearAllForwardings=yes", *FOREGROUND, *strict, *through))
@@ -292,7 +325,7 @@ class Ssh:
                 raise
             await process.wait()
             if process.returncode == SSH_FAILED:
-                raise HostError(LOST, unreachable=True)
+                raise ConnectionLost()
             raise HostError(last_line(await stderr_task) or CUT_SHORT)
         finally:  # even after an answer: a program that a start file has left there may keep the session open
             stderr_task.cancel()
@@ -318,13 +351,17 @@ class Ssh:
 
 @contextlib.asynccontextmanager
 async def login(
-    to: str, options: Sequence[str], say: Callable[[str], None], turn: asyncio.Lock | None = None
+    to: str,
+    options: Sequence[str],
+    say: Callable[[str], None],
+    turn: asyncio.Lock | None = None,
+    detour: Sequence[str] = (),
 ) -> AsyncIterator[Ssh]:
-    """Logs in at a host for the time of the block. HostError says why that failed. `turn`: see `Ssh.open`."""
+    """Logs in at a host for the time of the block. HostError says why that failed. `turn`, `detour`: see `Ssh.open`."""
     folder = Path(tempfile.mkdtemp(prefix="qd-", dir="/tmp"))  # a socket's path has room for 108 bytes
     ssh = Ssh(to, options, folder, say)
     try:
-        await ssh.open(turn or asyncio.Lock())
+        await ssh.open(turn or asyncio.Lock(), detour)
         yield ssh
     finally:
         await ssh.close()
@@ -398,7 +435,7 @@ def _not_begun(status: int, stderr: str, sudo: bool) -> HostError:
     if "Session open refused by peer" in stderr:
         return HostError("its sshd allows no further session; raise MaxSessions in its sshd_config")
     if status == SSH_FAILED:
-        return HostError(LOST, unreachable=True)
+        return ConnectionLost()
     cure = next(
         (cure for sign, cure in CLOSED_LOGINS if sign in stderr), SUDO_FAILED if sudo else OTHER_PROGRAM
     )

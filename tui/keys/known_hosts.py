@@ -8,13 +8,14 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from agent.core.settings.option_parsers import host_port
+from agent.core.views.node_kinds import is_host
 from agent.process.home import Home, write_private
 from discovery.errors import LocalError
 from discovery.member import Addr
@@ -36,6 +37,11 @@ class SshLogin(msgspec.Struct, frozen=True, kw_only=True):
     agent: Addr | None = None
     """Address of the agent for programs on its own host."""
 
+    @property
+    def host(self) -> str:
+        """The host as it was typed, without the user."""
+        return self.to.rpartition("@")[2]
+
 
 class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     mesh: str
@@ -50,8 +56,11 @@ class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     login: SshLogin | None = None
     listed: bool = True
     """False while its mesh doesn't list it, as after `qd forget`. It isn't asked then, but keeps its login."""
-    limited: bool = False
-    """True if it has a `max_role` below admin. It is asked last."""
+    kind: str = ""
+    tags: tuple[tuple[str, str], ...] = ()
+    max_role: str = "admin"
+    """A host with a lower one is asked last. A reinstalled host gets these three back, also while no other one answers."""
+    behind_nat: bool = False
     through_ssh: bool = False
     """True if it answered through its ssh login the last time."""
 
@@ -82,7 +91,7 @@ class KnownHosts:
     def of(self, mesh: str) -> list[KnownHost]:
         """Returns the hosts of a mesh, in the order to ask them."""
         found = (host for host in self.all() if host.mesh == mesh and host.listed)
-        return sorted(found, key=lambda host: host.limited)
+        return sorted(found, key=lambda host: host.max_role != "admin")
 
     def meshes(self) -> list[str]:
         """Returns the meshes that have a host to ask, by name."""
@@ -109,6 +118,16 @@ class KnownHosts:
         with contextlib.suppress(OSError):
             self._change(lambda hosts: [host for host in hosts if host.id != node])
 
+    def retag(self, node: str, add: Mapping[str, str], remove: Collection[str]) -> None:
+        """Notes that the host with this id has got and lost tags."""
+
+        def change(host: KnownHost) -> KnownHost:
+            tags = sorted(pair for pair in (dict(host.tags) | dict(add)).items() if pair[0] not in remove)
+            return replace(host, tags=tuple(tags)) if host.id == node else host
+
+        with contextlib.suppress(OSError):
+            self._change(lambda hosts: list(map(change, hosts)))
+
     def update(self, answering: KnownHost, rows: Sequence[Mapping[str, Any]]) -> None:
         """Stores what `updated` returns. A file that can't be written stays as it is."""
         with contextlib.suppress(OSError):
@@ -125,11 +144,6 @@ class KnownHosts:
             write_private(self.path, msgspec.json.format(msgspec.json.encode(change(self.all()))) + b"\n")
         finally:
             os.close(folder)
-
-
-def is_host(row: Mapping[str, Any]) -> bool:
-    """Returns True unless the row of `qd nodes` is that of a console or a workstation."""
-    return row.get("kind") != "console" and not row.get("workstation")
 
 
 def is_up(row: Mapping[str, Any]) -> bool:
@@ -171,7 +185,14 @@ def _as_in_row(host: KnownHost, row: Mapping[str, Any]) -> KnownHost:
         return host  # the row is of the node that had this name before
     with contextlib.suppress(ValueError):
         addr = host_port(str(row.get("addr") or ""))
-    limited = row.get("max_role") not in (None, "admin") if is_up(row) else host.limited
-    return replace(
-        host, id=node, pub=host.pub if host.id == node else None, addr=addr, listed=True, limited=limited
-    )
+    if is_up(row) or not host.id:
+        host = replace(with_settings(host, row), behind_nat=row.get("behind_nat") is True)
+    return replace(host, id=node, pub=host.pub if host.id == node else None, addr=addr, listed=True)
+
+
+def with_settings(host: KnownHost, row: Mapping[str, Any]) -> KnownHost:
+    """Returns a host with the kind, tags and `max_role` in the row of its node."""
+    tags = row.get("tags")
+    pairs = sorted((str(key), str(value)) for key, value in tags.items()) if isinstance(tags, Mapping) else ()
+    kind, max_role = str(row.get("kind") or host.kind), str(row.get("max_role") or "admin")
+    return replace(host, kind=kind, tags=tuple(pairs), max_role=max_role)

@@ -8,12 +8,13 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agent.core.ops.message import VERBS
+from agent.core.views.node_kinds import is_host
 from discovery.errors import Unreachable
 from discovery.wording import some_names
 from tui.client.all_nodes import all_nodes
 from tui.client.attach import any_answers
 from tui.client.client import Client
-from tui.keys.known_hosts import is_host, is_up
+from tui.keys.known_hosts import is_up
 from tui.ops.op_result import OpResult
 
 ANSWER_S = 8.0

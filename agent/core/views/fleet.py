@@ -18,6 +18,7 @@ from agent.core.views.formatting import age, countdown, list_of, mappings, minut
 from agent.core.views.glyphs import RANK, UNICODE, UNSEEN
 from agent.core.views.meshes import Meshes, MeshRow
 from agent.core.views.node_causes import causes_of, only_busy
+from agent.core.views.node_kinds import is_host as is_host
 from agent.core.views.safe_text import clean
 from discovery.lifecycle import CauseCode
 
@@ -42,11 +43,6 @@ _SELDOM_NEW = (
     "period_ms",
     "workstation",
 )
-
-
-def is_host(row: Doc) -> bool:
-    """Returns False for the row of a console or a workstation."""
-    return row.get("kind") != "console" and row.get("workstation") is not True
 
 
 class NodeRow:
@@ -368,7 +364,8 @@ def node_marks(
     if holds:
         found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
     if me and row.id == me:
-        found.append(("you", "accent", "the node that this console is connected to"))
+        word = row.text("connection") or "you"
+        found.append((word, "accent", "the node that this console is connected to"))
     return found
 
 
@@ -440,6 +437,8 @@ class Fleet:
         """Changes that are undone unless somebody confirms them; `ends_at` by the viewer's clock."""
         self.received: float | None = None
         """Time of the last frame; None before the first."""
+        self.unheard_ms: float | None = None
+        """Age of all rows in that frame, if its sender is a console or workstation that no host answers."""
         self.version = 0
 
     @property
@@ -474,7 +473,7 @@ class Fleet:
     def fold(self, frame: Doc, now: float) -> FleetChange:
         """Applies one frame of `watch`. Invalid parts are skipped and never raise, so that the screen goes on."""
         change = FleetChange(full=frame.get("full") is True)
-        self.received = now
+        self.received, self.unheard_ms = now, number(frame.get("unheard_ms"))
         self.version += 1
         me = frame.get("me")
         if isinstance(me, Mapping):
@@ -598,8 +597,8 @@ class Fleet:
         return dict(sorted(found.items()))
 
     def silence_ms(self, now: float) -> float | None:
-        """Milliseconds since the agent's last frame; None before the first."""
-        return None if self.received is None else (now - self.received) * 1000
+        """Milliseconds since the last news of the mesh; None before the first frame."""
+        return None if self.received is None else (now - self.received) * 1000 + (self.unheard_ms or 0.0)
 
 
 def _counted_as(row: NodeRow) -> tuple[str, str]:

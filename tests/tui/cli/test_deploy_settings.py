@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -11,8 +12,9 @@ import pytest
 from tests.tui.deploy.test_deploy import FACTS
 from tui.cli.deploy_settings import choose_settings
 from tui.cli.host_tasks import HostTask
-from tui.deploy.deploy_host import DeployHost
+from tui.deploy.deploy_host import DeployHost, Settings
 from tui.deploy.service_choice import Request
+from tui.keys.known_hosts import KnownHost, SshLogin, updated
 
 
 def node(name: str, address: int, state: str = "dead", **more: object) -> dict[str, object]:
@@ -41,9 +43,11 @@ def host(address: int, record: Any = None, blank: bool = True) -> HostTask:
     return HostTask(facts["address"], found)
 
 
-def chosen(nodes: list[dict[str, object]], *works: HostTask, **typed: object) -> list[str | None]:
-    membership: Any = AsyncMock(mesh="lab")
-    membership.rows.return_value, membership.limited_names.return_value = nodes, ["rented"]
+def chosen(
+    nodes: list[dict[str, object]], *works: HostTask, stored: Sequence[KnownHost] = (), **typed: object
+) -> list[str | None]:
+    membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda: stored)
+    membership.rows.return_value = nodes
     given = {"name": None, "kind": None, "max_role": None, "bind": None, "tag": {}, "untag": (), **typed}
     asyncio.run(choose_settings(works, membership, given))
     return [work.settings and work.settings.name for work in works]
@@ -81,7 +85,14 @@ def test_name_on_record_stays_with_its_host_unless_another_one_runs_under_it() -
     assert chosen([node("pi", 9, "alive")], host(2, record)) == [None]
 
 
-def test_host_that_had_a_max_role_gets_none_by_default_only_if_the_mesh_can_be_asked() -> None:
+@pytest.mark.parametrize("answering", [[], [node("other", 7, "alive")]])
+def test_host_gets_its_settings_from_this_machine_while_no_host_that_knew_it_answers(
+    answering: list[dict[str, object]],
+) -> None:
+    deployed = KnownHost(
+        mesh="lab", name="db", id="id-1", login=SshLogin(to="ops@10.0.0.1", user="ops", python="")
+    )
+    last_seen = node("db", 1, "alive", kind="gateway", tags={"zone": "home"}, max_role="observe")
     work = host(1)
-    assert chosen([], work, name="rented") == [None] and "give --max-role" in work.row["reason"]
-    assert chosen([], host(1), name="rented", max_role="observe") == ["rented"]
+    assert chosen(answering, work, host(2), stored=updated([deployed], deployed, [last_seen])) == ["db", "pi"]
+    assert work.settings == Settings("lab", "db", "gateway", {"zone": "home"}, "observe")

@@ -19,11 +19,12 @@ import pytest
 
 from tests.fleet.harness import wait_for
 from tests.fleet.sshd import SETTINGS_OF_AN_OPERATOR, Sshd, ssh_with_settings
+from tests.free_port import free_port
 from tests.needs import need, needs
 from tui.client.ssh_failure import ssh_failure
-from tui.deploy.host_scripts import LOOK
+from tui.deploy.host_scripts import LOOK, NOTHING
 from tui.deploy.login_key import find_login_key, without_debug
-from tui.deploy.ssh_login import HostError, login
+from tui.deploy.ssh_login import ConnectionLost, HostError, login
 
 pytestmark = [needs("ssh", "ssh-agent", "sshd"), pytest.mark.slow]
 
@@ -300,3 +301,25 @@ def test_login_that_runs_another_program_gets_neither_code_nor_order(
         look(tmp_path / "ends", "echo Files only. >&2; exit 1")
     with pytest.raises(HostError, match="not available; this user has no login shell"):
         look(tmp_path / "closed", "echo This account is currently not available.; exit 1")
+
+
+def test_host_without_a_direct_way_is_reached_by_the_detour_and_again_after_that_has_ended(
+    servers: tuple[Sshd, Sshd], config: Path
+) -> None:
+    target, _ = servers
+    options = (f"IdentityFile={target.key}", f"Port={free_port()}")
+    detour = (f"ProxyCommand=ssh -W 127.0.0.1:{target.port} jump",)
+
+    async def main() -> None:
+        async with login("target", options, lambda line: None, detour=detour) as ssh:
+            assert ssh.has_proxy
+            await ssh.close()
+            with pytest.raises(ConnectionLost):
+                await ssh.script(NOTHING)
+            await ssh.reopen()
+            assert "done" in await ssh.script(NOTHING)
+        with pytest.raises(HostError, match="Connection refused"):
+            async with login("target", options, lambda line: None, detour=("ProxyCommand=false",)):
+                pass
+
+    asyncio.run(main())

@@ -1,0 +1,29 @@
+"""Tests what the console makes of the frames of a host that stands in for its own node."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from agent.core.views.fleet import Fleet, node_marks
+from tui.client.session import as_seen_here
+from tui.model.status_lines import silence_text
+
+HOST = {"id": "01", "name": "web-1", "mesh": "lab", "kind": "compute", "state": "alive"}
+OWN = {**HOST, "id": "02", "name": "lab.console.02", "kind": "console"}
+
+
+def test_host_is_not_you_and_the_console_is_not_dead() -> None:
+    client = SimpleNamespace(id="01", own_id=None, through="ssh web-1", former_ids={"02"})
+    fleet = Fleet()
+    fleet.fold(as_seen_here({"full": True, "me": HOST, "rows": [HOST, OWN]}, client), 0.0)
+    fleet.fold(as_seen_here({"rows": [{**OWN, "state": "dead"}]}, client), 1.0)
+    marks = {row.name: [word for word, _, _ in node_marks(row, fleet.my_id)] for row in fleet.rows.values()}
+    assert marks == {"web-1": ["connected by ssh"]}
+
+
+def test_data_is_as_old_as_the_last_answer_of_a_host() -> None:
+    fleet = Fleet()
+    fleet.fold({"full": True, "me": OWN, "rows": [HOST, OWN], "unheard_ms": 4_000}, 10.0)
+    assert silence_text(fleet, 11.0) == "data shown is 5s old"
+    fleet.fold({"rows": [HOST], "unheard_ms": None}, 12.0)
+    assert fleet.silence_ms(12.0) == 0
