@@ -74,8 +74,12 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         assert not seen["there"] and ("lab", "one") in [(a["mesh"], a["node"]) for a in seen["others"]]
         began = pid()
         refused = here.order(
-            "run", version=install_version(here, "2-b", "raise RuntimeError('not today')"), **reported
+            "run",
+            version=install_version(here, "2-b", "raise RuntimeError('not today')"),
+            attempt="a1",
+            **reported,
         )
+        assert here.order("run", version="1-a", attempt="a1", **reported)["failed"] == refused["failed"]
         assert "not today" in refused["failed"] and "went back to version 1;" in refused["failed"]
         assert (here.code / "current").readlink().name == "1-a" and pid() == began
         second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **reported)

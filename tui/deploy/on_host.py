@@ -186,8 +186,8 @@ class Orders:
 
     def run_once(self) -> Outcome:
         """Returns the result of this attempt, which is kept for an operator who has lost the connection meanwhile."""
-        file, attempt = self.here.code / "last-run.json", self.order["attempt"]
-        if (answer := read(file, Outcome) or {}).get("attempt") == attempt:
+        file, attempt = self.here.code / "last-run.json", self.order.get("attempt", "")
+        if attempt and (answer := read(file, Outcome) or {}).get("attempt") == attempt:
             return answer
         try:
             try:
