@@ -165,11 +165,15 @@ class MeshMembership:
         )
 
     async def behind_nat(self) -> list[str]:
-        """Returns the names of the hosts behind NAT, if an agent has answered this command."""
+        """Returns the names of the hosts behind NAT, if an agent has answered this command, and remembers that of them."""
         rows = []
         with contextlib.suppress(QuarterdeckError):
             rows = [] if self._client is None else await self._client.nodes(self.mesh)
-        return sorted(str(row["name"]) for row in rows if is_host(row) and row.get("behind_nat"))
+        names = sorted(str(row["name"]) for row in rows if is_host(row) and row.get("behind_nat"))
+        for host in self.stored_hosts():
+            if host.name in names and not host.behind_nat:
+                KnownHosts(self._scope.home).add(msgspec.structs.replace(host, behind_nat=True))
+        return names
 
     async def operators(self) -> set[str]:
         """Returns the fingerprints of the mesh's operators, revoked ones included; none if no agent answers."""

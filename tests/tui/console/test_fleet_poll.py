@@ -333,7 +333,7 @@ def test_fleet_at_80_cells_tells_maintenance_and_cordon_below_the_row() -> None:
                 row("alpha.compute.e91b04", 0xE91B04, cordoned=True),
             ]  # fmt: skip
             here.client.put(delta(changed))
-            await here.shows("entering maintenance, 9:1", "cordoned: takes no new work")
+            await here.shows(" left, entering maintenance", "cordoned: takes no new work")
 
     asyncio.run(main())
 
