@@ -44,6 +44,8 @@ class ConsoleSource:
         """Ids of the nodes that this console has stopped."""
         self._may_join = IS_LINUX and set(known) <= set(home.meshes())
         self._watching: asyncio.Task[None] | None = None
+        self._found: Client | None = None
+        """The host that has answered while the own node was cut off, for the next `connect`."""
 
     def start(self) -> None:
         """Starts the nodes while the screen loads, unless an ssh login was needed the last time."""
@@ -57,7 +59,8 @@ class ConsoleSource:
         if self._watching is not None:
             self._watching.cancel()
         try:
-            hosts = await self._attach_hosts()
+            found, self._found = self._found, None
+            hosts = found if found is not None and not found.closed else await self._attach_hosts()
         except QuarterdeckError as why:
             # A node needs no operator key, and shows more than nothing if another node runs here.
             if self._may_join and (isinstance(why, Refused) or self._local_meshes()):
@@ -76,6 +79,8 @@ class ConsoleSource:
     async def stop(self) -> None:
         if self._watching is not None:
             self._watching.cancel()
+        if self._found is not None:
+            await self._found.close()
         await self._stop_nodes()
 
     def _watched(self, own: Client) -> Client:
@@ -139,8 +144,11 @@ class ConsoleSource:
             await asyncio.sleep(CUT_OFF_POLL_S)
             with contextlib.suppress(QuarterdeckError):
                 if own.mesh in self._known and await _is_cut_off(own):
-                    async with await self._attach_hosts() as hosts:
+                    async with contextlib.AsyncExitStack() as unless_kept:
+                        hosts = await unless_kept.enter_async_context(await self._attach_hosts())
                         if hosts.for_mesh(own.mesh).mesh == own.mesh and await _is_cut_off(own):
+                            self._found = hosts
+                            unless_kept.pop_all()
                             await own.close()
 
 
