@@ -247,6 +247,8 @@ class NodeMethods:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
 
         async def services(query: Query) -> Report[Row]:
+            if query.brief and query.all:
+                return await workload.host_services.states()
             if query.brief:
                 return workload.host_services.brief(await workload.failed_services.services())
             return await workload.host_services.services(query.all)

@@ -74,11 +74,14 @@ async def select_targets(
     `acts` is False for a command that only reads: its filters select every node that they match. `away_hint` says what
     can be done about a node that is away.
     """
+    terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
+    if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
+        return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
+
     from agent.core.views.registry import VIEWS, LocatorError, parse_locator
     from tui.model.did_you_mean import suggest_correction
     from tui.ops.sender import target_of
 
-    terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
     try:
         locator = parse_locator(" ".join(["fleet", *terms]))
         VIEWS["fleet"].select_rows((), locator)

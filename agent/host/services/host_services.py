@@ -94,8 +94,8 @@ class HostServices:
 
     async def services(self, every: bool) -> Report[Row]:
         """Lists services, trouble first: all of them, or the short list."""
-        (units, unit_notes), (containers, ids, more_notes, _), scan = await asyncio.gather(
-            self._units.rows(every), self._containers.rows(), self._processes.sample()
+        (units, unit_notes), (containers, ids, more_notes, _) = await asyncio.gather(
+            self._units.rows(every), self._containers.rows()
         )
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         reasons = {daemon.name: daemon.reason for daemon in daemons}
@@ -107,6 +107,7 @@ class HostServices:
         ]
         found = [*daemons, *adopted]
         shown = sort_services(found if every else short_list(found))
+        scan = await self._processes.sample(cpu=any(row.state not in ("stopped", "failed") for row in shown))
         owners = ProcessOwners(scan, ids, daemons)
         return Report(
             self._rows(map(owners.with_usage, shown)),
@@ -119,8 +120,13 @@ class HostServices:
             self._rows([*(_daemon_service(row, self._stopped_by) for row in self._daemons()), *failed])
         )
 
-    def _rows(self, services: Iterable[Service]) -> list[Row]:
-        judged = self._failing.judged(services, time.monotonic())
+    async def states(self) -> Report[Row]:
+        """Lists the loaded units and the containers with little more than their states, which is enough to count them."""
+        units, containers = await asyncio.gather(self._units.states(), self._containers.rows())
+        return Report(self._rows([*units, *containers.rows], judge=False))
+
+    def _rows(self, services: Iterable[Service], *, judge: bool = True) -> list[Row]:
+        judged = self._failing.judged(services, time.monotonic()) if judge else services
         rows = [{**self._node_fields, **msgspec.to_builtins(row)} for row in judged]
         for row in rows:
             del row["bad"], row["one_off"]  # the state and `failing` show these

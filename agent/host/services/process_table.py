@@ -18,8 +18,8 @@ from typing import NamedTuple
 from agent.host.services.service import parse_cgroup
 from agent.process.host_text import host_text
 
-SAMPLE_INTERVAL_S = 0.4
-SAMPLE_AGE_S = (0.35, 15.0)
+SAMPLE_INTERVAL_S = 0.25
+SAMPLE_AGE_S = (0.2, 15.0)
 """Youngest and oldest age at which an earlier sample can be reused."""
 COMMAND_MAX_CHARS = 400
 KERNEL_THREAD = 0x00200000
@@ -80,8 +80,10 @@ class ProcessTable:
         self._last_sample: tuple[float, dict[int, Process]] | None = None
         self._lock = asyncio.Lock()
 
-    async def sample(self) -> ProcessScan:
-        """Current processes, with their recent CPU use."""
+    async def sample(self, *, cpu: bool = True) -> ProcessScan:
+        """Current processes, with their recent CPU use. Without `cpu` that is left out, and nothing is waited for."""
+        if not cpu:
+            return ProcessScan(self._clock(), await asyncio.to_thread(scan_processes), {})
         async with self._lock:
             before = self._last_sample
             if before is None or not SAMPLE_AGE_S[0] <= self._clock() - before[0] <= SAMPLE_AGE_S[1]:

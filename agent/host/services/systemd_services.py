@@ -126,6 +126,17 @@ class SystemdServices:
                 notes.append("systemd: no answer yet, so its units are not shown; try again")
         return list(found.values()), notes if managers or notes else [NO_SYSTEMD]
 
+    async def states(self) -> list[Service]:
+        """Returns the loaded services with their states only, which takes one call for each manager."""
+        found: dict[str, Service] = {}
+        for bus in await find_buses():
+            with contextlib.suppress(Refused, Unreachable, TimeoutError):
+                async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
+                    for unit in await manager.services():
+                        state = unit_state(unit.active, unit.sub)
+                        found.setdefault(unit.name, Service(name=unit.name, kind="unit", state=state))
+        return list(found.values())
+
     async def failed(self) -> list[Service]:
         """Returns the services that have failed, also those that are about to be restarted or just were. Of a manager
         without an answer they are those of its last one.

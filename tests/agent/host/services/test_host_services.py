@@ -126,3 +126,20 @@ def test_hidden_processes_are_said() -> None:
     first = Process(1, 0, 1, 0, 0.0, 0, 0, 0, None, None)
     assert unseen_notes(ProcessScan(0.0, {1: first}, {}), {}) == []
     assert unseen_notes(ProcessScan(0.0, {}, {}), {}) == [HIDDEN]
+
+
+@needs("dbus-daemon")
+def test_host_without_trouble_is_listed_and_counted_without_a_sample_of_cpu(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add("web.service")
+        there.add("backup.service", "inactive")
+        services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+        assert (await services.services(False)).rows == []
+        states = {row["name"]: row["state"] for row in (await services.states()).rows}
+        assert states == {"web.service": "running", "backup.service": "stopped"}
+
+    monkeypatch.delattr("agent.host.services.process_table.cpu_shares")
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    run_scenario(socket_folder, monkeypatch, scenario)
