@@ -42,6 +42,8 @@ SUBJECTS = (
     "small",
     "silent",
     "messages",
+    "light",
+    "commands",
     "idle",
     "goodbye",
     "crash",

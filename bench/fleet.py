@@ -165,6 +165,18 @@ class Fleet:
         self.wait(path.exists, f"{path.name}", 10)
         return dict(msgspec.json.decode(path.read_bytes()))
 
+    def qd(self, command: str, *words: str) -> bytes:
+        """Runs a command in this home and returns its output."""
+        argv = [str(BIN / "qd"), "--home", str(self.home.root), command, *words]
+        return subprocess.run(
+            argv,
+            env=environment(self.home),
+            stdin=subprocess.DEVNULL,
+            check=True,
+            stdout=subprocess.PIPE,
+            timeout=120,
+        ).stdout
+
     # looking
 
     def running(self) -> list[Agent]:
@@ -305,7 +317,7 @@ def environment(home: Home | None = None) -> dict[str, str]:
     node Degraded by the load."""
     strange = ("QD_", "PYTHON", "SSH_AUTH_SOCK")
     env = {k: v for k, v in os.environ.items() if not k.startswith(strange)}
-    env |= {"QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100"}
+    env |= {"QD_NO_MDNS": "1", "QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100"}
     if home is not None:
         env["HOME"] = str(home.root)
     return env

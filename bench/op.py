@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 from bench.figures import Figure
-from bench.fleet import BIN, Agent, Fleet, Hangar, environment
+from bench.fleet import Agent, Fleet, Hangar
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.keys.signers import find_signer
@@ -37,8 +36,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     for run in range(hangar.runs(7, 2)):
         began = time.monotonic()
         verb = ("drain", "resume")[run % 2]
-        words = [str(BIN / "qd"), verb, far.name, "--home", str(fleet.home.root), "--json"]
-        subprocess.run(words, env=environment(fleet.home), check=True, capture_output=True, timeout=30)
+        fleet.qd(verb, far.name, "--json")
         took.append(1000 * (time.monotonic() - began))
     yield Figure("`qd drain NODE`, `qd resume NODE`: the whole command", "ms", took)
 

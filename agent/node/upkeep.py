@@ -20,7 +20,7 @@ from discovery.wording import counted
 GREET_ALONE_S = 0.5
 GREET_S = 30.0
 UPKEEP_S = 5.0
-SAVE_MEMBERS_S = 60.0
+SAVE_MEMBERS_S = TRIM_S = 60.0
 
 
 def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[], Awaitable[None]]]:
@@ -42,10 +42,8 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
     return [
         partial(_greet_new_nodes, parts),
         *(partial(_repeat, step, UPKEEP_S) for step in frequent),
-        *(
-            partial(_repeat, step, SAVE_MEMBERS_S, at_once=False)
-            for step in (network.seeds.save_members, heap.trim)
-        ),
+        partial(_repeat, network.seeds.save_members, SAVE_MEMBERS_S, at_once=False),
+        partial(_repeat, heap.trim, TRIM_S, at_once=False),
         partial(_repeat, partial(delete_expired, parts), CLEAN_S),
     ]
 
