@@ -84,7 +84,7 @@ def keep_code() -> None:
 
     if code_archive.label() == label or not is_current():
         return
-    code_archive.open_archive()  # another agent may have written it meanwhile
+    code_archive.open_archive(wanted=label)  # another agent may have written it meanwhile
     if code_archive.label() == label:
         return
     modules = [

@@ -70,15 +70,16 @@ class _Archive:
         exec(self.get_code(module.__name__), module.__dict__)
 
 
-def open_archive(file: str = FILE) -> None:
-    """Has this process import from the archive, unless it has one open, there is none, or one of its sources has changed."""
-    if label() is not None:
+def open_archive(file: str = FILE, wanted: tuple[str, str] | None = None) -> None:
+    """Has this process import from the archive, unless there is none, one of its sources has changed, or it has another
+    label than `wanted`. Does nothing if such an archive is open."""
+    if label() is not None and wanted in (None, label()):
         return
     try:
         fd = os.open(file, os.O_RDONLY)
     except OSError:
         return
-    if not _import_from(fd):
+    if not _import_from(fd, wanted):
         os.close(fd)
 
 
@@ -87,12 +88,14 @@ def label() -> tuple[str, str] | None:
     return next((finder.label for finder in sys.meta_path if isinstance(finder, _Archive)), None)
 
 
-def _import_from(fd: int) -> bool:
+def _import_from(fd: int, wanted: tuple[str, str] | None = None) -> bool:
     try:
         end = os.fstat(fd).st_size - _LENGTH_BYTES
         length = int.from_bytes(os.pread(fd, _LENGTH_BYTES, end), "big")
         writer, stored_label, stamps, modules = marshal.loads(os.pread(fd, length, end - length))
-        if writer != (sys.version, __file__) or stamps != _stamps(path for path, _, _ in modules.values()):
+        if writer != (sys.version, __file__) or wanted not in (None, stored_label):
+            return False
+        if stamps != _stamps(path for path, _, _ in modules.values()):
             return False
     except (OSError, ValueError, EOFError, TypeError):
         return False

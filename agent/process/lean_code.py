@@ -1,17 +1,22 @@
-"""Compiled code without the constants that a running agent never reads: docstrings, and annotations of functions.
+"""Compiled code without what a running agent never reads: docstrings, annotations of functions, and the columns of the
+source, which a traceback would underline.
 
-`python -OO` drops docstrings too, but also `assert`, and needs every module compiled a second time. Here only constants are
-replaced, and only those that no instruction uses for anything else; the instructions stay as they are.
+`python -OO` drops docstrings too, but also `assert`, and needs every module compiled a second time. Here the instructions
+stay as they are, and a constant is replaced only if none of them uses it for anything else.
 """
 
 from __future__ import annotations
 
 import dis
+import functools
 import inspect
 from collections.abc import Iterator
 from types import CodeType
 
 _STORE_NAME = dis.opmap["STORE_NAME"]
+_NO_COLUMNS, _NO_LOCATION = 0x80 | 13 << 3, 0x80 | 15 << 3
+_UNITS_MAX = 8
+"""First bytes of two kinds of entries in a table of locations, and the words of code that one entry covers."""
 _LOADS_OF_FIRST = tuple(bytes((operation, 0)) for operation in dis.hasconst)
 
 
@@ -30,7 +35,42 @@ def lean(code: CodeType, *, annotations: bool) -> CodeType:
                 constants[index] = None
             elif uses == {"annotations"} and not annotations:
                 constants[index] = ()
-    return code.replace(co_consts=tuple(constants))
+    table = _line_table(code) if _is_format_known() else code.co_linetable
+    return code.replace(co_consts=tuple(constants), co_linetable=table)
+
+
+@functools.cache
+def _is_format_known() -> bool:
+    """Returns True if this Python reads our table of locations as it is meant. Those from 3.11 to 3.13 do."""
+    sample = _uses.__code__
+    return _lines(sample.replace(co_linetable=_line_table(sample))) == _lines(sample)
+
+
+def _lines(code: CodeType) -> list[tuple[int, int | None]]:
+    """Returns the offset at which each run of instructions of one line ends, and that line."""
+    runs: list[tuple[int, int | None]] = []
+    last_end, last_line = 0, None
+    for _, end, line in code.co_lines():
+        if line != last_line and last_end:
+            runs.append((last_end, last_line))
+        last_end, last_line = end, line
+    return [*runs, (last_end, last_line)]
+
+
+def _line_table(code: CodeType) -> bytes:
+    """Returns a table of locations that has lines only, in the format of CPython's InternalDocs/code_objects.md."""
+    table, begin, before = bytearray(), 0, code.co_firstlineno
+    for end, line in _lines(code):
+        for at in range(begin // 2, end // 2, _UNITS_MAX):
+            table.append((_NO_LOCATION if line is None else _NO_COLUMNS) | min(end // 2 - at, _UNITS_MAX) - 1)
+            if line is not None:
+                step, before = abs(line - before) << 1 | (line < before), line
+                while step >= 64:
+                    table.append(64 | step & 63)
+                    step >>= 6
+                table.append(step)
+        begin = end
+    return bytes(table)
 
 
 def _has_docstring(function: CodeType) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from typing import Any
 
 from agent.process.lean_code import lean
@@ -57,3 +58,12 @@ def test_module_with_more_than_256_constants_keeps_them() -> None:
     names = load(SOURCE + many + "def last(k: int) -> str: return n599", annotations=False)
     assert [names[f"n{k}"] for k in range(600)] == [f"text {k}" for k in range(600)]
     assert names["last"].__annotations__ == {}
+
+
+def test_error_has_its_line_but_no_columns() -> None:
+    source = "def fail(k):\n    while k:\n" + "\n" * 5000 + "        k = [k, k, k][0] - 1\n    return 1 / k\n"
+    try:
+        load(source, annotations=False)["fail"](2)
+    except ZeroDivisionError as why:
+        frame = traceback.extract_tb(why.__traceback__)[-1]
+    assert (frame.lineno, frame.colno) == (5004, None)
