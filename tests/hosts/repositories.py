@@ -31,7 +31,7 @@ ADVISORY = """\
 
 
 class AptRepository:
-    """The only source of a host's apt. `add` makes a package, `publish` lists all that were made."""
+    """The only source of a host's apt, which still has the lists of Debian. `add` makes a package, `publish` lists all that were made."""
 
     def __init__(self, host: NspawnHost) -> None:
         self._host = host
@@ -40,7 +40,7 @@ class AptRepository:
             f"deb [trusted=yes] copy:/srv/apt {suite} main\n" for suite in ("stable", "stable-security")
         )
         host.write("etc/apt/sources.list", "".join(sources))
-        host.output("mkdir -p /srv/apt; rm -f /var/lib/apt/lists/*_*")
+        (host.root / "srv/apt").mkdir(parents=True, exist_ok=True)
 
     def add(
         self,

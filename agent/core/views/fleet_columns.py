@@ -224,7 +224,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "recent failures", right=True, needs="failures",
     ),
     Column(
-        "patches", "PATCHES", "number", (7,), 7, lambda r, context, cells: count_line(r.figure("patches")),
+        "patches", "PATCHES", "number", (7,), 5, lambda r, context, cells: count_line(r.figure("patches")),
         lambda r, now: r.figure("patches"), "pending upgrades of its host", right=True, needs="patches",
     ),
     Column(

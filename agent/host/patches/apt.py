@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import glob
 import os
 import re
 import time
@@ -24,12 +25,12 @@ UPGRADE = (
     *("-y", "--no-remove", "-oDpkg::Use-Pty=0"),
     *("-oDpkg::Options::=--force-confdef", "-oDpkg::Options::=--force-confold"),
 )
+TARGET_FORMAT = "$(SITE) $(RELEASE) $(METAKEY) $(FILENAME)"
 LOCK_WAIT_S, LOCK_RETRY_S = 3600.0, 1.0
 _LOCKED = re.compile(r"^E: Could not get lock (/\S*[^\s.])", re.MULTILINE)
 _INSTALL = re.compile(r"^Inst (\S+) (?:\[(\S+)\] )?\((\S+) ([^)]*)\)", re.MULTILINE)
 _KEPT_BACK = re.compile(r"^The following .*(?:kept back|due to phasing):\n((?: .*\n)+)", re.MULTILINE)
 _SECURITY = re.compile(r"\bsecurity\b", re.IGNORECASE)
-_SOURCE = re.compile(r"^\s*(deb\s|Types:)", re.MULTILINE)
 
 
 def read_simulation(output: str) -> Plan:
@@ -45,6 +46,14 @@ def read_simulation(output: str) -> Plan:
         unfinished=sorted(configured - {each.name for each in packages}),
         kept_back=" ".join(_KEPT_BACK.findall(output)).split(),
     )
+
+
+def read_targets(output: str) -> dict[str, Path]:
+    """Returns for each source how the names of its lists begin, from `apt-get indextargets` in TARGET_FORMAT."""
+    found = {}
+    for site, suite, key, file in re.findall(r"^(\S+) (\S+) (\S*Packages) (/.+)$", output, re.MULTILINE):
+        found[f"{site} {suite}"] = Path(file.rsplit("_", key.count("/") + 1)[0] + "_")
+    return found
 
 
 def with_security_fix(policy: str) -> set[str]:
@@ -67,29 +76,31 @@ class Apt:
 
     name, program = "apt", PROGRAM
 
-    def has_sources(self) -> bool:
-        for path in (Path("/etc/apt/sources.list"), *Path("/etc/apt/sources.list.d").glob("*")):
-            with contextlib.suppress(OSError):
-                if _SOURCE.search(path.read_text(errors="replace")):
-                    return True
-        return False
-
     @functools.cached_property
-    def _lists(self) -> Path:
-        found = re.match(r"L='(.*)'", run(["apt-config", "shell", "L", "Dir::State::lists/d"]).output)
-        return Path(found[1] if found else "/var/lib/apt/lists")
+    def _targets(self) -> dict[str, Path]:
+        words = ["indextargets", "--no-release-info", "--format", TARGET_FORMAT, "Created-By: Packages"]
+        return read_targets(checked(PROGRAM, run([PROGRAM, *words]), ERRORS))
+
+    def _lists(self, source: str) -> list[Path]:
+        start = self._targets[source]
+        return list(start.parent.glob(f"{glob.escape(start.name)}*"))
+
+    def has_sources(self) -> bool:
+        return bool(self._targets)
+
+    def unfetched(self) -> list[str]:
+        return [source for source in self._targets if not self._lists(source)]
 
     def fetched_ms(self) -> int | None:
         """A list has the server's date, and its inode the time of its arrival. A fetch without news leaves no trace."""
-        lists = list(self._lists.glob("*_Packages*"))
-        files = [*lists, *self._lists.glob("*Release")]
-        return max(path.lstat().st_ctime_ns for path in files) // 1_000_000 if lists else None
+        files = (path for source in self._targets for path in self._lists(source))
+        return max((path.lstat().st_ctime_ns // 1_000_000 for path in files), default=None)
 
     def tried_ms(self) -> int | None:
-        try:
-            return (self._lists / "partial").stat().st_mtime_ns // 1_000_000
-        except OSError:
-            return None
+        for start in self._targets.values():
+            with contextlib.suppress(OSError):
+                return (start.parent / "partial").stat().st_mtime_ns // 1_000_000
+        return None
 
     def pending(self) -> Plan:
         return self._simulate(["dist-upgrade"])

@@ -75,6 +75,9 @@ class Dnf:
     def has_sources(self) -> bool:
         return any(Path("/etc/yum.repos.d").glob("*.repo"))
 
+    def unfetched(self) -> list[str]:
+        return []
+
     def fetched_ms(self) -> int | None:
         return max((path.stat().st_mtime_ns // 1_000_000 for path in dnf_lists()), default=None)
 

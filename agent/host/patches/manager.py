@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import subprocess
 import sys
@@ -53,6 +54,9 @@ class Manager(Protocol):
     program: str
 
     def has_sources(self) -> bool: ...
+
+    def unfetched(self) -> list[str]:
+        """Returns the sources that have no list, unless `pending` fails for those."""
 
     def fetched_ms(self) -> int | None:
         """Returns the last time at which the lists were certainly fetched; None if there are none."""
@@ -117,7 +121,8 @@ def checked(program: str, done: Finished, marks: tuple[str, ...], good: Collecti
 
 def error_line(output: str, marks: tuple[str, ...]) -> str:
     """Returns the first line that begins with one of the marks, else the last one. A line that ends with a colon gets the
-    next."""
+    next. Addresses lose their login."""
+    output = re.sub(r"://[^/\s]*@", "://", output)  # everybody may read the result
     lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
     at = next((at for at, line in enumerate(lines) if line.startswith(marks)), len(lines) - 1)
     return " ".join(lines[at : at + 1 + lines[at].endswith(":")])[:ERROR_CHARS] if lines else ""

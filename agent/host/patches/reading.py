@@ -24,6 +24,7 @@ from agent.host.patches.package_state import (
     store,
 )
 from agent.host.patches.reboot_need import find_reboot_reason
+from discovery.wording import some_names
 
 OTHERS = {
     "rpm-ostree": "rpm-ostree upgrade",
@@ -110,10 +111,15 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
             why = (last and last.error) or "`qd patches --refresh` fetches them"
             return replace(state, reason=f"it has no lists of packages; {why}")
         state = replace(state, fetched_ms=last.fetched_ms)
-        plan = manager.pending()
+        plan, unfetched = manager.pending(), manager.unfetched()
     except Unsupported as why:
         return replace(state, manager=why.manager, reason=str(why))
     except (ManagerFailed, OSError) as why:
         return replace(state, reason=str(why))
     upgrades = [each for each in plan.packages if each.before is not None]
-    return replace(state, packages=upgrades, kept_back=plan.kept_back, reason=last.error)
+    reason = last.error
+    if unfetched and reason is None:
+        reason = f"it has no list of {some_names(unfetched, 2)}; `qd patches --refresh` fetches them"
+    if unfetched and not upgrades:
+        return replace(state, reason=reason)
+    return replace(state, packages=upgrades, kept_back=plan.kept_back, reason=reason)

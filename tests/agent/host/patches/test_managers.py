@@ -125,3 +125,14 @@ def test_other_manager_is_named_with_the_command_to_use(tmp_path, monkeypatch):
         reading.find_manager("web-1")
     state = reading.read_state(str(tmp_path))
     assert (state.manager, state.packages, state.can_refresh) == ("zypper", None, False)
+
+
+def test_lists_of_a_source_are_known_by_the_beginning_of_their_names():
+    output = (
+        "http://a.org/debian stable main/binary-amd64/Packages /lists/a.org_debian_dists_stable_main_binary-amd64_Packages\n"
+        "W: a warning\nfile:/srv/repo ./ Packages /lists/_srv_repo_._Packages\n"
+    )
+    assert {source: str(start) for source, start in apt.read_targets(output).items()} == {
+        "http://a.org/debian stable": "/lists/a.org_debian_dists_stable_",
+        "file:/srv/repo ./": "/lists/_srv_repo_._",
+    }
