@@ -90,7 +90,7 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "stage": step and step.stage,
         "result": step and step.result,
         "status": step and step.status,
-        "reason": step.reason if step else "forgotten before its turn" if host in job.forgotten else None,
+        "reason": step.reason if step else _why_no_turn(host, job, progress, view),
         "drained": step is not None and step.drained,
         "rebooted": step is not None and step.rebooted,
         "failed": host in progress.failed,
@@ -100,6 +100,14 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "upgraded": step.upgraded if step else 0,
         "packages": step and step.packages,
     }
+
+
+def _why_no_turn(host: str, job: Job, progress: Progress, view: MeshView) -> str | None:
+    if host in job.forgotten:
+        return "forgotten before its turn"
+    if job.window is not None and host in progress.away:
+        return "away"
+    return "the window had closed" if job.window is not None and view.now_ms >= job.args.until_ms else None
 
 
 def _last_upgrade(progress: Progress, view: MeshView) -> str:
@@ -120,12 +128,9 @@ def _left_out(job: Job, progress: Progress, view: MeshView) -> dict[str, str]:
     """Returns the names of the hosts that have no turn in a window, each with the reason."""
     if job.window is None:
         return {}
-    late = _not_reached(job, progress) if view.now_ms >= job.args.until_ms else []
-    return {
-        **job.window.left_out,
-        **{view.name_of(host): "away" for host in job.args.hosts if host in progress.away},
-        **{view.name_of(host): "the window had closed" for host in late},
-    }
+    waiting = (host for host in job.args.hosts if host not in progress.steps and host not in job.forgotten)
+    reasons = {view.name_of(host): _why_no_turn(host, job, progress, view) for host in waiting}
+    return job.window.left_out | {name: why for name, why in reasons.items() if why}
 
 
 def _left_behind(job: Job, progress: Progress, view: MeshView) -> list[str]:
