@@ -7,6 +7,7 @@ result stays on disk; in memory are only the counts.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import sys
@@ -112,21 +113,18 @@ class PatchWatch:
             )
         elif not self._last.stamp:
             self._take_stored(await self._stamp())
-        stored, now_ms = load(self._folder / STATE_FILE, PackageState), wall_ms()
-        state = (stored if stored is not None and stored.stamp == self._last.stamp else self._last).as_of(
-            now_ms
-        )
-        known = state.packages is not None
-        packages = state.packages or []
+        stored, now_ms, counts = load(self._folder / STATE_FILE, PackageState), wall_ms(), self.counts()
+        is_same = stored is not None and stored.stamp == self._last.stamp
+        state = (stored if stored is not None and is_same else self._last).as_of(now_ms)
         row = ListedPatches(
             manager=state.manager,
-            pending=len(packages) if known else None,
-            security=sum(each.security for each in packages) if known else None,
+            pending=counts.pending if counts else None,
+            security=counts.security if counts else None,
             reboot_needed=state.reboot_needed,
             reboot_reason=state.reboot_reason,
             lists_age_ms=None if state.fetched_ms is None else max(0, now_ms - state.fetched_ms),
             reason=state.reason if state.stamp else "its packages have not been read yet",
-            packages=packages,
+            packages=state.packages or [],
             kept_back=state.kept_back,
             busy=self._work is not None and not self._work.done(),
         )
@@ -154,12 +152,12 @@ class PatchWatch:
 
     async def _refresh_and_read(self) -> None:
         while True:
-            if self._wants_refresh:
+            if anew := self._wants_refresh:
                 try:
                     self._refresh_error = await self._refresh()
                 finally:
                     self._wants_refresh = False
-            await self._read()
+            await self._read(anew=anew)
             await self._read()  # a question that came meanwhile expects the changes before it
             if not self._wants_refresh:
                 return
@@ -185,11 +183,15 @@ class PatchWatch:
         command.delete()
         return f"its lists were not fetched within {REFRESH_LIMIT_S:g} s" if ending.timed_out else None
 
-    async def _read(self) -> None:
+    async def _read(self, *, anew: bool = False) -> None:
+        """Reads the packages if their files have changed, or `anew` in any case."""
         from agent.process.reader import Reader, ReaderFailed
 
         stamp = await self._stamp()
-        if self._is_current(stamp) or self._take_stored(stamp):
+        if anew:
+            with contextlib.suppress(OSError):
+                (self._folder / STATE_FILE).unlink()
+        elif self._is_current(stamp) or self._take_stored(stamp):
             return
         reader = Reader("agent.host.patches.reading:read_state", str, PackageState)
         try:

@@ -31,7 +31,8 @@ ADVISORY = """\
 
 
 class AptRepository:
-    """The only source of a host's apt, which still has the lists of Debian. `add` makes a package, `publish` lists all that were made."""
+    """The only source of a host's apt, which still has the lists of Debian. `add` makes a package, `publish` lists all
+    that were made."""
 
     def __init__(self, host: NspawnHost) -> None:
         self._host = host

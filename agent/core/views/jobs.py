@@ -85,10 +85,8 @@ class JobRow(ReportedRow):
 
     @property
     def is_report(self) -> bool:
-        """True for a window that has ended well, and has changed a host or has closed before the turn of one."""
-        is_news = any(
-            host.get("upgraded") or host.get("rebooted") or not host.get("stage") for host in self.hosts
-        )
+        """True for a window that has ended well, and has changed a host."""
+        is_news = any(host.get("upgraded") or host.get("rebooted") for host in self.hosts)
         return bool(self.text("window")) and self.state == "done" and not self.figure("failed") and is_news
 
     @property

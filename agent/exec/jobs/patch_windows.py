@@ -40,7 +40,7 @@ from discovery.swim import Swim
 LONGEST_SLEEP_S, WAITING_S = 30.0, 2.0
 """Time between two looks at the clock, which somebody may set; and while a window waits to begin."""
 STAND_BY_S = 15.0
-"""Time that a host leaves to each one before it. By then a dead one is known as such."""
+"""Time that a host leaves to each one before it. It may be dead."""
 GATHER_S = 30.0
 """Time after its start in which an agent waits for hosts that come back together with its own."""
 
@@ -122,7 +122,7 @@ class PatchWindows:
         }
         for member in (*swim.members.values(), swim.local):
             if member.present:
-                found[member.id] = KnownHost(member.record, member.suspect_since is None)
+                found[member.id] = KnownHost(member.record, True)
         return list(found.values())
 
     def _why_it_waits(self, spec: Spec, nodes: Sequence[KnownHost], jobs: Jobs) -> str | None:

@@ -19,11 +19,15 @@ STATE_FILE, REFRESH_FILE, PLAN_FILE = "patches.json", "refresh.json", "plan.json
 LISTS_GOOD_MS = 7 * 86_400_000
 """Age from which lists say nothing about what is pending."""
 WATCHED = (
-    *("/var/lib/dpkg/status", "/var/lib/apt/lists", "/var/lib/apt/lists/partial", "/etc/apt/sources.list"),
-    *("/etc/apt/sources.list.d", "/etc/apt/preferences.d", "/etc/yum.repos.d", "/etc/dnf/dnf.conf"),
+    *("/var/lib/dpkg/status", "/var/lib/apt/lists", "/var/lib/apt/lists/partial"),
     *("/var/lib/rpm/rpmdb.sqlite", "/var/lib/rpm/Packages", "/usr/lib/sysimage/rpm/rpmdb.sqlite"),
-    *("/run/reboot-required", "/boot", "/usr/lib/modules"),
+    *("/run/reboot-required", "/run/reboot-required.pkgs", "/boot", "/usr/lib/modules"),
 )
+SETTINGS = (
+    *("/etc/apt", "/etc/apt/sources.list.d", "/etc/apt/preferences.d"),
+    *("/etc/dnf", "/etc/dnf/plugins", "/etc/yum.repos.d"),
+)
+"""Folders with sources, pins and locked versions."""
 DNF_CACHES = ("/var/cache/dnf", "/var/cache/libdnf5")
 
 
@@ -89,6 +93,9 @@ def stamp_files(folder: Path) -> str:
     for path in (*WATCHED, *map(str, (*dnf_lists(), folder / REFRESH_FILE))):
         with contextlib.suppress(OSError):
             found.append(str(os.stat(path).st_ctime_ns))  # noqa: PTH116 - at each look
+    for path in SETTINGS:
+        with contextlib.suppress(OSError), os.scandir(path) as entries:
+            found.append(str(sum(entry.stat(follow_symlinks=False).st_ctime_ns for entry in entries)))
     return " ".join(found)
 
 
