@@ -25,6 +25,7 @@ from agent.alerts.remote_rows import POLL_EVERY_S, RemoteRows
 from agent.core.chain.admin.admin_state import AdminState
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
+from agent.process.ticker import due
 from discovery.errors import QuarterdeckError
 
 DEBOUNCE_S = 0.02
@@ -32,6 +33,8 @@ DEBOUNCE_S = 0.02
 STALL_S = 3.0
 """Delay from which on this process counts as stopped meanwhile. Another node may have notified in its place."""
 CLOSE_TIMEOUT_S = 1.0
+STANDBY_POLL_S = 30.0
+"""Seconds between two fetches of a view on the node that stands by. Each fetch wakes every host."""
 
 
 def _now() -> Now:
@@ -54,6 +57,8 @@ class AlertLoop:
         self.delivery = Delivery(self.evaluator, alerts.contacts.receivers_for, seat.name)
         self._poll_due_s: dict[str, float] = {}
         """Time at which the rows of each view other than the fleet are fetched again."""
+        self._old_views: set[str] = set()
+        """Views that are fetched rarely while this node stands by. Their rules wait for a new fetch when it takes over."""
         self._leading: set[str] = set()
         """Rules for which this node was the notifier in the last turn."""
         self._next_s = 0.0
@@ -140,7 +145,14 @@ class AlertLoop:
         return min(evaluator.next_s(now), self.delivery.next_s, greet_s)
 
     def _leads(self) -> set[str]:
-        return {name for name in self._alerts.spec if self._alerts.is_notifier(name)}
+        views = self.evaluator.views
+        waiting = {rule.name for view in self._old_views & views.keys() for rule in views[view].alerts}
+        return {name for name in self._alerts.spec if self._alerts.is_notifier(name)} - waiting
+
+    def _notifies_of(self, view: str) -> bool:
+        """Returns True if this node is the notifier of a rule about this view."""
+        rows = self.evaluator.views.get(view)
+        return rows is not None and any(self._alerts.is_notifier(rule.name) for rule in rows.alerts)
 
     def _read_rows(self, now: Now) -> None:
         evaluator = self.evaluator
@@ -150,7 +162,8 @@ class AlertLoop:
         if evaluator.put_fleet(rows, gone, self._rows.planned, now):
             self._leading.clear()
         for view, due_s in self._poll_due_s.items():
-            if due_s <= now.s:
+            takes_over = view in self._old_views and due_s != NEVER and self._notifies_of(view)
+            if due_s <= now.s or takes_over:
                 self._poll_due_s[view] = NEVER
                 self._tasks.spawn(self._poll(view))
 
@@ -164,8 +177,13 @@ class AlertLoop:
         except QuarterdeckError:
             pass  # the next poll tries again
         finally:
+            if self._notifies_of(name):
+                self._old_views.discard(name)
+            else:
+                self._old_views.add(name)
             if name in self._poll_due_s:
-                self._poll_due_s[name] = time.monotonic() + POLL_EVERY_S[name]
+                every_s = STANDBY_POLL_S if name in self._old_views else POLL_EVERY_S[name]
+                self._poll_due_s[name] = due(time.monotonic(), every_s, soonest=0.5)
             self.wake()
 
     async def _described(self, alert: Alert) -> Alert:
@@ -180,14 +198,14 @@ class AlertLoop:
         return with_daemons(alert, sorted({*names, *self.evaluator.daemons_behind(alert)}))
 
     async def _send(self, message: Message) -> None:
-        alerts, due = self._alerts, [(notice.alert, notice.word) for notice in message.notices]
+        alerts, news = self._alerts, [(notice.alert, notice.word) for notice in message.notices]
         try:
-            notification = make_digest(due, self._mesh, wall_ms())
+            notification = make_digest(news, self._mesh, wall_ms())
             if not await dispatch(alerts.contacts, message, notification, self._peers):
                 self.delivery.withdrawn(message, _now())
                 return
             changed = self.delivery.accepted(message, _now())
-            for alert, word in due:
+            for alert, word in news:
                 alerts.emit("alert.told", alert, f"{word}: {alert.text}")
         except Exception as why:  # also a bug, or this receiver would wait for ever
             failure = (
@@ -195,7 +213,7 @@ class AlertLoop:
             ).failure
             changed = self.delivery.failed(message, failure, _now())
             if self.delivery.is_worth_reporting(message, _now()):
-                (alert, word), *_ = due
+                (alert, word), *_ = news
                 reason = f"{word} not sent to {message.receiver.name}: {failure.reason}"
                 alerts.report_failure(alert.name, reason)
                 alerts.emit("alert.failed", alert, reason)

@@ -110,6 +110,27 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
         assert receiver.duplicates() == []
 
 
+@pytest.mark.slow
+def test_node_that_stood_by_reads_the_lists_anew_before_it_notifies(fleet: Fleet) -> None:
+    with AlertReceiver() as receiver:
+        fleet.boot("a", "b", "c")
+        daemon = '[[daemon]]\nname = "web"\ncommand = ["sleep", "600"]\non = "node=c"\n'
+        on_daemons = f'[[alert]]\nname = "stopped"\nwhen = "daemons state:stopped"\nto = ["{receiver.url}"]\n'
+        apply_alert(fleet, receiver.url, more=daemon + on_daemons)
+        first = notifying_node(fleet, receiver)
+        assert first.name != "c"
+        wait_for(lambda: [row for row in fleet.qd_json("daemons") if row["state"] == "running"], "it runs")
+        assert fleet.qd("stop", "c/web", "--json").returncode == 0
+        receiver.wait("web")
+
+        first.signal(signal.SIGKILL)
+        receiver.wait(f"{first.name} is dead")
+        assert [row["state"] for row in alerts(fleet) if row["name"] == "stopped"] == ["firing"]
+        assert fleet.qd("start", "c/web", "--json").returncode == 0
+        receiver.wait("web", "over")
+        assert len({each["message"].rpartition("alert ")[2] for each in receiver.of("web")}) == 1
+
+
 def test_single_host_pings_while_no_alert_is_in_force(fleet: Fleet) -> None:
     with AlertReceiver() as watchdog:
         fleet.boot("a")
