@@ -7,7 +7,7 @@ import sys
 from types import TracebackType
 
 from agent.core.views.spans import line_text
-from agent.core.views.tabs import TABS
+from agent.core.views.tabs import ON_DEMAND, TABS
 from tui.client.session import JOINING
 from tui.model.view_tabs import view_tabs
 
@@ -25,7 +25,8 @@ class Splash:
             return
         Splash._there = True
         cells = shutil.get_terminal_size().columns
-        names, _ = view_tabs([(key, name, title) for name, (key, title) in TABS.items()], "fleet", cells)
+        views = [(key, name, title) for name, (key, title) in TABS.items() if name not in ON_DEMAND]
+        names, _ = view_tabs(views, "fleet", cells)
         self._write(f"{OPEN}\x1b[1m QUARTERDECK\x1b[0m\r\n{line_text(names)}\r\n ! {JOINING}")
 
     def __exit__(self, kind: type[BaseException] | None, why: object, where: TracebackType | None) -> None:

@@ -105,6 +105,8 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
             self.look = replace(self.look, signs=ASCII_REPLACEMENTS)
         choose_bar(self.glyphs.name == "ascii")
         self.switches = [(v.key, v.name, v.title) for v in VIEWS.values()]
+        self.filled_views: set[str] = set()
+        """Views that were seen to have rows. They keep their tab from then on."""
         self.keymap = Keymap(self.switches, self.options.keys, {v.name: v.about for v in VIEWS.values()})
         self.fleet = Fleet()
         self.daemons = Daemons()

@@ -9,6 +9,7 @@ from agent.core.views import formatting
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import clean, elide, shorten, width, wrap
 from agent.core.views.spans import Line, fit, justify, line_width
+from agent.core.views.tabs import ON_DEMAND
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.keymap import Action, key_sign
 from tui.model.status_lines import alarms, notices, silence_text
@@ -84,7 +85,11 @@ class FrameLines:
         app = self._app
         row = app.fleet.rows.get(app.node_id)
         node: Line = [("> ", "soft"), (row.name if row else app.node_id, "title")] if app.node_id else []
-        line, self._tabs = view_tabs(app.switches, app.view_name, cells, node)
+        empty = ON_DEMAND - app.filled_views - {app.view_name}
+        if len(app.fleet.meshes()) > 1:
+            empty -= {"map", "meshes"}
+        views = [view for view in app.switches if view[1] not in empty]
+        line, self._tabs = view_tabs(views, app.view_name, cells, node)
         return [fit(line, cells)]
 
     def view_at(self, x: int) -> str | None:

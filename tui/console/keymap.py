@@ -196,8 +196,8 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "everything", ("a",), "all",
-        "Show all units and containers, or only those in trouble",
-        "Look", PAGE | {"daemons"}, None, 23,
+        "Show what is folded away: the system's own units, routine events; on a node's page all services",
+        "Look", PAGE | {"daemons", "events"}, None, 23,
     ),
     Action(
         "page", ("p",), "node",

@@ -131,6 +131,14 @@ class TroublePoll:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
+    def filled_views(self) -> set[str]:
+        """Returns the views that have something to show."""
+        rows = {
+            "chains": any(not chain.is_system for chain in self.chains.rows.values()),
+            "failures": any(row.figure("failures") for row in self._app.fleet.rows.values()),
+        }
+        return {view for view, is_filled in rows.items() if is_filled}
+
     def stop(self) -> None:
         self.poll.stop()
         self._chain_poll.stop()

@@ -28,7 +28,7 @@ def view_tabs(
 
     A view without a key is there only while it is shown. Without enough room, views with a letter as their key are left out
     first. A narrow terminal then shows the keys closer to the names, then shorter names, and at last only the name of the
-    view on screen. No digit is left out.
+    view on screen. No view with a digit is left out.
     """
     line: Line = []
     tabs: list[Tab] = []

@@ -12,6 +12,7 @@ from agent.core.views.event_text import event_sentence
 from agent.core.views.formatting import number
 from agent.core.views.glyphs import RANK
 from agent.core.views.safe_text import clean
+from discovery.lifecycle import THERE_BEFORE
 
 EVENTS_MAX = 4096
 _KEYS = (
@@ -107,6 +108,20 @@ class EventRow:
         return "hot" if self.kind in _LOUD_KINDS or word in _LOUD_WORDS or self.is_failed_op else "text"
 
     @property
+    def is_routine(self) -> bool:
+        """True for the mesh's own housekeeping, and for consoles that come and go."""
+        if self.kind.startswith("node.") and ".console." in self.node:
+            return True
+        if self.text("reason") == THERE_BEFORE:
+            return self.to_state == "alive"
+        if self.kind in (
+            "node.changed",
+            "node.state_changed",
+        ):  # `node.joined` and `node.ready` tell of a start
+            return self.state_change in (("", "joining"), ("joining", "alive"))
+        return self.role == "text" and self.kind.startswith(_ROUTINE_KINDS)
+
+    @property
     def is_failed_op(self) -> bool:
         """True if the event is an op that had no effect, or a command that failed."""
         result = self.text("result")
@@ -129,6 +144,19 @@ class EventRow:
         return self._search
 
 
+_ROUTINE_KINDS = (
+    *(
+        "admission.",
+        "backbone.",
+        "control.sent",
+        "daemons.adopted",
+        "keys.rotated",
+        "lease.",
+        "metrics.ready",
+    ),
+    *("placement.", "reach.", "ssh.opened", "visitor."),
+)
+"""Beginnings of the kinds of events that Events folds away while they tell of no trouble."""
 _GRAVE_WORDS = frozenset({"crashed", "damaged", "defect"})
 _GRAVE_KINDS = frozenset({"alert.firing", "journal.refused"})
 """Kinds of events, and last words of kinds, that are as grave as a dead node."""

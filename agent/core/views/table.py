@@ -269,6 +269,9 @@ class Table(Generic[T]):
     """Number that grows whenever the order of lines changes."""
     chosen_columns: Sequence[Column[T]] | None = None
     """Columns that the user chose, in that order; None for the view's own."""
+    is_routine: Callable[[T], bool] | None = None
+    """Returns True for rows that are folded away, unless `unfolded` is set or a filter is typed."""
+    unfolded: bool = False
 
     def __post_init__(self) -> None:
         self.schema = {column.key: column.schema for column in self.columns}
@@ -294,7 +297,18 @@ class Table(Generic[T]):
             self.cursor_moved = True  # a row found by a filter keeps the cursor when the filter is removed
         self.locator = locator
         self._filter = accepts
+        if self.is_folded and (is_routine := self.is_routine) is not None:
+            self._filter = lambda item, now: not is_routine(item) and (accepts is None or accepts(item, now))
         self.rebuild(now)
+
+    @property
+    def is_folded(self) -> bool:
+        return self.is_routine is not None and not self.unfolded and not self.locator.terms
+
+    def fold(self, is_routine: Callable[[T], bool]) -> None:
+        """Leaves out routine rows from now on."""
+        self.is_routine = is_routine
+        self.set_locator(self.locator, 0.0)
 
     @property
     def depends_on_time(self) -> bool:

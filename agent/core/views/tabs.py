@@ -15,3 +15,6 @@ TABS = {
     "changes": ("H", "Changes"),
 }
 """Key and title by view. Any other view is opened by its name."""
+
+ON_DEMAND = frozenset({"map", "meshes", "chains", "failures", "jobs"})
+"""Views that have a tab only while they have something to show. Their keys always work."""

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from agent.core.views.registry import VIEWS
+from agent.core.views.tabs import ON_DEMAND
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console, screen_text
 from tests.tui.console.fake_client import FakeClient, delta, event, first_frame, fleet, row, send_done
@@ -135,7 +136,10 @@ def test_events_view_follows_until_the_cursor_moves_back() -> None:
     async def main() -> None:
         async with console() as here:
             await here.press("7")
-            await here.shows("following", "left: shut down", "12 events")
+            await here.shows("following", "left: shut down", " of 12 events  a all")
+            assert "publishes mesh" not in here.text
+            await here.press("a")
+            await here.shows("events  12 events", "publishes mesh")
             await here.press("up")
             here.client.put(
                 delta(
@@ -325,9 +329,7 @@ def test_help_lists_every_key_of_this_view_and_every_view() -> None:
                 "Go to Logs",
             )
             await here.press("escape")
-            await here.shows(
-                "1 Fleet  2 Map  3 Meshes  4 Services  5 Chains  6 Failures  7 Events  8 Audit  9 Logs"
-            )
+            await here.shows("1 Fleet  ", "7 Events  8 Audit  9 Logs")
 
     asyncio.run(main())
 
@@ -490,7 +492,7 @@ def test_mouse_puts_the_cursor_opens_a_row_and_switches_views() -> None:
             await here.pilot.click(grid, offset=(10, line - grid.region.y), times=2)
             await here.shows("node alpha.broker.77b1e9")
             await here.press("escape")
-            x = here.line("7Event").index("Event")
+            x = here.text.splitlines()[1].index("Event")
             await here.pilot.click("#viewbar", offset=(x + 1, 0))
             await here.shows("following")
 
@@ -510,10 +512,23 @@ def test_events_of_other_nodes_are_sorted_in_and_the_title_names_their_source() 
     asyncio.run(main())
 
 
+def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
+    async def main() -> None:
+        async with console(first_frame([row("web-1", 1)]), size=WIDE) as here:
+            await here.shows("web-1", "1 Fleet  4 Services")
+            assert "Map" not in here.text and "Meshes" not in here.text
+            await here.press("2")
+            await here.shows("1 Fleet  2 Map  4 Services")
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("cells", [40, 80, 160])
 def test_keys_of_all_views_are_shown_at_any_width(cells: int) -> None:
     async def main() -> None:
         async with console(size=(cells, 24)) as here:
+            here.app.filled_views |= ON_DEMAND
+            await here.press("7")
             numbered = [
                 view for view in VIEWS.values() if view.key.isdigit()
             ]  # others only where there is room

@@ -17,7 +17,7 @@ from tests.tui.console.console_fixture import WIDE, Console, console
         ("nodes state:dead", "fleet state:dead  1 of 12 nodes"),
         ("pods", "services  11 services"),
         ("ns", " meshes"),
-        ("ev", "events  12 events"),
+        ("ev", " 12 events"),
         ("help", "Help"),
         ("logs alpha.compute.9e02f1", "logs  events of alpha.compute.9e02f1"),
     ],

@@ -110,13 +110,14 @@ def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_show
     def services(query: Query) -> list[dict[str, Any]]:
         asked.append(query.all)
         rows = [unit("nginx.service", "failed", reason="exit status 1: unknown directive")]
-        return [*rows, *([unit("cron.service", "running")] if query.all else [])]
+        others = [unit("cron.service", "running"), unit("postgresql.service", "running")]
+        return [*rows, *(others if query.all else [])]
 
     async def main() -> None:
         async with console(size=(120, 40)) as here:
             here.client.lists["services"] = services
             await here.press("4")
-            await here.shows("nginx.service", "exit status 1: unknown directive")
+            await here.shows("nginx.service", "exit status 1: unknown directive", "postgresql.service", "a all")
             assert "cron.service" not in here.text
             await here.press("a")
             await here.shows("cron.service")
@@ -127,7 +128,7 @@ def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_show
             await here.press("enter")
             await here.until(lambda: here.client.ops, "the op")
             assert here.client.ops[-1][2] == {"name": "unit:nginx.service"}
-            assert asked[0] is False and asked[-1] is True
+            assert asked[-1] is True
 
     asyncio.run(main())
 

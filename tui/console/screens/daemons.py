@@ -1,4 +1,4 @@
-"""The view Daemons: daemons, and failed or all units and containers, trouble first. Enter follows the log."""
+"""The view Daemons: daemons, units and containers, trouble first. Enter follows the log."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from agent.core.views import daemon_columns
 from agent.core.views.daemons import DaemonRow, Daemons
 from agent.core.views.locator import Locator
 from agent.core.views.logs import sources_locator
+from agent.core.views.plumbing import is_plumbing
 from agent.core.views.spans import Line
 from agent.rpc.search_hits import Hit
 from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
-from tui.console.trouble_poll import ServicePoll
+from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -30,29 +31,28 @@ class DaemonsView(ListView):
     def __init__(self, app: QuarterdeckApp) -> None:
         super().__init__(app, "daemons")
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
+        self.table.fold(is_plumbing)
 
     def new_model(self) -> Daemons:
         return self.app.daemons
 
     async def ask(self, client: Any) -> Any:
-        """Returns the daemons at once, with the services that were last reported."""
-        return await self.services.ask(client, self._mesh(), SERVICES_EVERY_S)
+        """Returns the daemons at once, with the services that were last reported. A large fleet is asked for those
+        without trouble only on request."""
+        nodes = len(self.app.fleet.rows)
+        if (every := self.table.unfolded or nodes <= FEW) != self.services.every:
+            self.services.every = every
+            self.services.forget()
+        return await self.services.ask(client, self._mesh(), SERVICES_EVERY_S + A_NODE_S * nodes * every)
 
     def seek(self, hit: Hit) -> None:
         """Selects the service of a hit. One without trouble is only listed among everything."""
-        if hit["where"] == "service" and not self.services.every:
+        if hit["where"] == "service" and not self.table.unfolded:
             self.do_everything()
         super().seek(hit)
 
     def do_everything(self) -> None:
-        """Switches between all services, and daemons and trouble only."""
-        self.services.every = not self.services.every
-        self.services.forget()
-        self.app.say(
-            "loading everything that runs…"
-            if self.services.every
-            else "daemons, and other services in trouble"
-        )
+        super().do_everything()
         self.poll.beat(now_please=True)
 
     def other_mesh(self) -> None:
@@ -110,10 +110,10 @@ class DaemonsView(ListView):
 
     def nothing(self) -> list[Line]:
         key = self.app.key_of
-        if self.services.every:
+        if self.table.unfolded:
             return [[("   no services run on the nodes that answer", "text")]]
         return [
-            [("   no service has failed", "text")],
+            [("   only the system's own services run" if self.table.items else "   no service has failed", "text")],
             [("   ", "text"), (key("everything"), "key"), (" shows all that run;  ", "soft"),
              ("qd apply SPEC.toml", "name"), (" runs programs of your own", "soft")],
         ]  # fmt: skip

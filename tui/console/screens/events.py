@@ -47,6 +47,7 @@ class EventsView(JumpingTable):
     def __init__(self, app: QuarterdeckApp) -> None:
         super().__init__(app)
         self.table = VIEWS["events"].new_table()
+        self.table.fold(lambda event: event.is_routine)
         self.times = []
         self._known = 0
         self.grid = TableView(
@@ -209,6 +210,8 @@ class EventsView(JumpingTable):
     def seek(self, hit: Hit) -> None:
         """Selects the event of a hit, which may be older than those that are here."""
         if hit["at_ms"] is not None:
+            if not self.table.unfolded:
+                self.do_everything()
             self._fill()
             self.go_to_time(hit["at_ms"])
 
@@ -234,6 +237,8 @@ class EventsView(JumpingTable):
     def _empty(self) -> list[Line]:
         if self.app.fleet.received is None:
             return [[("   waiting for the first answer of an agent", "soft")]]
+        if self.table.items and self.table.is_folded:
+            return [[("   nothing but routine has happened", "text")]]
         if self.table.items:
             return [
                 [("   no event matches ", "text"), (self.table.locator.filter_text(), "name")],
@@ -294,7 +299,6 @@ class EventsView(JumpingTable):
 
     def title(self, cells: int) -> Line:
         table = self.table
-        total, shown = len(table.items), len(table.order)
         left: Line = [(" events", "title")]
         if self.scrubbing and table.current is not None:
             left.append((f" as of {formatting.moment(table.current.at_ms, self.app.wall_ms())}", "hot"))
@@ -303,8 +307,7 @@ class EventsView(JumpingTable):
             left.append((f" @{mesh}", "accent"))
         if table.locator.terms:
             left.append((f" {table.locator.filter_text()}", "accent"))
-        count = f"{total}" if total == shown else f"{shown} of {total}"
-        left.append((f"  {count} event{'s' * (total != 1)}", "text"))
+        left += self.count_text(("event", "events"))
         agent = self.app.session.agent
         origin = "of the whole fleet" if self.overheard.known else f"reported by {agent}"
         order = self.sort_text() or (f"from events stored by {agent}" if self.scrubbing else origin)

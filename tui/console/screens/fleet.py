@@ -90,6 +90,7 @@ class FleetView(PanedTable):
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
             notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
+        app.filled_views |= self.lookout.filled_views()
         looked_ms = app.looks.ago_ms
         over = (
             None if looked_ms is None else recovered(fleet.events.items, fleet.rows, app.wall_ms(), looked_ms)

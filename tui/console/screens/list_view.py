@@ -148,10 +148,8 @@ class ListView(TableBased):
             left.append((f" @{mesh}", "accent"))
         if table.locator.terms:
             left.append((f" {table.locator.filter_text()}", "accent"))
-        total, shown = len(table.items), len(table.order)
-        noun = self.spec.noun[total != 1]
         if self.model.answered_at is not None:
-            left.append((f"  {total} {noun}" if shown == total else f"  {shown} of {total} {noun}", "text"))
+            left += self.count_text(self.spec.noun)
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))
         if summary := self.summary():
@@ -197,7 +195,7 @@ class ListView(TableBased):
                 "asking all nodes…" if app.session.client else "waiting for the first answer of an agent"
             )
             return [[(f"   {part}", "soft")] for part in wrap(message, app.size.width - 8)]
-        if self.table.items:
+        if self.table.items and not (self.table.is_folded and self._mesh() is None):
             wanted = self.table.locator.filter_text() or f"@{self.table.locator.mesh}"
             return [
                 [(f"   no {self.spec.noun[0]} matches ", "text"), (wanted, "name")],

@@ -92,9 +92,24 @@ class TableBased(ConsoleView):
 
     def reach(self, row: str) -> None:
         if row in self.table.items and row not in self.table.index:
+            if (is_routine := self.table.is_routine) is not None and is_routine(self.table.items[row]):
+                self.table.unfolded = True
             self.set_locator(Locator(self.view, (), self.table.locator.sort))
         if self.table.select(row):
             self.move("")
+
+    def do_everything(self) -> None:
+        """Shows the rows that are folded away, or folds them again."""
+        self.table.unfolded = not self.table.unfolded
+        self.set_locator(self.table.locator)
+
+    def count_text(self, noun: tuple[str, str]) -> Line:
+        """Returns `3 of 40 events`, with the key that shows the rest if that is folded away."""
+        total, shown = len(self.table.items), len(self.table.order)
+        line: Line = [(f"  {f'{shown} of ' * (shown != total)}{total} {noun[total != 1]}", "text")]
+        if self.table.is_folded and shown != total:
+            line += [(f"  {self.app.key_of('everything')}", "key"), (" all", "soft")]
+        return line
 
     def seek(self, hit: Hit) -> None:
         self._sought = hit
