@@ -20,6 +20,7 @@ from agent.core.views.chains import Chains
 from agent.core.views.daemons import Daemons
 from agent.core.views.fleet import Fleet
 from agent.core.views.plain_text import without_signs
+from agent.core.views.registry import LIST_VIEWS
 from agent.core.views.spans import line_text
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import counted
@@ -28,6 +29,7 @@ from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.exit_codes import FAILED, OK
+from tui.model.list_troubles import WATCHED
 from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
@@ -98,14 +100,20 @@ async def read_status(scope: Scope) -> Status:
         async with contextlib.aclosing(watch(client, scope.mesh)) as frames:
             first = await anext(frames)
         fleet.fold({**first, "rows": (await all_nodes(client, scope.mesh))["rows"]}, 0.0)
-        daemons, chains = await asyncio.gather(
+        daemons, chains, *lists = await asyncio.gather(
             read("services", daemons_and_trouble(client, scope.mesh)),
             read("copies", client.fetch(CHAINS, query)),
+            *(read(each.noun, client.fetch(each.spec, query)) for each in WATCHED),
         )
         alerts = await read("alerts", client.fetch(ALERTS, query)) if fleet.firing else Listing()
     running = {row.name for row in fleet.rows.values() if row.is_host and row.present}
     if silent := sorted(daemons.missing.silent & running):
         unknown.append(Trouble(WAITING, "degraded", tuple(silent), "did not answer", "nodes"))
+    listed = [
+        trouble
+        for each, found in zip(WATCHED, lists, strict=True)
+        for trouble in each.troubles(LIST_VIEWS[each.spec.name].items(found.rows, 0.0), 0.0)
+    ]
     troubles = overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
@@ -113,7 +121,7 @@ async def read_status(scope: Scope) -> Status:
         daemons=Daemons.read(daemons.rows),
         chains=Chains.read(chains.rows),
         alerts=Alerts.read(alerts.rows),
-        notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *unknown],
+        notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *listed, *unknown],
     )
     return Status(fleet, troubles)
 
@@ -129,8 +137,7 @@ def _entries(troubles: list[Trouble]) -> Iterator[Entry]:
                 None, None, ", ".join(trouble.names) or trouble.brief or trouble.what, sentence(trouble)
             )
         for case in trouble.cases:
-            name = case.subject if case.node in ("", case.subject) else f"{case.subject} on {case.node}"
-            alone = replace(trouble, names=(name,), reason=case.reason, cases=(case,))
+            alone = replace(trouble, names=(case.title,), reason=case.reason, cases=(case,))
             text = sentence(trouble if len(trouble.cases) == 1 else alone)
             since_ms = None if case.since_ms is None else round(case.since_ms)
             yield Entry(case.node or None, case.mesh or None, case.subject, text, since_ms)

@@ -200,6 +200,11 @@ ACTIONS: tuple[Action, ...] = (
         "Look", PAGE | {"daemons", "events"}, None, 23,
     ),
     Action(
+        "engine", ("e",), "engine",
+        "Show the agent's own state: its build, copies, links to other nodes and counters; or the host again",
+        "Look", PAGE, None, 24,
+    ),
+    Action(
         "page", ("p",), "node",
         "Open the page of the node that runs it",
         "Look", frozenset({"daemons"}), None, 41,
@@ -327,7 +332,19 @@ ACTIONS: tuple[Action, ...] = (
     Action("pause", ("ctrl+z",), "pause", "Suspend the console and return to the shell; `fg` continues it", "Leave"),
     Action("quit", ("q",), "quit", "Quit the console; Ctrl+C twice does the same", "Leave", None, None, 55),
 )  # fmt: skip
-YIELDING = frozenset({"view_changes", "search_all", "sort_cpu", "sort_mem"})
+YIELDING = frozenset(
+    {
+        "view_changes",
+        "view_disks",
+        "view_checks",
+        "view_patches",
+        "view_hardware",
+        "engine",
+        "search_all",
+        "sort_cpu",
+        "sort_mem",
+    }
+)
 """Actions that 0.2.0 lacks: their keys may be in use in a user's own settings, which keep working."""
 OP_VERBS = {action.verb: action for action in ACTIONS if action.verb}
 

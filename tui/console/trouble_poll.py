@@ -25,10 +25,13 @@ from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.core.views.fleet import NodeRow
 from agent.core.views.fleet_answers import SILENT_KEPT_S
 from agent.core.views.logs import LogSource, item_text
+from agent.core.views.registry import LIST_VIEWS
 from agent.core.views.services import gaps_of, with_services
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.model.last_seen import short_text
+from tui.model.list_troubles import WATCHED
+from tui.model.overview import Trouble
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -38,6 +41,8 @@ EVERY, EVERY_OF_FEW, FEW = 5, 2, 30
 """Seconds from one question about daemons to the next; where so few nodes have to be asked, what is told is newer."""
 CHAINS_EVERY, ALERTS_EVERY = 20, 5
 """Seconds from one question about chains and files to the next, and about alerts while some fire."""
+WATCHED_EVERY = 5
+"""Seconds from one question about disks, hardware, checks and jobs to the next."""
 SERVICES_EVERY_S = 15.0
 """Units and containers cost a host more to list."""
 A_NODE_S = 0.1
@@ -113,6 +118,11 @@ class TroublePoll:
         self._alert_poll = FleetPoll(
             app, view, self.alerts, lambda client: client.fetch(ALERTS), fresh, ALERTS_EVERY
         )
+        self._watched = {each: LIST_VIEWS[each.spec.name].model() for each in WATCHED}
+        self._list_polls = [
+            FleetPoll(app, view, model, partial(ask_list, app, spec=each.spec, query=Query()), fresh)
+            for each, model in self._watched.items()
+        ]
         self._elder: asyncio.Task[None] | None = None
         self._client: Any = None
 
@@ -122,6 +132,9 @@ class TroublePoll:
         self.poll.beat()
         self._chain_poll.beats = CHAINS_EVERY + round(A_NODE_S * len(self._app.fleet.rows))
         self._chain_poll.beat()
+        for poll in self._list_polls:
+            poll.beats = WATCHED_EVERY + round(A_NODE_S * len(self._app.fleet.rows))
+            poll.beat()
         if self._app.fleet.firing:
             self._alert_poll.beat()
         client = self._app.session.client
@@ -131,19 +144,30 @@ class TroublePoll:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
+    def list_troubles(self, mesh: str | None, now: float) -> list[Trouble]:
+        """Returns the troubles of disks, hardware, checks and jobs in one mesh, or in all."""
+        return [
+            trouble
+            for each, model in self._watched.items()
+            for trouble in each.troubles(
+                (row for row in model.rows.values() if mesh in (None, row.mesh)), now
+            )
+        ]
+
     def filled_views(self) -> set[str]:
         """Returns the views that have something to show."""
+        nodes = self._app.fleet.rows.values()
         rows = {
+            **{each.spec.name: bool(model.rows) for each, model in self._watched.items()},
+            "patches": any(row.figure("patches") or row.flag("reboot_needed") for row in nodes),
             "chains": any(not chain.is_system for chain in self.chains.rows.values()),
-            "failures": any(row.figure("failures") for row in self._app.fleet.rows.values()),
+            "failures": any(row.figure("failures") for row in nodes),
         }
         return {view for view, is_filled in rows.items() if is_filled}
 
     def stop(self) -> None:
-        self.poll.stop()
-        self._chain_poll.stop()
-        self._alert_poll.stop()
-        self.services.stop()
+        for poll in (self.poll, self._chain_poll, self._alert_poll, self.services, *self._list_polls):
+            poll.stop()
         if self._elder is not None:
             self._elder.cancel()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from agent.core.views import daemon_columns, formatting
@@ -16,7 +16,7 @@ from agent.core.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.core.views.graph import load_graph, load_graphs, read_shares
 from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
 from agent.core.views.spans import Line
-from tui.model import disk_section, hardware_section, node_sections, service_sections
+from tui.model import disk_section, engine_sections, hardware_section, node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.check_page import checks_of_node
 from tui.model.last_seen import last_seen, section_title
@@ -25,6 +25,8 @@ from tui.model.page_rows import RowLine
 from tui.model.patch_section import patch_lines
 from tui.model.plot_point import PlotPoint, usage_lines, with_pointer
 
+HOST, ENGINE = "host", "engine"
+"""The parts of a page: the host, and the agent's own state."""
 GRAPH_LINES = 6
 """Height of a graph, including its title and axis."""
 GRAPH_SAMPLES_MIN = 6
@@ -97,81 +99,16 @@ def load_lines(
     )
 
 
-def node_facts(row: NodeRow, fleet: Fleet, now: float, cells: int) -> list[Line]:
-    """Returns the fields of a row, a line each. For a node of another mesh also the publisher and the path to it."""
-    lines: list[Line] = []
+def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
+    """Returns what a row says about its host, a line each."""
     age = row.age_ms(now)
-    late = (
-        f", older than 3 periods of {formatting.age(row.period_ms)}"
-        if row.is_stale(now) and not row.away
-        else ""
-    )
-    lines += fact(
-        "last report",
-        f"{formatting.age(age)} ago{late}" if age is not None else "",
-        cells,
-        "hot" if late else "text",
-    )
-    if row.is_remote:
-        lines += fact("round trip", f"{formatting.UNKNOWN}, not measured: the node is in another mesh", cells)
-        mesh = fleet.mesh_of(row)
-        by = mesh.publisher if mesh else ""
-        lines += fact(
-            "reached",
-            f"{mesh.path_text()} to the publisher of its mesh" if mesh and mesh.path_text() else "",
-            cells,
-        )
-        lines += fact("known from", by or "no publisher now", cells)
-    else:
-        lines += fact(
-            "round trip", formatting.rtt(None if row.state == "dead" else row.figure("rtt_ms")), cells
-        )
-        seen = "its mesh" if row.text("source") == "gossip" else row.text("source")
-        lines += fact("known from", seen, cells)
-    lines += fact("address", row.text("addr"), cells)
-    up_ms = row.figure("uptime_ms")
-    up = "" if up_ms is None else f"up {formatting.age(up_ms + (now - row.received) * 1000)}"
-    lines += fact("host", ", ".join(filter(None, (row.host, row.text("os"), up))), cells)
-    lines += fact("id", row.id, cells)
-    judged = row.data.get("fresh")
-    fresh = "fresh" if judged is True else "stale" if judged is False else "installed version not known"
-    me = fleet.rows.get(fleet.my_id)
-    if me is not None and row.text("build") not in ("", me.text("build")):
-        fresh += f"; another build than {me.name}"
-    lines += fact(
-        "build",
-        f"{row.text('build') or formatting.UNKNOWN}, {fresh}",
-        cells,
-        "hot" if row.runs_old_code else "text",
-    )
-    numbers = [("start", row.figure("incarnation")), ("protocol", row.figure("wire"))]
-    version = ", ".join(f"{word} {figure:.0f}" for word, figure in numbers if figure is not None)
-    lines += fact("version", version, cells)
-    if row.daemons is not None:
-        running, total = row.daemons
-        lines += fact("daemons", f"{running} of {total} running" if total else "none", cells)
-    lines += fact("capacity", resources_text(row.data.get("capacity")), cells)
-    failures = row.figure("failures")
-    lines += fact("failures", formatting.UNKNOWN if failures is None else f"{failures:.0f}", cells)
+    is_late = row.is_stale(now) and not row.away
+    late = f", older than 3 periods of {formatting.age(row.period_ms)}" if is_late else ""
+    heard = f"{formatting.age(age)} ago{late}" if age is not None else ""
+    lines = [*_where(row, now, cells), *fact("capacity", resources_text(row.data.get("capacity")), cells)]
     if row.text("maintenance") not in ("", "active"):
         lines += fact("maintenance", row.text("maintenance").replace("_", " "), cells)
-    if row.tags:
-        lines += fact("tags", " ".join(f"{k}={v}" for k, v in sorted(row.tags.items())), cells)
-    return lines
-
-
-def code_facts(document: Mapping[str, Any], cells: int) -> list[Line]:
-    """Returns the folder and version of the node's code, and any other copies on its host."""
-    code = document.get("code")
-    if not isinstance(code, Mapping):
-        return []
-    version = clean(code.get("version")) or "of unknown version"
-    lines = fact("code", f"{clean(code.get('folder'))}, {version}", cells)
-    others = code.get("others")
-    copies = [clean(folder) for folder in others] if isinstance(others, list | tuple) else []
-    if copies:
-        lines += fact("", f"another copy is installed in {', '.join(copies)}", cells, "hot")
-    return lines
+    return lines + fact("last report", heard, cells, "hot" if is_late else "text")
 
 
 def event_lines(events: Iterable[EventRow], cells: int, glyphs: Glyphs) -> list[Line]:
@@ -241,12 +178,11 @@ def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
 
 def node_page(
     row: NodeRow | None, doc: Mapping[str, Any] | None, doc_age_ms: float | None, error: str, fleet: Fleet, now: float,
-    cells: int, glyphs: Glyphs = UNICODE, wall_ms: float | None = None,
+    cells: int, glyphs: Glyphs = UNICODE, wall_ms: float | None = None, parts: Collection[str] = (HOST, ENGINE),
 ) -> list[Line]:  # fmt: skip
     """Returns the page of a node: its live row, and the document that was fetched, with its age.
 
-    Work under way and work that waits come first. On a wide screen the facts stand beside them. `wall_ms`:
-    the time now.
+    Trouble and its causes come first. On a wide screen plots and facts stand beside them. `wall_ms`: the time now.
     """
     if row is None:
         return [
@@ -264,27 +200,20 @@ def node_page(
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
-    here, rest = _reported_sections(row, document, passed_ms, right_cells, glyphs, doc is not None)
-    if last := last_seen(document, right_cells, glyphs):
-        here = [[], section(section_title(document, passed_ms), right_cells, glyphs), *last, *here]
-    why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
-    about = [e for e in why or fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)]
-    led = event_lines(reversed(about), right_cells, glyphs) or [[(" no events", "soft")]]
-    here += [[], section("why it is in this state, newest first", right_cells, glyphs), *led]
-    over = clean(document.get("span"))
-    title = f"vitals{f', the last {over}' if over else ''}"
-    what = [
-        [],
-        section(title, left_cells, glyphs),
-        *load_lines(row, document, now, left_cells, glyphs, wall_ms),
-    ]
-    what += [[], section("facts", left_cells, glyphs), *node_facts(row, fleet, now, left_cells)]
-    what += code_facts(document, left_cells)
-    if doc is not None:
-        what += _standing(row, document, passed_ms, left_cells)
-    if beside:
-        return top + side_by_side(what, here + rest, left_cells)
-    return top + here + what + rest
+    first, left, rest = list[Line](), list[Line](), list[Line]()
+    if HOST in parts:
+        first, rest = _host_sections(row, document, passed_ms, fleet, right_cells, glyphs)
+        over = clean(document.get("span"))
+        left += [[], section(f"vitals{f', the last {over}' if over else ''}", left_cells, glyphs)]
+        left += load_lines(row, document, now, left_cells, glyphs, wall_ms)
+        left += [[], section("facts", left_cells, glyphs), *host_facts(row, now, left_cells)]
+        left += _source(row, document, passed_ms, left_cells) if doc is not None else []
+    if ENGINE in parts:
+        left += [[], section("agent", left_cells, glyphs)]
+        left += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
+        found = engine_sections.sections(document, passed_ms, right_cells, glyphs)
+        rest += _titled(found, document, passed_ms, right_cells, glyphs)
+    return top + (side_by_side(left, first + rest, left_cells) if beside else first + left + rest)
 
 
 TWO_COLUMN_CELLS, LEFT_COLUMN_CELLS = 130, 58
@@ -303,8 +232,8 @@ def side_by_side(left: list[Line], right: list[Line], left_cells: int) -> list[L
     return lines
 
 
-def _standing(row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: int) -> list[Line]:
-    """Returns the source and age of the document, and a line for each part without trouble."""
+def _source(row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: int) -> list[Line]:
+    """Returns the source and age of the document."""
     by = clean(document.get("told_by")) or clean(document.get("answered_by")) or formatting.UNKNOWN
     age = formatting.age((number(document.get("age_ms")) or 0.0) + passed_ms)
     itself = by == row.name
@@ -325,28 +254,14 @@ def _standing(row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells
         f"the node itself, {age} old" if itself else f"{by}, {age} old: the node itself didn't answer",
         cells,
     )
-    if not itself:
-        return lines
-    wanted = "only what is held back" if document.get("held_back") else "nothing"
-    quiet = (
-        ("maintenance", node_sections.maintenance(document, passed_ms, cells), "none"),
-        ("to do", document.get("wants"), wanted),
-        ("held back", document.get("held_back"), "nothing"),
-        ("copies", document.get("replicas"), "none"),
-        ("avoids", document.get("avoid_list"), "no node"),
-        ("failed", document.get("recent_failures"), "nothing recently"),
-    )  # fmt: skip
-    for label, content, none in quiet:
-        lines += [] if content else fact(label, none, cells)
     return lines
 
 
-def _reported_sections(
-    row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Glyphs, known: bool
+def _host_sections(
+    row: NodeRow, document: Mapping[str, Any], passed_ms: float, fleet: Fleet, cells: int, glyphs: Glyphs
 ) -> tuple[list[Line], list[Line]]:
-    """Returns the document's sections that have content: work under way, then the rest."""
-    if not known:
-        return [], []
+    """Returns the sections about the host that have content: trouble and work under way, then the rest."""
+    is_well, busiest = row.state == "alive", service_sections.processes(document, cells, glyphs)
     first = (
         ("changed shortly before, perhaps the cause", changes_before(document, cells)),
         ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
@@ -354,78 +269,41 @@ def _reported_sections(
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
         ("units and containers", service_sections.services(document, cells, glyphs)),
-        ("patches", patch_lines(document, cells)),
+        ("busiest processes", [] if is_well else busiest),
+    )
+    deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
+    then = (
         ("disks", disk_section.disks(document, cells, glyphs)),
         ("hardware", hardware_section.hardware(document, cells, glyphs)),
         ("checks", checks_of_node(document, row.id, cells, glyphs)),
-        ("busiest processes", service_sections.processes(document, cells, glyphs)),
-    )
-    deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
-    did = event_lines(reversed(deeds), cells, glyphs)
-    emitted = document.get("recently_emitted")
-    then = (
-        ("what it did, newest first", did),
+        ("patches", patch_lines(document, cells)),
+        ("busiest processes", busiest if is_well else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
-        ("copies", node_sections.replicas(document, cells, glyphs)),
-        ("nodes that it avoids", node_sections.avoided(document, passed_ms, cells)),
-        ("recent decisions", _items(emitted, cells) if emitted != document.get("wants") else []),
-        ("other nodes", node_sections.peers(document, cells, glyphs)),
-        ("counters since its start", node_sections.stats(document, cells)),
-        ("refused or dropped", _items(document.get("counters"), cells)),
+        ("what it did, newest first", event_lines(reversed(deeds), cells, glyphs)),
     )
+    trouble, rest = (_titled(found, document, passed_ms, cells, glyphs) for found in (first, then))
+    if last := last_seen(document, cells, glyphs):
+        trouble = [[], section(section_title(document, passed_ms), cells, glyphs), *last, *trouble]
+    why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
+    about = [e for e in why or fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)]
+    led = [[], section("why it is in this state, newest first", cells, glyphs)]
+    led += event_lines(reversed(about), cells, glyphs) or [[(" no events", "soft")]]
+    return (trouble, rest + led) if is_well else (trouble + led, rest)
+
+
+def _titled(
+    sections: Iterable[tuple[str, list[Line]]],
+    document: Mapping[str, Any],
+    passed_ms: float,
+    cells: int,
+    glyphs: Glyphs,
+) -> list[Line]:
+    """Returns the sections that have content. Their titles have the age if they are from a dead node's record."""
     old = number(document.get("age_ms")) if "last_vitals" in document else None
     ago = "" if old is None else f", as of {formatting.age(old + passed_ms)} ago"
-    here, rest = (
-        [
-            line
-            for title, content in made
-            if content
-            for line in ([], section(title + ago, cells, glyphs), *content)
-        ]
-        for made in (first, then)
-    )
-    return here, rest
-
-
-def _items(value: object, cells: int) -> list[Line]:
-    """Returns a line for each item or figure."""
-    lines: list[Line] = []
-    if isinstance(value, Mapping):
-        wide = min(28, max((width(clean(key)) for key in value), default=0))
-        for key, given in value.items():
-            lines.append(
-                [
-                    (" " + pad(clean(key), wide) + "  ", "soft"),
-                    (shorten(_scalar(key, given), cells - wide - 4), "text"),
-                ]
-            )
-        return lines
-    if not isinstance(value, list):
-        return []
-    for item in value[-50:]:
-        if isinstance(item, Mapping):
-            text = "  ".join(
-                f"{clean(key)} {_scalar(key, given)}"
-                for key, given in item.items()
-                if given not in (None, "", [], {})
-            )
-        else:
-            text = clean(item)
-        lines += node_sections.wrapped(text, cells)
-    return lines
-
-
-def _scalar(key: object, value: object) -> str:
-    """Returns a value as text: milliseconds as ages, the rest as it is."""
-    figure = number(value)
-    if figure is not None and str(key) in ("at_ms", "emitted_at_ms"):
-        return formatting.date(figure, year=False)
-    if figure is not None and str(key).endswith("rtt_ms"):
-        return formatting.rtt(figure)
-    if figure is not None and str(key).endswith("_ms"):
-        return formatting.elapsed(figure) if figure < 10_000 else formatting.age(figure)
-    if isinstance(value, Mapping):
-        return ", ".join(f"{clean(k)} {_scalar(k, v)}" for k, v in value.items())
-    if isinstance(value, (list, tuple)):
-        return ", ".join(_scalar("", part) for part in value)
-    return formatting.UNKNOWN if value is None else clean(value)
+    return [
+        line
+        for title, content in sections
+        if content
+        for line in ([], section(title + ago, cells, glyphs), *content)
+    ]

@@ -43,6 +43,10 @@ class Case(NamedTuple):
     since_ms: float | None
     """Duration of its trouble; None if nobody saw it begin."""
 
+    @property
+    def title(self) -> str:
+        return self.subject if self.node in ("", self.subject) else f"{self.subject} on {self.node}"
+
 
 @dataclass(frozen=True)
 class Trouble:

@@ -60,13 +60,10 @@ def state_counts(fleet: Fleet, mesh: str | None, glyphs: Glyphs = UNICODE) -> Li
 
 
 def build_text(fleet: Fleet) -> str:
-    """Returns `build 3c9a1f fresh` for the attached node; empty if unknown."""
+    """Returns `build 3c9a1f STALE` if the attached node runs an older version than the installed one; else nothing."""
     row = fleet.rows.get(fleet.my_id)
     build = clean(fleet.me.get("build")) or (row.text("build") if row else "")
-    if not build:
-        return ""
-    fresh = row.data.get("fresh") if row else None
-    return f"build {build[:6]}" + (" fresh" if fresh is True else " STALE" if fresh is False else "")
+    return f"build {build[:6]} STALE" if row is not None and row.runs_old_code else ""
 
 
 def alarms(fleet: Fleet) -> Line:

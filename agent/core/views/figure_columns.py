@@ -50,13 +50,13 @@ def _pressure(row: NodeRow, now: float) -> float | None:
 
 SHOWN = (
     _of(_BY_KEY["load"], "LOAD", 8),
-    _of(_BY_KEY["swap"], "SWAP", 9),
-    _column("pressure", "PRESSURE", 9, "share", "the highest of its three pressures", _pressure),
-    _of(_BY_KEY["temperature"], "TEMP", 9),
-    _of(_BY_KEY["net_in_bytes_s"], "IN", 9),
-    _of(_BY_KEY["net_out_bytes_s"], "OUT", 9),
-    _of(_BY_KEY["read_bytes_s"], "READ", 10),
-    _of(_BY_KEY["write_bytes_s"], "WRITE", 10),
+    _of(_BY_KEY["swap"], "SWAP", 7),
+    _column("pressure", "PRESSURE", 8, "share", "the highest of its three pressures", _pressure),
+    _of(_BY_KEY["temperature"], "TEMP", 5),
+    _of(_BY_KEY["net_in_bytes_s"], "IN", 6),
+    _of(_BY_KEY["net_out_bytes_s"], "OUT", 6),
+    _of(_BY_KEY["read_bytes_s"], "READ", 12),
+    _of(_BY_KEY["write_bytes_s"], "WRITE", 12),
 )
 HIDDEN = tuple(
     replace(_of(figure, "", 99), key=figure.key, needs=HIDDEN_FACT)

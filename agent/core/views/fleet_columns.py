@@ -21,6 +21,8 @@ RowValue = Callable[[NodeRow, float], Value]
 
 WARM_LOAD, HOT_LOAD = 0.7, 0.9
 """Shares from which a load is drawn in the colours of warning and of trouble."""
+FAR_MS = 20
+"""Round-trip time from which it is worth a column."""
 
 
 def load_role(value: float | None, calm: str = "text") -> str:
@@ -119,6 +121,11 @@ def _failures(row: NodeRow, context: CellContext, cells: int) -> Line:
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
 
 
+def _uptime(row: NodeRow, context: CellContext, cells: int) -> Line:
+    up_ms = row.figure("uptime_ms") if row.present else None
+    return [(formatting.age(up_ms and up_ms + (context.now - row.received) * 1000), "text")]
+
+
 def _age(row: NodeRow, context: CellContext, cells: int) -> Line:
     return [(formatting.age(row.age_ms(context.now)), "text")]
 
@@ -194,7 +201,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "name", "NODE", "text", (14, 40), 0, _name, lambda r, now: r.name, "the node's name",
         ideal=lambda r, s: width(r.name), grows=(3,),
     ),
-    _plain("kind", "KIND", "word", (8,), 6, "gateway, broker, compute, registry, console, …"),
+    _plain("kind", "KIND", "word", (8,), 7, "gateway, broker, compute, registry, console, …", "kinds"),
     _plain("mesh", "MESH", "word", (5, 16), 6, "the mesh it is in", "meshes", True, "namesakes"),
     Column(
         "host", "HOST", "text", (8, 24), 7, _host, lambda r, now: r.host or None, "the hostname",
@@ -207,21 +214,22 @@ FLEET: tuple[Column[NodeRow], ...] = (
     ),
     Column(
         "cpu", "CPU", "share", (4, 13, 24, 36), 1, _cpu, lambda r, now: r.figure("cpu"),
-        "CPU load of its host, with the last 60 samples", right=True, grows=(3, 7, 8),
+        "CPU load of its host, with the last 60 samples", right=True, grows=(3, 8, 11),
     ),
     _load("mem", "MEM", 3, "memory in use on its host"),
-    _load("disk", "DISK", 7, "use of the fullest local file system of its host", urgent="full"),
+    _load("disk", "DISK", 3, "use of the fullest local file system of its host", urgent="full"),
+    *figure_columns.SHOWN,
     Column(
-        "rtt", "RTT", "number", (5,), 5, _rtt, lambda r, now: r.figure("rtt_ms"),
-        "round-trip time from the node that the console is connected to, in milliseconds", right=True,
+        "rtt", "RTT", "number", (5,), 7, _rtt, lambda r, now: r.figure("rtt_ms"),
+        "round-trip time from the node that the console is connected to, in milliseconds", right=True, needs="far",
     ),
     Column(
         "daemons", "DAEMONS", "number", (7,), 4, _daemons, lambda r, now: None if r.daemons is None else r.daemons[0],
         "daemons: running / total", right=True, needs="daemons",
     ),
     Column(
-        "failures", "FAIL", "number", (4,), 4, _failures, lambda r, now: r.figure("failures"),
-        "recent failures", right=True, needs="failures",
+        "failures", "FAIL", "number", (4,), 2, _failures, lambda r, now: r.figure("failures"),
+        "recent failures", right=True,
     ),
     Column(
         "patches", "PATCHES", "number", (7,), 5, lambda r, context, cells: count_line(r.figure("patches")),
@@ -241,8 +249,12 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.text("maintenance"),
         "maintenance state, with the time left", needs="maintenance",
     ),
-    _plain("build", "BUILD", "word", (12,), 8, "the build number of the agent that runs there"),
-    _plain("addr", "ADDRESS", "text", (15, 24), 9, "its address", fit=True),
+    Column(
+        "uptime", "UP", "duration", (4,), 5, _uptime, lambda r, now: r.figure("uptime_ms"),
+        "how long its host has been up", right=True, needs="uptimes",
+    ),
+    _plain("build", "BUILD", "word", (12,), 9, "the build number of the agent that runs there", "builds"),
+    _plain("addr", "ADDRESS", "text", (15, 24), 10, "its address", fit=True),
     Column(
         "age", "SEEN", "duration", (4,), 1, _age, lambda r, now: r.age_ms(now),
         "time since the last report", right=True,
@@ -250,9 +262,8 @@ FLEET: tuple[Column[NodeRow], ...] = (
     Column(
         "notes", "", "text", (5, 30), 2, _notes, lambda r, now: " ".join(w for w, _, _ in node_marks(r)) or None,
         "notes: STALE, no answer, cordoned, INCOMPATIBLE, CLOCK, publisher, you",
-        ideal=_notes_ideal, needs="notes",
+        ideal=_notes_ideal, needs="notes", grows=(6,),
     ),
-    *figure_columns.SHOWN,
 )  # fmt: skip
 
 
@@ -282,7 +293,6 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     _hidden("disk_mount", "text", "the folder of the fullest local file system"),
     *figure_columns.HIDDEN,
     _hidden("os", "text", "the operating system of its host"),
-    hidden("uptime", "duration", "how long its host has been up", lambda r, now: r.figure("uptime_ms")),
     _hidden("source", "word", "how the answering node knows it"),
     hidden("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
     hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence[0] or None),
@@ -297,13 +307,14 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     facts = {"meshes"} if len({row.mesh for row in rows}) > 1 else set()
     tests: dict[str, Callable[[NodeRow], object]] = {
         "daemons": lambda row: row.daemons and row.daemons[1],
-        "failures": lambda row: row.figure("failures"),
+        "uptimes": lambda row: row.figure("uptime_ms"),
+        "far": lambda row: row.is_host and (row.figure("rtt_ms") or 0.0) >= FAR_MS,
         "patches": lambda row: row.figure("patches"),
         "security_patches": lambda row: row.figure("security_patches"),
         "reboot_needed": lambda row: row.flag("reboot_needed"),
         "maintenance": lambda row: row.data.get("maintenance") not in (None, "", "active"),
         "notes": lambda row: node_marks(row, me, holders),
-        "hosts": lambda row: row.host and row.host.partition(".")[0] not in row.name,
+        "hosts": lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
         "full": lambda row: row.state != "dead" and (row.figure("disk") or 0.0) >= HOT_LOAD,
     }
     if len({row.name for row in rows}) < len(
@@ -313,6 +324,8 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     facts |= {fact for fact, test in tests.items() if any(map(test, rows))}
     if len({row.host for row in rows}) < 2:
         facts.discard("hosts")
+    hosts = [row for row in rows if row.is_host]
+    facts |= {f"{key}s" for key in ("kind", "build") if len({row.text(key) for row in hosts} - {""}) > 1}
     return frozenset(facts | figure_columns.figure_facts(rows))
 
 

@@ -11,10 +11,14 @@ TABS = {
     "audit": ("8", "Audit"),
     "logs": ("9", "Logs"),
     "alerts": ("0", "Alerts"),
+    "disks": ("v", "Disks"),
+    "hardware": ("Z", "Hardware"),
+    "checks": ("K", "Checks"),
+    "patches": ("i", "Patches"),
     "jobs": ("J", "Jobs"),
     "changes": ("H", "Changes"),
 }
 """Key and title by view. Any other view is opened by its name."""
 
-ON_DEMAND = frozenset({"map", "meshes", "chains", "failures", "jobs"})
+ON_DEMAND = frozenset({"map", "meshes", "chains", "failures", "checks", "patches", "hardware", "jobs"})
 """Views that have a tab only while they have something to show. Their keys always work."""

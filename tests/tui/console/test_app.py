@@ -137,9 +137,9 @@ def test_events_view_follows_until_the_cursor_moves_back() -> None:
         async with console() as here:
             await here.press("7")
             await here.shows("following", "left: shut down", " of 12 events  a all")
-            assert "publishes mesh" not in here.text
+            assert "started: bound" not in here.text
             await here.press("a")
-            await here.shows("events  12 events", "publishes mesh")
+            await here.shows("events  12 events", "started: bound")
             await here.press("up")
             here.client.put(
                 delta(
@@ -179,10 +179,10 @@ def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
             await here.shows(
                 "why it is in this state",
                 "alpha.console.31aa90, 0s old: the node itself didn't answer",
-                "other nodes",
             )
-            assert here.client.asked[0] == f"{0x0AD412:016x}"
-            await here.shows("alpha.gateway.4f1a77", "ticks   4210")
+            assert here.client.asked[0] == f"{0x0AD412:016x}" and "ticks" not in here.text
+            await here.press("e")
+            await here.shows("other nodes", "alpha.gateway.4f1a77", "ticks   4210")
             await here.press("escape")
             await here.shows("6 of 12 nodes")
             assert here.app.view_shown().cursor_id() == f"{0x0AD412:016x}"

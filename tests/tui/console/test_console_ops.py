@@ -20,7 +20,7 @@ def test_kill_is_sent_after_one_enter_and_followed_to_its_end() -> None:
     async def main() -> None:
         async with console() as here:
             await here.press("down", "X")
-            await here.shows("Kill 1 node", "its agent exits", "Forecast from data 0.", "Enter to confirm")
+            await here.shows("Kill 1 node", "its agent exits", "Forecast from data ", "Enter to confirm")
             assert here.client.ops == []
             await here.press("enter")
             await here.shows("kill alpha.broker.77b1e9  done, leaving, 7 ms")

@@ -317,7 +317,6 @@ def test_node_page_shows_daemons_and_held_back_actions_with_countdowns() -> None
                 "BUSY",
                 "start daemon crasher, wanted for 28s",
                 "start daemon crasher: crash-looping  in 4:32",
-                "none",
                 "queue 4,210 behind",
             )
 

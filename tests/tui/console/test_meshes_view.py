@@ -138,9 +138,9 @@ def test_nodes_of_an_expired_mesh_stand_below_known_trouble_dimmed_and_out_of_si
 
 def test_holder_of_a_lease_is_marked_in_the_fleet_and_the_mark_moves_with_it() -> None:
     async def main() -> None:
-        async with console(wide_frame(), size=WIDE) as here:
+        async with console(wide_frame(), size=(220, 45)) as here:
             await here.shows("⚑ publisher")
-            assert "⚑ publisher" in here.line("alpha.gateway.4f1a77 gateway")
+            assert "⚑ publisher" in here.line("alpha.gateway.4f1a77  gateway")
             assert "⚑" not in here.line("alpha.console.31aa90")
             here.client.put(
                 delta(
@@ -149,9 +149,9 @@ def test_holder_of_a_lease_is_marked_in_the_fleet_and_the_mark_moves_with_it() -
                     )
                 )
             )
-            await here.until(lambda: "⚑" in here.line("alpha.console.31aa90 console"), "the mark")
-            assert "you" in here.line("alpha.console.31aa90 console")
-            assert "⚑" not in here.line("alpha.gateway.4f1a77 gateway")
+            await here.until(lambda: "⚑" in here.line("alpha.console.31aa90  console"), "the mark")
+            assert "you" in here.line("alpha.console.31aa90  console")
+            assert "⚑" not in here.line("alpha.gateway.4f1a77  gateway")
 
     asyncio.run(main())
 
@@ -159,7 +159,7 @@ def test_holder_of_a_lease_is_marked_in_the_fleet_and_the_mark_moves_with_it() -
 def test_page_of_a_node_of_another_mesh_says_who_tells_of_it_and_how_it_is_reached() -> None:
     async def main() -> None:
         async with console(wide_frame(), size=WIDE) as here:
-            await here.press(":", "=gamma.console.6b2f00", "enter")
+            await here.press(":", "=gamma.console.6b2f00", "enter", "e")
             await here.shows(
                 "node gamma.console.6b2f00",
                 "–, not measured: the node is in another mesh",

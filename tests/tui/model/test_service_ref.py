@@ -117,7 +117,9 @@ def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_show
         async with console(size=(120, 40)) as here:
             here.client.lists["services"] = services
             await here.press("4")
-            await here.shows("nginx.service", "exit status 1: unknown directive", "postgresql.service", "a all")
+            await here.shows(
+                "nginx.service", "exit status 1: unknown directive", "postgresql.service", "a all"
+            )
             assert "cron.service" not in here.text
             await here.press("a")
             await here.shows("cron.service")

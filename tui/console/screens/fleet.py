@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -47,13 +48,13 @@ class FleetView(PanedTable):
             self.table,
             lead=lambda row, context: [(context.glyphs.state(row.state), row.state)],
             detail=lambda row, context: fleet_columns.node_detail(row, context.now, app.fleet.mesh_of(row)),
-            facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, app.fleet.directory.holders),
+            facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, self._holders()),
             old=lambda row, now: row.expired or row.is_stale(now) or app.blind(),
             empty=self._empty,
         )
         self.grid.clock = app.now
         self.grid.me = lambda: app.fleet.my_id
-        self.grid.holders = lambda: app.fleet.directory.holders
+        self.grid.holders = self._holders
         self.grid.glyphs = app.glyphs
         self.troubles: list[Trouble] = []
         self._trouble_of_line: list[Trouble] = []
@@ -88,7 +89,10 @@ class FleetView(PanedTable):
             daemons=(d for d in self.lookout.daemons.rows.values() if mesh in (None, d.mesh)),
             chains=(c for c in self.lookout.chains.rows.values() if mesh in (None, c.mesh)),
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
-            notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
+            notes=[
+                *ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
+                *self.lookout.list_troubles(mesh, now),
+            ],
         )
         app.filled_views |= self.lookout.filled_views()
         looked_ms = app.looks.ago_ms
@@ -148,6 +152,23 @@ class FleetView(PanedTable):
 
     def do_view_alerts(self) -> None:
         self._lead("alerts")
+
+    def do_view_disks(self) -> None:
+        self._lead("disks")
+
+    def do_view_hardware(self) -> None:
+        self._lead("hardware")
+
+    def do_view_checks(self) -> None:
+        self._lead("checks")
+
+    def do_view_jobs(self) -> None:
+        self._lead("jobs")
+
+    def _holders(self) -> Collection[str]:
+        """Returns the publishers of the meshes; none while there is no other mesh to publish to."""
+        fleet = self.app.fleet
+        return fleet.directory.holders if len(fleet.directory.rows) > 1 else ()
 
     def _items(self) -> dict[str, NodeRow]:
         """Returns all nodes in view and the missing ones."""

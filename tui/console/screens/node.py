@@ -59,6 +59,7 @@ class NodeView(ConsoleView):
         self.span = 0
         self.everything = False
         """Show all units and containers, not only those in trouble."""
+        self.shows_engine = False
         self._course: dict[str, Any] = {}
         self._tracing: asyncio.Task[None] | None = None
         self._traced_at = float("-inf")
@@ -95,7 +96,7 @@ class NodeView(ConsoleView):
                 if task is not None:
                     task.cancel()
             self._looking = self._tracing = self._point = None
-            self.sheet.cursor = None
+            self.sheet.cursor, self.shows_engine = None, False
             if self.sheet.is_mounted:
                 self.sheet.scroll_to(y=0, animate=False, immediate=True)
 
@@ -132,6 +133,8 @@ class NodeView(ConsoleView):
         return sources_locator([name]) if (name := self.log_here()) else None
 
     def label(self, action: Action) -> str:
+        if action.id == "engine" and self.shows_engine:
+            return "host"
         service = self.service()
         if action.id == "open" and service is None:
             return "folders" if self._disk() else ""
@@ -323,7 +326,14 @@ class NodeView(ConsoleView):
             min(cells, MOST_CELLS),
             app.glyphs,
             app.wall_ms(),
+            (node_page.ENGINE if self.shows_engine else node_page.HOST,),
         )
+
+    def do_engine(self) -> None:
+        """Switches between the host and the agent's own state."""
+        self.shows_engine, self.sheet.cursor = not self.shows_engine, None
+        self.sheet.remake()
+        self.sheet.scroll_to(y=0, animate=False, immediate=True)
 
     def move(self, key: str) -> None:
         self.sheet.step(key)

@@ -119,7 +119,20 @@ def test_columns_without_room_are_dropped_by_priority() -> None:
     scenario = CellContext(facts=frozenset({"notes"}))
     at = {cells: {p.column.key for p in layout(FLEET, cells, scenario, items)} for cells in range(30, 220)}
     assert {"cpu", "age", "notes", "mem"} <= at[80]
-    assert {"build", "disk", "kind", "addr"} <= at[200]
+    assert {"disk", "failures"} <= at[80] and "addr" in at[200] and "addr" not in at[60]
+
+
+def test_columns_about_agents_are_shown_only_where_hosts_differ() -> None:
+    def keys(*rows: dict) -> set[str]:
+        items = node_rows(list(rows))
+        return {
+            placed.column.key for placed in layout(FLEET, 200, CellContext(facts=fleet_facts(items)), items)
+        }
+
+    near = row("web-1", 1, kind="compute", rtt_ms=1.0)
+    console = row("lab.console.2", 2, kind="console", rtt_ms=90.0, build="ffffffffffff")
+    assert keys(near, console).isdisjoint({"kind", "rtt", "build"})
+    assert keys(near, {**console, "kind": "gateway"}) >= {"kind", "rtt", "build"}
 
 
 # -- ages and text
@@ -545,7 +558,7 @@ def test_disk_that_fills_up_has_its_figure_in_a_narrow_terminal() -> None:
     def titles(disk: float) -> list[str]:
         rows = node_rows([row("alpha.broker.1", 1, disk=disk), row("alpha.broker.2", 2, disk=0.2)])
         scenario = CellContext(facts=fleet_facts(rows) | {"daemons", "failures", "notes", "meshes"})
-        return [placed.column.title for placed in layout(FLEET, 76, scenario, rows)]
+        return [placed.column.title for placed in layout(FLEET, 56, scenario, rows)]
 
     assert "DISK" not in titles(0.5) and "DISK" in titles(0.97)
 

@@ -1,0 +1,61 @@
+"""Tests of the trouble with disks, hardware, checks and jobs on the first screen."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from agent.core.views.registry import LIST_VIEWS
+from tests.tui.console.console_fixture import NORMAL, console
+from tests.tui.console.fake_client import FakeClient, first_frame, row
+from tui.cli.status import sentence
+from tui.model.list_troubles import WATCHED
+
+ON_NAS = {"node": "nas", "node_id": f"{1:016x}", "mesh": "alpha"}
+
+
+def disk(mount: str, state: str, reason: str | None = None) -> dict[str, Any]:
+    return {**ON_NAS, "mount": mount, "state": state, "reason": reason, "since_ms": 120_000}
+
+
+def sentences(name: str, *rows: dict[str, Any]) -> list[str]:
+    (watched,) = (each for each in WATCHED if each.spec.name == name)
+    return [sentence(each) for each in watched.troubles(LIST_VIEWS[name].items(list(rows), 0.0), 0.0)]
+
+
+def test_each_trouble_is_named_with_its_place_and_reason() -> None:
+    assert sentences("disks", disk("/", "ok"), disk("/data", "full", "2 GiB free")) == [
+        "/data on nas full 2m: 2 GiB free"
+    ]
+    drives = [
+        {**ON_NAS, "kind": "drive", "name": state, "state": state} for state in ("ok", "unknown", "failing")
+    ]
+    assert sentences("hardware", *drives) == ["failing on nas failing"]
+    checks = [
+        {"name": "shop", "mesh": "alpha", "state": "down", "reason": "from 3 of 3: 502"},
+        {"name": "new", "mesh": "alpha", "state": "pending"},
+    ]
+    assert sentences("checks", *checks) == ["shop down: from 3 of 3: 502"]
+    jobs = [
+        {"id": state, "state": state, "command": "patch", "reason": "nas: exit 100"}
+        for state in ("done", "failed")
+    ]
+    assert sentences("jobs", *jobs) == ["job patch failed: nas: exit 100"]
+
+
+def test_many_rows_with_one_trouble_share_a_line() -> None:
+    assert sentences("disks", *(disk(f"/{name}", "hanging") for name in "abc")) == [
+        "3 disks hanging: /a on nas, /b on nas, /c on nas"
+    ]
+
+
+def test_full_disk_is_on_the_first_screen_and_its_key_leads_to_it() -> None:
+    async def main() -> None:
+        client = FakeClient(first_frame([row("nas", 1)]))
+        client.lists["disks"] = [disk("/", "ok"), disk("/data", "full", "2 GiB free")]
+        async with console(clients=[client], size=NORMAL, lookout=True) as here:
+            await here.shows("/data on nas full 2m: 2 GiB free")
+            await here.press("v")
+            await here.until(lambda: "/data" in (here.app.view_shown().cursor_id() or ""), "the disk's row")
+
+    asyncio.run(main())

@@ -1,0 +1,108 @@
+"""Finds the trouble in the lists that the first screen and `qd status` watch: disks, hardware, checks and jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from agent.core.lists import disks
+from agent.core.lists.checks import CHECKS, DOWN, PARTIAL
+from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.views.checks import CheckRow
+from agent.core.views.fleet_answers import ReportedRow
+from agent.core.views.jobs import JobRow
+from agent.core.views.safe_text import elide
+from tui.model import overview
+from tui.model.overview import Case, Trouble
+
+LINES_MAX = 2
+"""Number of rows with the same trouble that get a line each."""
+COMMAND_CELLS = 30
+
+
+class Ailment(NamedTuple):
+    rank: int
+    role: str
+    words: str
+    """`full`: follows one name as well as a count."""
+
+
+class Finding(NamedTuple):
+    ailment: Ailment
+    subject: str
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class WatchedList:
+    spec: ListSpec[Any]
+    noun: str
+    """Noun for several of its rows."""
+    find: Callable[[Any], Finding | None]
+    """Returns the trouble of a row of the list's view; None if it has none."""
+
+    def troubles(self, rows: Iterable[ReportedRow], now: float) -> list[Trouble]:
+        groups: dict[Ailment, list[Case]] = {}
+        for row in rows:
+            if (found := self.find(row)) is not None:
+                since_ms = row.figure("since_ms")
+                since_ms = None if since_ms is None else since_ms + (now - row.received) * 1000
+                case = Case(row.id, found.subject, found.node, row.mesh, found.reason, since_ms)
+                groups.setdefault(found.ailment, []).append(case)
+        return [
+            Trouble(
+                rank, role, tuple(case.title for case in cases), words, self.noun,
+                cases[0].reason if len(cases) == 1 else "", self.spec.name, tuple(cases),
+            )
+            for (rank, role, words), group in groups.items()
+            for cases in ([[case] for case in group] if len(group) <= LINES_MAX else [group])
+        ]  # fmt: skip
+
+
+def _by_state(subject: str, ailments: Mapping[str, Ailment]) -> Callable[[ReportedRow], Finding | None]:
+    def find(row: ReportedRow) -> Finding | None:
+        ailment = ailments.get(row.text("state"))
+        return ailment and Finding(ailment, row.text(subject), row.node, row.reason)
+
+    return find
+
+
+_DISKS = {
+    disks.HANGING: Ailment(overview.DOWN, "dead", "hanging"),
+    disks.READ_ONLY: Ailment(overview.DOWN, "dead", "read-only"),
+    disks.FULL: Ailment(overview.DOWN, "dead", "full"),
+    disks.FILLING: Ailment(overview.WAITING, "degraded", "filling up"),
+}
+_HARDWARE = {
+    "failing": Ailment(overview.DOWN, "dead", "failing"),
+    "warning": Ailment(overview.WAITING, "degraded", "with a warning"),
+}
+_CHECKS = {
+    DOWN: Ailment(overview.DOWN, "dead", "down"),
+    PARTIAL: Ailment(overview.WAITING, "degraded", "partly down"),
+}
+_EXPIRING = Ailment(overview.WAITING, "degraded", "expiring")
+
+
+def _of_check(check: CheckRow) -> Finding | None:
+    if ailment := _CHECKS.get(check.state):
+        return Finding(ailment, check.name, "", check.reason)
+    return Finding(_EXPIRING, check.name, "", check.expiry) if check.is_expiring else None
+
+
+def _of_job(job: JobRow) -> Finding | None:
+    ailment = Ailment(overview.FAILING, "degraded", job.state)
+    name = f"job {elide(job.command, COMMAND_CELLS)}"
+    return Finding(ailment, name, "", job.reason) if job.has_trouble else None
+
+
+WATCHED = (
+    WatchedList(disks.DISKS, "disks", _by_state("mount", _DISKS)),
+    WatchedList(HARDWARE, "devices", _by_state("name", _HARDWARE)),
+    WatchedList(CHECKS, "checks", _of_check),
+    WatchedList(JOBS, "jobs", _of_job),
+)
