@@ -63,6 +63,12 @@ if TYPE_CHECKING:
     "nodes only there. `::` undoes that. Default: what a host has; all addresses for a new one.",
 )
 @click.option(
+    "--metrics",
+    metavar="[HOST:]PORT",
+    help="Serve a status page and metrics for Prometheus on this port of the hosts, without a login. Without HOST only "
+    "the host itself can read them; 0.0.0.0:9420 is for everybody who reaches it. `off` undoes that. Default: what a host has.",
+)
+@click.option(
     "--python",
     envvar="QD_DEPLOY_PYTHON",
     metavar="bundled|system|PATH",
@@ -84,6 +90,7 @@ def deploy(
     untag: tuple[str, ...],
     max_role: str | None,
     bind: str | None,
+    metrics: str | None,
     python: str | None,
 ) -> int:
     """Add HOSTs to a mesh over your own ssh, or upgrade them to the version that is installed here.
@@ -102,6 +109,7 @@ def deploy(
     """
     given = {
         **_typed_options(kind=kind, name=name, max_role=max_role, bind=bind),
+        "metrics": _typed_metrics(metrics),
         "tag": typed_tags(tags, untag),
         "untag": untag,
     }
@@ -117,6 +125,18 @@ def _typed_options(**given: Any) -> dict[str, Any]:
     options = [option for option in AGENT_OPTIONS if option.name in given]
     values = resolve(options, given, None, {})
     return {key: values[key] if given[key] else None for key in given}
+
+
+def _typed_metrics(text: str | None) -> str | None:
+    """Returns the setting as it is written on the hosts. An empty text removes it."""
+    from discovery.member import addr_text
+
+    if text in (None, "off"):
+        return text and ""
+    addr = _typed_options(metrics=text)["metrics"]
+    if addr is None or addr[1] == 0:
+        raise Fail(USAGE, "deploy: --metrics needs a port from 1 to 65535; write it as 9420 or 0.0.0.0:9420")
+    return addr_text(addr)
 
 
 # --- deploy

@@ -104,7 +104,7 @@ def _settle(work: HostTask, host: DeployHost, mesh: str, name: str, given: dict[
         tags = work.tags({} if former else tags)
     kind = given["kind"] or record.get("kind") or (former and former.kind) or KIND
     max_role = given["max_role"] or (former.max_role if former and former.max_role != "admin" else None)
-    work.settings = Settings(mesh, name, kind, tags, max_role, given["bind"])
+    work.settings = Settings(mesh, name, kind, tags, max_role, given["bind"], given["metrics"])
     work.row["node"] = name
 
 

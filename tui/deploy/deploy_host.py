@@ -50,6 +50,8 @@ class Settings:
     """None keeps what the host has. It goes into the host's config.toml, where the host's own admin would look for it."""
     bind: str | None = None
     """Like `max_role`."""
+    metrics: str | None = None
+    """Like `max_role`; an empty text removes the setting."""
 
     def arguments(self) -> list[str]:
         tags = [word for key, value in self.tags.items() for word in ("--tag", f"{key}={value}")]
@@ -250,6 +252,7 @@ class DeployHost:
             and self.stand["configured"]
             and settings.max_role in (None, row.get("max_role") or "admin")
             and settings.bind in (None, self.stand["bind"] or "::")
+            and settings.metrics in (None, self.stand["metrics"] or "")
             and (self.record or {}).get("unit") == self._unit(settings)
         )
 
@@ -310,6 +313,7 @@ class DeployHost:
             tags=dict(settings.tags),
             max_role=settings.max_role,
             bind=settings.bind,
+            metrics=settings.metrics,
         )
         return row
 
@@ -342,6 +346,7 @@ class DeployHost:
             "blank": record is None,
             "foreign": False,
             "bind": None,
+            "metrics": None,
             "configured": False,
             "damaged": "",
             "others": [],

@@ -35,9 +35,10 @@ class ConfigFile:
 
     def wanted(self) -> str:
         """Returns config.toml with the port of the host's sshd. One that an earlier login came through stays while it is
-        open: sshd may have several. It also has the ordered `max_role` and `bind`."""
+        open: sshd may have several. It also has the ordered `max_role`, `bind` and `metrics`."""
         config = with_setting(self.read(), "max_role", self.order.get("max_role"))
         config = with_setting(config, "bind", self.order.get("bind"))
+        config = with_setting(config, "metrics", self.order.get("metrics"))
         before = OWN_PORT_LINE.search(config)
         if before and is_open(int(before[1])):
             return config
@@ -61,18 +62,18 @@ def with_ssh_port(config: str, port: int | None) -> str:
 
 
 def with_setting(config: str, key: str, value: str | None) -> str:
-    """Returns the text of a config.toml with this value for a setting. None changes nothing."""
+    """Returns the text of a config.toml with this value for a setting. None changes nothing, and an empty text removes it."""
     if value is None:
         return config
-    line = f'{key} = "{value}"\n'
+    line = f'{key} = "{value}"\n' if value else ""
     return _line_of(key).sub(line, config) if _line_of(key).search(config) else line + config
 
 
 def setting(config: str, key: str) -> str | None:
-    """Returns the text that a config.toml has for a setting."""
+    """Returns the text or the number that a config.toml has for a setting."""
     line = _line_of(key).search(config)
-    value = line and re.search(r"=\s*[\"'](.*?)[\"']", line[0])
-    return value[1] if value else None
+    value = line and re.search(r"=\s*(?:[\"'](.*?)[\"']|(\d+))", line[0])
+    return value[1] or value[2] if value else None
 
 
 def _line_of(key: str) -> re.Pattern[str]:

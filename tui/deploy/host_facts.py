@@ -97,6 +97,7 @@ class Installed(TypedDict):
     blank: bool
     foreign: bool
     bind: str | None
+    metrics: str | None
     configured: bool
     damaged: str
     others: list[OtherAgent]

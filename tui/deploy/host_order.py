@@ -29,6 +29,7 @@ class Order(Record, total=False):
     leaves: bool
     max_role: str | None
     bind: str | None
+    metrics: str | None
     damaged: list[str]
     attempt: str
     """Random word of a `run`. The same order again only returns its result."""

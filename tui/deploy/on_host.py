@@ -92,6 +92,7 @@ class Orders:
                 "blank": here.is_blank(),
                 "foreign": here.foreign(),
                 "bind": setting(here.config.read(), "bind"),
+                "metrics": setting(here.config.read(), "metrics"),
                 "configured": here.config.read() == here.config.wanted(),
                 "damaged": here.damaged(),
                 "others": others(here.code),
