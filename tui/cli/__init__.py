@@ -9,6 +9,38 @@ from agent.process.startup_interrupt import StartupInterrupt
 
 def main(argv: list[str] | None = None) -> int:
     """Runs `qd` and returns its exit status."""
+    words = sys.argv[1:] if argv is None else argv
+    if "--" in words[:-1] and _is_heartbeat(words[: words.index("--")]):
+        return _run_in_any_case(words)
+    return _main(argv)
+
+
+def _is_heartbeat(words: list[str]) -> bool:
+    while words and words[0].partition("=")[0] in ("--home", "--mesh", "--via"):
+        words = words[1:] if "=" in words[0] else words[2:]
+    return words[:1] == ["heartbeat"]
+
+
+def _run_in_any_case(words: list[str]) -> int:
+    """Runs the job of `qd heartbeat`, also after a wrong option or with a damaged library. Once that command has started
+    the job, it doesn't return."""
+    from tui.cli.watched_job import exec_job
+
+    try:
+        if (status := _main(words)) > 128:  # interrupted
+            return status
+    except Exception as why:
+        import contextlib
+
+        with contextlib.suppress(OSError):
+            print(
+                f"qd: heartbeat: this run is not reported: {why!r}; run `qd deploy` for this host",
+                file=sys.stderr,
+            )
+    exec_job(words[words.index("--") + 1 :])
+
+
+def _main(argv: list[str] | None) -> int:
     with StartupInterrupt():
         if argv is None and sys.argv[1:2] == ["agent"]:
             from agent.process.code_archive import open_archive

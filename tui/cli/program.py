@@ -50,6 +50,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "get": ("tui.cli.artifacts:get", "Download a file that `qd put` stored."),
     "help": ("tui.cli.program:help_", "List all commands, or explain one."),
     "hardware": ("tui.cli.lists:hardware", "List drives, RAID arrays, pools and sensors, with a verdict."),
+    "heartbeat": ("tui.cli.heartbeat:heartbeat", "Run a scheduled job, and report how it went."),
     "history": ("tui.cli.history:history", "Show the load and traffic of a host over time."),
     "incident": ("tui.cli.incident:incident", "Save what happened in the fleet to a file, and open one."),
     "init": ("tui.cli.home_commands:init", "Create a mesh on this machine."),
@@ -121,7 +122,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "connect",
     ),
     "Services, containers and daemons": ("start", "stop", "restart"),
-    "Alerts": ("contacts", "ack", "silence"),
+    "Alerts": ("contacts", "ack", "silence", "heartbeat"),
     "Nodes": (
         *(
             "drain",

@@ -62,7 +62,7 @@ def with_ssh_port(config: str, port: int | None) -> str:
 
 
 def with_setting(config: str, key: str, value: str | None) -> str:
-    """Returns the text of a config.toml with this value for a setting. None changes nothing, and an empty text removes it."""
+    """Returns the text of a config.toml with this value for a setting. None changes nothing; an empty text removes it."""
     if value is None:
         return config
     line = f'{key} = "{value}"\n' if value else ""

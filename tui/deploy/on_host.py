@@ -21,7 +21,15 @@ from pathlib import Path
 from typing import IO, Any, TypedDict
 
 from tui.deploy.agent_service import put, read
-from tui.deploy.host_command import link_command, make_group, remove_group, unlink_command
+from tui.deploy.host_command import (
+    CRON_FOLDER,
+    jobs_with_heartbeat,
+    link_command,
+    make_group,
+    remove_group,
+    unlink_command,
+    write_launcher,
+)
 from tui.deploy.host_config import setting
 from tui.deploy.host_facts import Installed, NodeRow, others
 from tui.deploy.host_order import NOEXEC, Order, Trouble, last, say
@@ -230,7 +238,7 @@ class Orders:
             say(step="stopping the agent")
             here.keeper.stop()
             here.keeper.remove()
-            unlink_command(here.code, here.commands)
+            self._remove_command()
             if not self.order["user"]:
                 remove_group(here.code)
                 remove_exemption()
@@ -246,6 +254,22 @@ class Orders:
             ):
                 forsake(folder, Path(self.order["folder"]))
         return {"there": True}
+
+    def _remove_command(self) -> None:
+        """Removes `qd`. Jobs that are started by `qd heartbeat` keep a launcher, as they have to go on."""
+        here, user = self.here, self.order["user"]
+        jobs = jobs_with_heartbeat(Path(self.order["folder"] if user else "/"), user)
+        folders = [here.commands] if user else [here.commands, CRON_FOLDER]
+        for folder in folders:
+            unlink_command(here.code, folder)
+            if jobs:
+                with contextlib.suppress(OSError):
+                    write_launcher(here.code, folder)
+        if jobs:
+            kept = " and ".join(str(folder / "qd") for folder in folders)
+            say(
+                step=f"kept a small script as {kept}, so that the jobs with `qd heartbeat` in {', '.join(jobs)} go on"
+            )
 
     # --- what the agent needs besides its code
 
@@ -266,6 +290,7 @@ class Orders:
             link_command(self.here.code, self.here.commands)
             if not self.order["user"]:
                 make_group(self.here.code)
+                write_launcher(self.here.code, CRON_FOLDER)
         except OSError as why:
             say(step=f"qd is not on the PATH there: {why.strerror}")
 

@@ -255,7 +255,8 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "metrics",
         parse.listen_at,
-        "Serve a status page and metrics for Prometheus on this port, without a login. Without HOST only this host can read them.",
+        "Serve a status page and metrics for Prometheus on this port, without a login. Without HOST only this host can "
+        "read them.",
         metavar="[HOST:]PORT",
     ),
     Option("stdin_goodbye", parse.boolean, "Leave the mesh when stdin ends.", False, flag=True, hidden=True),

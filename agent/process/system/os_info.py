@@ -16,6 +16,7 @@ from agent.process.system.path_calls import call_on_path
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
 
 OS_RELEASE = (Path("/etc/os-release"), Path("/usr/lib/os-release"))
+LOCAL_TIME = "/etc/localtime"
 _ASSIGNMENT = re.compile(rb"""(\w+)=(["']?)(.*)\2""")
 _ESCAPED = re.compile(rb"""\\([\\$"'`])""")
 
@@ -28,6 +29,20 @@ def host_facts(system: str) -> HostFacts:
 def host_name() -> str:
     """Returns the name of this host as text."""
     return host_text(socket.gethostname())
+
+
+def timezone_name() -> str:
+    """Returns the name of this host's time zone, such as `Europe/Berlin`; an empty one if its file doesn't tell."""
+    name = os.environ.get("TZ", "").removeprefix(":") or LOCAL_TIME
+    try:
+        if name == LOCAL_TIME and not Path(name).exists():
+            return "UTC"
+        if name == LOCAL_TIME:
+            is_link = Path(name).is_symlink()
+            name = str(Path(name).readlink()) if is_link else Path("/etc/timezone").read_text("ascii").strip()
+    except (OSError, ValueError):
+        return ""
+    return host_text(re.sub(r".*zoneinfo/(posix/|right/)?", "", name))[:64]
 
 
 def uptime_ms() -> int:

@@ -48,7 +48,16 @@ def chosen(
 ) -> list[str | None]:
     membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda: stored)
     membership.rows.return_value = nodes
-    given = {"name": None, "kind": None, "max_role": None, "bind": None, "tag": {}, "untag": (), **typed}
+    given = {
+        "name": None,
+        "kind": None,
+        "max_role": None,
+        "bind": None,
+        "metrics": None,
+        "tag": {},
+        "untag": (),
+        **typed,
+    }
     asyncio.run(choose_settings(works, membership, given))
     return [work.settings and work.settings.name for work in works]
 

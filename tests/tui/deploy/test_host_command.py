@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tui.deploy import host_command
-from tui.deploy.host_command import link_command, unlink_command
+from tui.deploy.host_command import jobs_with_heartbeat, link_command, unlink_command, write_launcher
 
 
 def test_command_is_linked_unless_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,3 +30,40 @@ def test_command_is_linked_unless_there_is_one(tmp_path: Path, monkeypatch: pyte
     (folder / "qd").symlink_to(tmp_path / "other" / "qd")
     unlink_command(code, folder)
     assert (folder / "qd").is_symlink(), "it is not ours"
+
+
+def test_launcher_runs_the_job_also_without_quarterdeck(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code, program = tmp_path / "my code", tmp_path / "my code" / "current" / "bin" / "qd"
+    write_launcher(code, tmp_path)
+
+    def launched(*words: str) -> tuple[int, str, int]:
+        done = subprocess.run(
+            [tmp_path / "qd", *words], input="in", capture_output=True, text=True, timeout=60
+        )
+        return done.returncode, done.stdout, len(done.stderr.splitlines())
+
+    assert launched("heartbeat", "backup", "--", "sh", "-c", "cat; exit 7") == (7, "in", 1)
+    assert launched("heartbeat", "backup") == (1, "", 1)
+    program.parent.mkdir(parents=True)
+    program.write_text('#!/bin/sh\necho "$@"; cat')
+    program.chmod(0o755)
+    assert launched("heartbeat", "backup", "--", "job") == (0, "heartbeat backup -- job\nin", 0)
+
+    monkeypatch.setattr(host_command, "SYSTEM_PATH", "")
+    monkeypatch.setenv("PATH", "")
+    link_command(code, tmp_path)
+    write_launcher(code, tmp_path)
+    assert (tmp_path / "qd").readlink() == program, (
+        "a new deploy replaces the launcher, which leaves others alone"
+    )
+
+
+def test_jobs_that_need_the_launcher_are_found(tmp_path: Path) -> None:
+    (tmp_path / "etc" / "cron.d").mkdir(parents=True)
+    (tmp_path / "etc" / "crontab").write_text("# 0 3 * * * root qd heartbeat old -- true\n")
+    (tmp_path / "etc" / "cron.d" / "backup").write_bytes(
+        b"#\xe9\n0 3 * * * root /usr/bin/qd heartbeat b -- true\n"
+    )
+    assert jobs_with_heartbeat(tmp_path, user=False) == [str(tmp_path / "etc" / "cron.d" / "backup")]
