@@ -52,7 +52,7 @@ HOSTS_PACKAGES = {
     "systemd-nspawn": "systemd-container",
 }
 """The Debian packages of the programs that only `make hosts` uses."""
-SOAK_PACKAGES = {"prometheus": "prometheus"}
+SOAK_PACKAGES = {"chromium": "chromium", "prometheus": "prometheus"}
 """The Debian packages of the programs that only `make soak` uses."""
 UNPACKAGED = {"micromamba": "install micromamba, from conda-forge"}
 """Programs that Debian doesn't have, and how to get them."""

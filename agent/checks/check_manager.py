@@ -25,6 +25,7 @@ from discovery.swim import Swim
 
 if TYPE_CHECKING:
     from agent.checks.check_methods import CheckMethods
+    from agent.checks.heartbeat_inbox import HeartbeatInbox
     from agent.checks.reports import Runs
 
 MEMBERS_ASKED = 3
@@ -42,6 +43,7 @@ class CheckManager:
         self._fanout = fanout
         self._checks: dict[str, CheckSpec] = {}
         self._running: CheckMethods | None = None
+        self._inbox: HeartbeatInbox | None = None
         self._tasks = Tasks("checks")
 
     def apply_spec(self, spec: FleetSpec) -> None:
@@ -61,12 +63,33 @@ class CheckManager:
             loop.files.remove()
             self._tasks.spawn(loop.close())
         self._checks = checks
+        self._follow_heartbeats()
+
+    def _follow_heartbeats(self) -> None:
+        """Takes reports of `qd heartbeat` while this is a host and the spec has a heartbeat."""
+        wanted = self._swim.local.record.is_host and any(
+            each.heartbeat is not None for each in self._checks.values()
+        )
+        if wanted and self._inbox is None:
+            from agent.checks.heartbeat_inbox import HeartbeatInbox, RunStore
+
+            self._inbox = HeartbeatInbox(
+                self._context, RunStore(self.heartbeat, self.own_runs, self.put_runs)
+            )
+        elif wanted and self._inbox is not None:
+            self._inbox.spec_changed()
+        elif self._inbox is not None:
+            inbox, self._inbox = self._inbox, None
+            inbox.remove()
+            self._tasks.spawn(inbox.close())
 
     def members_changed(self) -> None:
         if self._running is not None:
             self._running.loop.members_changed()
 
     async def close(self) -> None:
+        if self._inbox is not None:
+            await self._inbox.close()
         if self._running is not None:
             await self._running.loop.close()
             self._running.loop.write_all()

@@ -72,6 +72,8 @@ class History(msgspec.Struct, omit_defaults=True):
     changes: list[StateChange] = []
     half_hours: Summaries = msgspec.field(default_factory=Summaries)
     days: Summaries = msgspec.field(default_factory=Summaries)
+    required: dict[str, UnixMs] = {}
+    """Time since which each host has to report a heartbeat, by its id. One that joins later gets a whole period."""
 
     @property
     def state(self) -> str:
@@ -118,6 +120,7 @@ class History(msgspec.Struct, omit_defaults=True):
         if other.stamp == self.stamp:
             self.known_ms = min(self.known_ms, other.known_ms)
             self.certificate = self.certificate or other.certificate
+        self.required |= {key: min(ms, self.required.get(key, ms)) for key, ms in other.required.items()}
         merged: list[StateChange] = []
         theirs = (
             each for each in other.changes if each.at_ms <= now_ms + HALF_HOUR_MS and each.state in JUDGED

@@ -230,7 +230,13 @@ class Keeper:
 
     def _of_runs(self, standing: Standing, now: Now) -> Verdict:
         check, hosts = standing.check, self.roster.hosts
-        required = [host.key for host in self.roster.matching(check.on)] if check.on.strip() else []
+        matching, known = (
+            self.roster.matching(check.on) if check.on.strip() else [],
+            standing.history.required,
+        )
+        if any(host.key not in known for host in matching):
+            self._note_change(check.name)
+        required = {host.key: known.setdefault(host.key, now.ms) for host in matching}
         runs = self.runs_of(check)
         names = {key: hosts[key].name for key in (*runs, *required)}
         verdict = judge_heartbeat(check, runs, names, required, standing.history.known_ms, now.ms)

@@ -96,7 +96,7 @@ async def _rendered(found: list[Sample], accepted: str) -> tuple[str, bytes]:
 
 
 class Exporter:
-    """Serves `/metrics` about this node and `/fleet` about its mesh."""
+    """Serves `/metrics` about this node, `/fleet` about its mesh, and `/` for people."""
 
     def __init__(
         self,
@@ -116,7 +116,9 @@ class Exporter:
         self._missing_daemons = missing_daemons
         self._fanout = fanout
         self._checks = checks
-        self._server = PageServer({"/metrics": self._node_page, "/fleet": self._fleet_page})
+        self._server = PageServer(
+            {"/": self._status_page, "/metrics": self._node_page, "/fleet": self._fleet_page}
+        )
 
     async def serve(self, addr: Addr) -> None:
         """Listens at this address until it is cancelled. LocalError if that fails."""
@@ -143,14 +145,32 @@ class Exporter:
         found = build_samples(self._context.mesh, rows, daemons, missing, self._firing(), unlisted)
         return await _rendered(found + check_samples(self._context.mesh, await self._checks.rows()), accepted)
 
-    def _firing(self) -> Counter[str | None]:
-        """Number of firing alerts by node name; None is the key for alerts about no node."""
+    async def _status_page(self, accepted: str) -> tuple[str, bytes]:
+        from agent.alerts.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
+
+        _, checks = await asyncio.gather(self._table.refresh_vitals(), self._checks.rows())
+        seen = Snapshot(
+            self._context.mesh,
+            self._context.name,
+            wall_ms(),
+            hosts=[
+                row for row in self._node_rows() if row["kind"] != "console" and not row.get("workstation")
+            ],
+            checks=checks,
+            alerts=[row for row in self._alert_rows() if row["state"] != "over"],
+        )
+        return CONTENT_TYPE, render_status(seen).encode()
+
+    def _alert_rows(self) -> list[Row]:
         alerts, now_ms = self._alerts, wall_ms()
-        rows = (
+        return [
             alert_row(a, self._context.mesh, (), alerts.admin_state, now_ms)
             for a in alerts.known_alerts.alerts.values()
-        )
-        return Counter(row["node"] for row in rows if row["state"] == "firing")
+        ]
+
+    def _firing(self) -> Counter[str | None]:
+        """Number of firing alerts by node name; None is the key for alerts about no node."""
+        return Counter(row["node"] for row in self._alert_rows() if row["state"] == "firing")
 
     def _node_rows(self) -> list[Row]:
         """Rows of all nodes in this mesh, absent ones included."""

@@ -79,7 +79,7 @@ class PageServer:
             case _:
                 return _build_response(HTTPStatus.BAD_REQUEST)
         if page is None:
-            return _build_response(HTTPStatus.NOT_FOUND, f"there are {' and '.join(self._pages)}\n".encode())
+            return _build_response(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._pages)}\n".encode())
         headers = (field.partition(":") for field in fields)
         accepted = ",".join(value for name, _, value in headers if name.lower() == "accept")
         try:

@@ -460,6 +460,8 @@ def test_setting_of_a_deploy_is_written_once_and_read_back(before: str) -> None:
     assert with_setting(before, "bind", None) == before
     config = with_setting(before, "bind", "100.64.0.0/10")
     assert tomllib.loads(config)["bind"] == setting(config, "bind") == "100.64.0.0/10"
+    assert setting(config + "metrics = 9420\n", "metrics") == "9420"
+    assert tomllib.loads(with_setting("metrics = 9420\n" + before, "metrics", "")) == tomllib.loads(before)
 
 
 def test_port_of_an_earlier_login_stays_while_it_is_open(tmp_path: Path) -> None:

@@ -1,0 +1,125 @@
+"""Tests `qd heartbeat` with real agents, and the page for phones."""
+
+from __future__ import annotations
+
+import signal
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from agent.core.lists.checks import CHECKS
+from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.harness import Agent, Fleet, wait_for
+
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+
+SPEC = """
+[[check]]
+name = "backup"
+heartbeat = "1d"
+
+[[check]]
+name = "dump"
+heartbeat = "0 3 * * *"
+on = "node=b"
+
+[[alert]]
+name = "check failed"
+to = ["{receiver}"]
+"""
+FAILS = ("--", "sh", "-c", "echo copying; echo no space left; exit 3")
+
+
+@dataclass
+class Site:
+    fleet: Fleet
+    a: Agent
+    b: Agent
+    receiver: AlertReceiver
+
+    def wait(self, name: str, state: str) -> dict[str, Any]:
+        def rows() -> list[dict[str, Any]]:
+            found = self.fleet.ask(self.a, lambda client: client.fetch(CHECKS)).rows
+            return [row for row in found if (row["name"], row["state"]) == (name, state)]
+
+        return wait_for(rows, f"{name} is {state}")[0]
+
+    def wait_for_socket(self, node: str) -> None:
+        wait_for((self.fleet.home / "state/alpha" / node / "heartbeats/socket").exists, "it takes reports")
+
+    def refusal(self, *words: str) -> Any:
+        """Repeats the command until the agent answers in time, which a busy one may not."""
+        return wait_for(lambda: (done := self.fleet.qd("heartbeat", *words)).stderr and done, "a refusal")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    folder = tmp_path_factory.mktemp("heartbeats")
+    with Fleet(folder / "home") as fleet, AlertReceiver() as receiver:
+        fleet.init()
+        a = fleet.agent("a", "--metrics", "0").start()
+        b = fleet.agent("b", "--max-role", "observe").start()
+        fleet.converged([a, b])
+        early = fleet.qd("heartbeat", "backup")
+        assert early.returncode == 2 and "no heartbeat" in early.stderr
+        (folder / "spec.toml").write_text(SPEC.format(receiver=receiver.url))
+        assert fleet.qd("apply", str(folder / "spec.toml"), "--yes").returncode == 0
+        made = Site(fleet, a, b, receiver)
+        made.wait_for_socket("a")
+        made.wait_for_socket("b")
+        yield made
+
+
+def test_unknown_name_and_wrong_host_are_one_line_and_the_job_runs(site: Site) -> None:
+    done = site.refusal("bakup", "--", "echo", "ran")
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (
+        0,
+        "ran\n",
+        1,
+    ) and "bakup" in done.stderr
+    assert site.refusal("bakup").returncode == 2
+    done = site.refusal("dump", "--via", "a")
+    assert done.returncode == 4 and 'on = "node=b"' in done.stderr
+    site.wait("dump", "pending")
+
+
+def test_failed_run_alerts_with_its_lines_until_a_good_one(site: Site) -> None:
+    site.wait("backup", "pending")
+    done = site.fleet.qd("heartbeat", "backup", "--via", "a", *FAILS)
+    assert (done.returncode, done.stdout, done.stderr) == (3, "copying\nno space left\n", "")
+    assert site.wait("backup", "down")["reason"] == "on a: exit status 3: no space left"
+    assert "copying" in str(site.receiver.wait("no space left"))
+
+    def page() -> str:
+        with urllib.request.urlopen(f"http://{site.a.wait('metrics.ready')['addr']}/", timeout=60) as answer:
+            assert answer.headers["Content-Type"] == "text/html; charset=utf-8"
+            return str(answer.read().decode())
+
+    wait_for(lambda: "check failed: backup" in page(), "the alert on the page")
+    assert '<b>backup</b> <span class="state">down' in page() and "no space" not in page()
+    assert site.fleet.qd("heartbeat", "backup", "--via", "a").returncode == 0
+    site.wait("backup", "up")
+    site.receiver.wait("backup", "over")
+
+
+def test_report_waits_for_an_agent_that_hangs_or_is_gone(site: Site) -> None:
+    site.b.signal(signal.SIGSTOP)
+    try:
+        assert site.fleet.qd("heartbeat", "dump", "--via", "b", "--", "true").stderr == ""
+    finally:
+        site.b.signal(signal.SIGCONT)
+    site.wait("dump", "up")
+    site.b.signal(signal.SIGKILL)
+    site.b.wait_exit()
+    done = site.fleet.qd("heartbeat", "dump", *FAILS)
+    assert (done.returncode, done.stderr) == (3, "")
+    spool = site.fleet.home / "state/alpha/b/heartbeats/reports"
+    (spool / "damaged").write_bytes(b"\xff{")
+    (spool / "link").symlink_to(site.fleet.home / "config")
+    site.b.start()
+    row = site.wait("dump", "down")
+    assert (row["reason"], list(row["last_lines"])) == ("on b: exit status 3", []), "b gives no logs"
+    wait_for(lambda: not any(spool.iterdir()), "the spool is empty")
