@@ -283,6 +283,38 @@ def test_hosts_reboot_while_somebody_is_logged_in(
     wait_for(lambda: operator.sees(*HOSTS) and healthy_on(operator), "all are back, with the daemon", 60)
 
 
+def test_nightly_job_reports_with_crons_path_and_shows_on_the_page(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    host, spec = hosts[0], operator.output("cat fleet.toml")
+    operator.write("fleet.toml", f'{spec}\n[[check]]\nname = "backup"\nheartbeat = "0 3 * * *"\n')
+    user.types("qd apply fleet.toml")
+    user.types("qd deploy root@web-1 --metrics 0.0.0.0:9420")
+    host.write("usr/bin/restic", "#!/bin/sh\necho repository is locked; exit 11\n")
+    host.output("chmod 755 /usr/bin/restic; useradd nightly")
+    wait_for(lambda: host.ssh("ls /var/spool/quarterdeck/*/*/socket").returncode == 0, "it takes reports", 60)
+    line = "qd heartbeat backup -- restic backup /srv"
+    assert f"    0 3 * * * {line}\n" in MANUAL
+    as_cron = f"runuser -u nightly -- env -i PATH=/usr/bin:/bin sh -c '{line}'"
+    refused = host.ssh(as_cron)
+    assert (refused.returncode, refused.stdout) == (
+        11,
+        "repository is locked\n",
+    ) and "usermod" in refused.stderr
+    host.output("usermod -aG quarterdeck nightly")
+    assert host.ssh(as_cron).stderr == ""
+    wait_for(
+        lambda: "exit status 11: repository is locked" in operator.output("qd checks --json"), "down", 60
+    )
+    host.output("qd heartbeat backup")
+    fetch = "import urllib.request as r; print(r.urlopen('http://web-1:9420/').read())"
+    wait_for(
+        lambda: 'backup</b> <span class="state">up' in operator.output(f'python3 -c "{fetch}"'),
+        "the page",
+        60,
+    )
+
+
 def test_trouble_is_looked_into(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
     assert "refused" in operator.qd("reach", "db-1:5432").stdout
     hosts[2].output("systemd-run systemd-socket-activate --accept -l 5432 true")

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     "--metrics",
     metavar="[HOST:]PORT",
     help="Serve a status page and metrics for Prometheus on this port of the hosts, without a login. Without HOST only "
-    "the host itself can read them; 0.0.0.0:9420 is for everybody who reaches it. `off` undoes that. Default: what a host "
+    "the host itself can read them; 0.0.0.0:9420 is for all who reach it. `off` undoes that. Default: what a host "
     "has.",
 )
 @click.option(

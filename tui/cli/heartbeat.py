@@ -41,14 +41,14 @@ class _WithJob(click.Command):
 def heartbeat(name: str, job: tuple[str, ...], **agent: Any) -> int:
     """Run a scheduled job on this host, and report how it went. Without COMMAND, report a success.
 
-    NAME is a check of the spec that has `heartbeat`. COMMAND runs whatever else happens, with its own input, output and
-    exit status. If no agent answers, the report is delivered later.
+    NAME is a check of the spec that has `heartbeat`. Put this command in front of the job in its crontab. COMMAND runs
+    whatever else happens, with its own input, output and exit status. If no agent answers, the report is delivered later.
 
     Root, the agent's own user and the group quarterdeck may report.
 
     \b
-    Example, in a crontab:
-      0 3 * * * qd heartbeat backup -- restic backup /srv
+    Example:
+      qd heartbeat backup -- restic backup /srv
     """
     name, now_ms = host_text(name), time.time_ns() // 10**6
     if job:

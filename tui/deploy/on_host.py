@@ -268,7 +268,7 @@ class Orders:
         if jobs:
             kept = " and ".join(str(folder / "qd") for folder in folders)
             say(
-                step=f"kept a small script as {kept}, so that the jobs with `qd heartbeat` in {', '.join(jobs)} go on"
+                step=f"kept a small script as {kept}, so that the jobs with `qd heartbeat` in {', '.join(jobs)} keep running"
             )
 
     # --- what the agent needs besides its code

@@ -106,7 +106,8 @@ def render_status(seen: Snapshot) -> str:
 <body>
 <p id="old">This page is more than {OLD_AFTER_S} s old. Reload it.</p>
 <h1 class="{tone}">{_text(seen.mesh)}: <span class="state">{summary}</span></h1>
-<p class="facts">As {_text(seen.node)} saw it at <span>{zoned_date(seen.at_ms)}</span>. Reloads every {REFRESH_S} s.</p>
+<p class="facts">As of <span>{zoned_date(seen.at_ms)}</span></p>
+<p class="facts">Seen from {_text(seen.node)}; reloads every {REFRESH_S} s</p>
 {body}</body>
 </html>
 """

@@ -23,8 +23,8 @@ def number(value: object) -> float | None:
 
 
 def list_of(value: object) -> list[Any]:
-    """Returns `value` if it is a list, else an empty one."""
-    return value if isinstance(value, list) else []
+    """Returns `value` if it is a list, else an empty one. A node's own rows may have a tuple in its place."""
+    return value if isinstance(value, list) else list(value) if isinstance(value, tuple) else []
 
 
 def mappings(value: object) -> list[Mapping[str, Any]]:
