@@ -71,7 +71,7 @@ def _homes() -> list[Home]:
     """Returns the homes in which an agent may be. Root gets another user's only by running the `qd` that belongs to it: else
     any user could pose as an agent, and read the output of root's jobs."""
     code = Path(USER_HOME).parent
-    places = [HOME, *(above / "home" for above in Path(sys.prefix).parents if above.match(str(code)))]
+    places = [Path(HOME), *(above / "home" for above in Path(sys.prefix).parents if above.match(str(code)))]
     with contextlib.suppress(RuntimeError):  # a user without a home directory
         return [*map(Home.open, [*places, Path.home() / USER_HOME]), Home.open(None)]
     return list(map(Home.open, places))
