@@ -108,16 +108,16 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
 
 
 def _figure_columns(rows: list[NodeRow]) -> list[Column[NodeRow]]:
-    """Returns the columns for load, traffic and the like: all for a pipe, and on a terminal those that have something to say
+    """Returns the columns for load, patches and the like: all for a pipe, and on a terminal those that have something to say
     and room."""
-    from agent.core.views.figure_columns import SHOWN, figure_facts
+    from agent.core.views import figure_columns, patch_columns
 
     if not is_terminal(sys.stdout):
-        return list(SHOWN)
-    facts = figure_facts(rows)
+        return [*figure_columns.SHOWN, *patch_columns.SHOWN]
+    facts = {*figure_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
     texts = (max(len(row.text(key)) for row in rows) for key in ("name", "kind", "addr"))
     room, found = shutil.get_terminal_size().columns - NODES_CELLS - sum(texts), []
-    for column in SHOWN:
+    for column in (*patch_columns.SHOWN, *figure_columns.SHOWN):
         if column.key in facts and (room := room - column.widths[0] - 2) >= 0:
             found.append(column)
     return found

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 
-from agent.core.views import figure_columns, formatting
+from agent.core.views import figure_columns, formatting, patch_columns
 from agent.core.views.fleet import NodeRow, node_marks
 from agent.core.views.glyphs import GLYPH_SETS, UNSEEN, Glyphs, bar, spark
 from agent.core.views.locator import Kind, Value
 from agent.core.views.meshes import MeshRow
-from agent.core.views.patches import count_line, reboot_line
 from agent.core.views.safe_text import elide, pad, width
 from agent.core.views.spans import Line
 from agent.core.views.table import CellContext, Column, hidden
@@ -231,20 +230,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "failures", "FAIL", "number", (4,), 2, _failures, lambda r, now: r.figure("failures"),
         "recent failures", right=True,
     ),
-    Column(
-        "patches", "PATCHES", "number", (7,), 5, lambda r, context, cells: count_line(r.figure("patches")),
-        lambda r, now: r.figure("patches"), "pending upgrades of its host", right=True, needs="patches",
-    ),
-    Column(
-        "security_patches", "SEC", "number", (3,), 5,
-        lambda r, context, cells: count_line(r.figure("security_patches"), "degraded"),
-        lambda r, now: r.figure("security_patches"), "pending upgrades that fix security faults", right=True,
-        needs="security_patches",
-    ),
-    Column(
-        "reboot_needed", "REBOOT", "flag", (6,), 5, lambda r, context, cells: reboot_line(r.data.get("reboot_needed")),
-        lambda r, now: r.flag("reboot_needed"), "whether its host needs a reboot", needs="reboot_needed",
-    ),
+    *patch_columns.SHOWN,
     Column(
         "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.text("maintenance"),
         "maintenance state, with the time left", needs="maintenance",
@@ -309,9 +295,6 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
         "daemons": lambda row: row.daemons and row.daemons[1],
         "uptimes": lambda row: row.figure("uptime_ms"),
         "far": lambda row: row.is_host and (row.figure("rtt_ms") or 0.0) >= FAR_MS,
-        "patches": lambda row: row.figure("patches"),
-        "security_patches": lambda row: row.figure("security_patches"),
-        "reboot_needed": lambda row: row.flag("reboot_needed"),
         "maintenance": lambda row: row.data.get("maintenance") not in (None, "", "active"),
         "notes": lambda row: node_marks(row, me, holders),
         "hosts": lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
@@ -322,6 +305,7 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     ):  # nodes of different meshes that only their mesh tells apart
         facts.add("namesakes")
     facts |= {fact for fact, test in tests.items() if any(map(test, rows))}
+    facts |= patch_columns.patch_facts(rows)
     if len({row.host for row in rows}) < 2:
         facts.discard("hosts")
     hosts = [row for row in rows if row.is_host]
