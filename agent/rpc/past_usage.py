@@ -119,4 +119,6 @@ class PastUsage:
                 found.missing.refused[name] = why
             if name not in found.missing.names:
                 more = ", or the nodes with a copy of its journal didn't answer" * silent_holders
-                found.notes.append(Note(name, f"its agent didn't run then, or was older than 0.4.0{more}"))
+                found.notes.append(
+                    Note(name, f"its agent didn't run for that minute, or was older than 0.4.0{more}")
+                )

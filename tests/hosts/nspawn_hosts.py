@@ -55,7 +55,8 @@ class NspawnHost:
             link.unlink()  # Podman fails within a container, unless a test sets it up
         # All hosts see the load of the machine that runs the tests, which is no trouble of theirs.
         self.write(
-            "etc/systemd/system.conf.d/tests.conf", "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100 QD_IGNORE_HARDWARE=*\n"
+            "etc/systemd/system.conf.d/tests.conf",
+            "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100 QD_IGNORE_HARDWARE=*\n",
         )
 
     def reinstall(self) -> None:

@@ -39,7 +39,7 @@ def hardware(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
             *([("     ", "text"), (part, "text")] for part in wrap(row.reason, cells - 7) if part),
         ]
     if len(rows) > ROWS_MAX:
-        lines.append([(f"   and {len(rows) - ROWS_MAX} more; :hardware lists them", "soft")])
+        lines.append([(f"   and {len(rows) - ROWS_MAX} more; `qd hardware` lists them", "soft")])
     if calm:
         hottest = max(calm, key=lambda row: row.figure("temperature") or 0.0)
         text = (

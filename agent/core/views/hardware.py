@@ -6,11 +6,14 @@ import re
 
 from agent.core.lists.hardware import HARDWARE, KINDS, STATES
 from agent.core.views.fleet_answers import FleetAnswers
+from agent.core.views.glyphs import UNSEEN
 from agent.core.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.core.views.safe_text import shorten_reason
 from agent.core.views.table import text_cell
 
-VERDICTS = States({"failing": "dead", "warning": "degraded", "ok": "alive"}, ("failing", "warning"))
+VERDICTS = States(
+    {"failing": "dead", "warning": "degraded", "unknown": UNSEEN, "ok": "alive"}, ("failing", "warning")
+)
 _NOUNS = {"raid": "RAID array"}
 
 
@@ -58,12 +61,12 @@ VIEW = list_view(
     field("temperature", "TEMP", (6,), 2, cell=text_cell(lambda row: row.degrees), needs="temperature"),
     field("age_ms", priority=3),
     or_blank(field("model", "", (8, 32), 5, needs="model")),
-    or_blank(field("reason", "", (20, 400), 0, cut=shorten_reason, grows=(1,))),
+    or_blank(field("reason", "", (20, 60, 400), 0, cut=shorten_reason, grows=(1, 6))),
     model=lambda: FleetAnswers(lambda data, now: HardwareRow(HARDWARE, data, now)),
     order=hardware_key,
     lead=VERDICTS.lead,
     summary=VERDICTS.summary,
     noun=("device", "devices"),
-    none="no drives, arrays, pools or sensors; virtual machines have none",
+    none="no drives, arrays, pools or sensors",
     empty=("no drives, arrays, pools or sensors", "virtual machines have none; `:disks` lists file systems"),
 )

@@ -26,7 +26,7 @@ def read_zfs_pools(root: Path) -> list[Device]:
     in_kernel = {host_text(file.parent.name): read_word(file) for file in entries(root / ZFS, "*/state")}
     try:
         if shutil.which("zpool") is None:
-            if not in_kernel:
+            if not in_kernel or not (root / "dev/zfs").exists():  # a container sees the pools of its host
                 return []
             raise Unreadable("zpool is not on the agent's PATH")
         output = output_of("zpool", "status")

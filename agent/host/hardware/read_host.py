@@ -19,6 +19,7 @@ from agent.host.hardware.readings import Device, Hardware, HardwareRequest
 from agent.host.hardware.sensors import read_sensors
 from agent.host.hardware.signs import MDSTAT
 from agent.host.temperature import read_word
+from agent.process.host_text import host_text
 
 LIMIT_S = 25.0
 
@@ -38,7 +39,12 @@ def read_host(request: HardwareRequest) -> Hardware:
     done, _ = wait(asked.values(), max(0.0, until - time.monotonic()))
     pool.shutdown(wait=False)
     others = [
-        replace(device, at_ms=now_ms)
+        replace(
+            device,
+            at_ms=now_ms,
+            name=host_text(device.name),
+            reason=device.reason and host_text(device.reason),
+        )
         for (kind, name), future in asked.items()
         for device in (
             future.result() if future in done else [Device(kind, name, "unknown", "no answer in time")]

@@ -26,6 +26,9 @@ CPU_MIN = 0.01
 COMMAND_MAX_CHARS = 200
 YIELD_EVERY = 64
 """Number of processes that are read between two pauses: less than a millisecond of work."""
+ASLEEP_MAX_S = 900.0
+"""Time after which sleeping processes are read, too: the kernel may have taken memory from them."""
+PROC = Path("/proc")
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -40,31 +43,49 @@ class Use(NamedTuple):
 
 
 class UseReader:
-    """Reads the use of each process of this host."""
+    """Reads the use of each process of this host. Most processes sleep: one whose CPU clock stands still isn't read again
+    for a while, which halves the work."""
 
-    def __init__(self, proc: Path = Path("/proc")) -> None:
+    def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
         self._kernel_threads: set[str] = set()
         """Threads of the kernel, often most of the table. They aren't read again."""
+        self._last: dict[int, tuple[int | None, Use]] = {}
+        """CPU clock and use of each process."""
+        self._all_read_at = 0.0
 
     async def read(self) -> dict[int, Use]:
-        found = {}
+        last, found = self._last, {}
+        if self._proc != PROC or time.monotonic() - self._all_read_at >= ASLEEP_MAX_S:
+            last, self._all_read_at = {}, time.monotonic()
         names = {name for name in os.listdir(self._proc) if name.isdecimal()}  # noqa: PTH208
         self._kernel_threads &= names
         for count, name in enumerate(names - self._kernel_threads, 1):
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
-            if (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
-                found[int(name)] = use
+            pid = int(name)
+            if (clock := _cpu_clock_ns(pid)) and pid in last and last[pid][0] == clock:
+                found[pid] = last[pid]
+            elif (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
+                found[pid] = clock, use
             else:
                 self._kernel_threads.add(name)
-        return found
+        self._last = found
+        return {pid: use for pid, (_, use) in found.items()}
+
+
+def _cpu_clock_ns(pid: int) -> int | None:
+    """Returns the CPU time of a process by its clock of clock_getcpuclockid(3), which Python doesn't offer."""
+    try:
+        return time.clock_gettime_ns(~pid << 3 | 2)
+    except (OSError, OverflowError):
+        return None
 
 
 class LargestProcesses:
     """Reads the largest processes on request. CPU use counts since the request before."""
 
-    def __init__(self, proc: Path = Path("/proc")) -> None:
+    def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
         self._uses: dict[int, Use] = {}
         self._reader = UseReader(proc)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from agent.host.hardware import programs
@@ -152,3 +153,14 @@ def test_sensor_has_its_own_limit_and_phantoms_are_left_out(host: FakeHost) -> N
         "nic (2)": ("warning", "above its limit of 60 °C"),
         "ssd temp1": ("ok", None),
     }
+
+
+def test_bytes_that_are_not_text_can_be_sent(host: FakeHost) -> None:
+    host.drives(sda={})
+    host.program("zpool", '#!/bin/sh\n/bin/cat "${0%/*}/status"')
+    host.write({"sys/class/hwmon/hwmon\udce9/temp1_input": "40000"})
+    host.write({f"sys/fs/btrfs/\udce9/devinfo/{name}/missing": "1" for name in ("1", "\udce9")})
+    (host.bin / "status").write_bytes(b"  pool: caf\xe9\n state: ONLINE\n")
+    (host.bin / "sda.json").write_bytes(b'{"model_name": "caf\xe9", "smart_status": {"passed": true}}')
+    found = read(host)
+    assert len(found.devices) == 4 and msgspec.json.decode(msgspec.json.encode(found), type=Hardware) == found
