@@ -86,6 +86,7 @@ class VersionTrial:
         if max_role == "observe" or self.order.get("max_role") not in (None, max_role):
             in_place = False  # such an agent refuses `qd update`
         if in_place:
+            self.compile(record)
             asked = here.qd(str(before), "update", was["name"], "--yes", "--timeout", "25s")
             if asked.returncode:
                 why = last(asked.stderr) or "the agent refused the upgrade"
@@ -118,11 +119,15 @@ class VersionTrial:
             Record, {key: value for key, value in self.order.items() if key in Record.__annotations__}
         )
 
-    def start(self, record: Record) -> None:
-        """Starts a version that has not run yet. First another process imports its modules and so compiles them: an agent
-        that had to do so itself would keep 4 MB more for life. It runs behind the link `current`, as the agent does:
-        the archive of modules is valid for one path only."""
+    def compile(self, record: Record) -> None:
+        """Has another process compile the modules of a version that has not run yet. An agent that had to do so itself would
+        keep 5 MB more for life, and a slow host would not update in time. It runs behind the link `current`, as the agent
+        does: the archive of modules is valid for one path only."""
         self.here.qd(None, "agent", "--mesh", record["mesh"], "--self-check", timeout=SELF_CHECK_S)
+
+    def start(self, record: Record) -> None:
+        """Starts a version that has not run yet."""
+        self.compile(record)
         self.here.keeper.install(record["unit"])
         self.here.keeper.restart()
 
