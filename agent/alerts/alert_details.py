@@ -12,7 +12,7 @@ import msgspec
 
 from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
 from agent.alerts.check_matches import owned_lines
-from agent.alerts.disk_alerts import DISK_ENDS, largest_lines, sharing_lines
+from agent.alerts.disk_alerts import DISK_ENDS, inode_lines, largest_lines, sharing_lines
 from agent.alerts.row_matches import FAILED
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.checks import CHECKS
@@ -83,9 +83,11 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     async def largest() -> list[str]:
         if alert.state not in (FULL, FILLING):
             return []
-        return largest_lines(
-            (await sources.gather(DU, Query(nodes=(node,), path=alert.subject, brief=True))).rows
+        entries, disks = await asyncio.gather(
+            sources.gather(DU, Query(nodes=(node,), path=alert.subject, brief=True)),
+            sources.gather(DISKS, Query(nodes=(node,), brief=True)),
         )
+        return [*inode_lines(entries.rows, disks.rows, alert), *largest_lines(entries.rows)]
 
     async def shared() -> list[str]:
         return sharing_lines((await sources.gather(DISKS, Query(brief=True))).rows, alert)

@@ -11,6 +11,7 @@ from agent.core.lists.disks import DELETED, DISKS, FILLING, FULL, HANGING, READ_
 from agent.core.lists.list_spec import Row
 from agent.core.quantities import size_text
 from agent.core.views.disks import DiskRow
+from agent.host.disks.space import FULL_UNTIL
 from discovery.wording import some_names
 
 DISK_ENDS = {
@@ -71,6 +72,13 @@ def largest_lines(entries: Sequence[Row]) -> list[str]:
     return [f"Largest: {', '.join(map(sized, there))}"] * bool(there) + [
         f"Deleted, but still open in {row['held_by']}: {sized(row)}" for row in deleted
     ]
+
+
+def inode_lines(entries: Sequence[Row], disks: Sequence[Row], alert: Alert) -> list[str]:
+    """Returns the line about the folder with the most files, if the file system of an alert is short of inodes."""
+    is_short = any(row["mount"] == alert.subject and (row["inodes_used"] or 0) >= FULL_UNTIL for row in disks)
+    most = max((row for row in entries if row["files"]), key=lambda row: row["files"], default=None)
+    return [f"Most files: {most['path']} has {most['files']:,}"] if is_short and most else []
 
 
 def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:

@@ -254,9 +254,9 @@ class NodeMethods:
             return await workload.host_services.services(query.all)
 
         async def disks(query: Query) -> Report[ListedDisk]:
-            if query.brief:
-                workload.folders.prepare_alerts()
-            return await workload.disks.report(query)
+            report = await workload.disks.report(query)
+            workload.folders.prepare_alerts()
+            return report
 
         serve(DISKS, disks)
         serve(DU, workload.folders.report)
@@ -331,6 +331,7 @@ class NodeMethods:
             name_conflicts=network.name_conflicts,
             alert_checks=self._contact_methods.doctor_checks,
             failed_services=self._fleet_methods.failed_services,
+            lists=self._lists,
         )
 
     def _remote_rows(self) -> RemoteRows:

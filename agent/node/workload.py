@@ -209,12 +209,9 @@ def _make_disks(
 ) -> tuple[DiskWatch, FolderWalks]:
     """Returns the watch of the host's file systems, and what adds up their folders."""
     settings = context.settings
-
-    def mark(text: str) -> None:
-        if swim.local.record.is_host:
-            engine.set_mark(Cause(CauseCode.FILE_SYSTEM), text)
-
-    disks = DiskWatch(context.journal, settings.ignore_disks, lambda: id_text(_reporter(swim)), mark)
+    ignored = settings.ignore_disks if swim.local.record.is_host else ("*",)
+    mark = partial(engine.set_mark, Cause(CauseCode.FILE_SYSTEM))
+    disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark)
     folders = FolderWalks(disks, context.name, settings.max_role)
     stack.add(disks)
     stack.add(folders)
@@ -227,19 +224,31 @@ def _make_hardware(context: NodeContext, swim: Swim, engine: Engine, stack: Part
             engine.set_mark(Cause(CauseCode.HARDWARE), text)
 
     file = context.place.path / "hardware.json"
-    monitor = HardwareMonitor(file, context.settings.ignore_hardware, lambda: id_text(_reporter(swim)), mark)
+    monitor = HardwareMonitor(file, context.settings.ignore_hardware, _Machine(swim).key, mark)
     stack.add(monitor)
     return monitor
 
 
-def _reporter(swim: Swim) -> int:
-    """Returns the id of the node that reports what fails on this host, of all nodes of the mesh that share it."""
-    me = swim.local.record
-    others = (member.record for member in swim.members.values() if member.present)
-    return min([me.id, *(other.id for other in others if other.host == me.host and other.kind != "console")])
+class _Machine:
+    """Names the machine of a node, so that all nodes on it have one alert about its disks and hardware."""
+
+    def __init__(self, swim: Swim) -> None:
+        self._swim = swim
+        self._is_shared = False
+
+    def key(self) -> str:
+        """Returns what is the same for all nodes here. That changes with each boot, which would end the alerts and begin
+        new ones; so a node that has had the machine to itself goes by its own id."""
+        me, others = self._swim.local.record, (member.record for member in self._swim.members.values())
+        self._is_shared |= any(each.host == me.host and each.id != me.id and each.is_host for each in others)
+        return me.host.hex() if self._is_shared else id_text(me.id)
 
 
 def _reports_host(swim: Swim, kind: str) -> bool:
     """Returns True if this node reports what fails on its host. Of several nodes of a mesh on one host only one does, and
     no console."""
-    return kind != "console" and _reporter(swim) == swim.local.id
+    me = swim.local.record
+    others = (member.record for member in swim.members.values() if member.present)
+    return kind != "console" and not any(
+        other.host == me.host and other.id < me.id and other.kind != "console" for other in others
+    )

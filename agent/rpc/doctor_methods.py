@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
 
+from agent.core.lists.disks import DISKS, STATE_WORDS
 from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
@@ -26,8 +29,10 @@ from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
 from agent.process.system.interpreter import running_python
 from agent.rpc.disk_check import disk_check
+from agent.rpc.lists import Lists
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import unmatched_adoptions
+from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
@@ -55,7 +60,9 @@ class DoctorMethods:
         name_conflicts: NameConflicts,
         alert_checks: Callable[[], Awaitable[list[dict[str, Any]]]],
         failed_services: Callable[[], Awaitable[list[Row]]],
+        lists: Lists,
     ) -> None:
+        self._lists = lists
         self._self_checks = self_checks
         self._swim = swim
         self._paths = paths
@@ -69,9 +76,10 @@ class DoctorMethods:
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
-        way, failed, notes, of_alerts, pages = await asyncio.gather(
+        way, failed, disks, notes, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
             self._failed_services(),
+            self._disk_checks(),
             self._service_notes(),
             self._alert_checks(),
             self._fanout.ask(
@@ -96,6 +104,7 @@ class DoctorMethods:
                 *of_alerts,
                 *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
                 *_service_checks(failed),
+                *disks,
             ],
             "hosts": hosts,
             **pages.missing.fields(),
@@ -117,6 +126,19 @@ class DoctorMethods:
         if any(daemon.container for daemon in unmatched):
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
+
+    async def _disk_checks(self) -> list[dict[str, Any]]:
+        """Returns a warning for each file system of the mesh that is in trouble."""
+        rows = []
+        with contextlib.suppress(Refused):  # this node has just started
+            rows = (
+                await self._lists.gather(DISKS, Query(mesh=self._swim.local.record.mesh, brief=True))
+            ).rows
+        texts = [
+            f"{row.node}: {row.mount} {STATE_WORDS.get(row.state, row.state)}: {row.reason}; `qd disks` shows more"
+            for row in DISKS.parse(rows[:SERVICES_NAMED])
+        ]
+        return [{"what": "file systems", "ok": None, "text": text} for text in texts]
 
     async def _service_notes(self) -> list[str]:
         """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""

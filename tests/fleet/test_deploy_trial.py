@@ -55,6 +55,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         "NO_MDNS": "1",
         "CPU_BUDGET": "100",
         "MEM_BUDGET": "100",
+        "IGNORE_DISKS": "*",
     }.items():
         monkeypatch.setenv(f"QD_{name}", value)
     here = LocalHost(tmp_path)

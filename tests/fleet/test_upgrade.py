@@ -29,7 +29,11 @@ def released_agent(fleet: Fleet, name: str, code: Path, join: Agent | None = Non
     """Prepares an agent that runs the code in that folder."""
     agent = fleet.agent(name, join=join)
     agent.argv = [*argv("agent.cli"), *agent.argv[1:]]
-    agent.env = environment(code, fleet.home) | {"QD_CPU_BUDGET": "100", "QD_MEM_BUDGET": "100"}
+    agent.env = environment(code, fleet.home) | {
+        "QD_CPU_BUDGET": "100",
+        "QD_MEM_BUDGET": "100",
+        "QD_IGNORE_DISKS": "*",
+    }
     return agent
 
 

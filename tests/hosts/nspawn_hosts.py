@@ -56,7 +56,7 @@ class NspawnHost:
         # All hosts see the load of the machine that runs the tests, which is no trouble of theirs.
         self.write(
             "etc/systemd/system.conf.d/tests.conf",
-            "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100 QD_IGNORE_HARDWARE=*\n",
+            "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100 QD_IGNORE_HARDWARE=* QD_IGNORE_DISKS=/\n",
         )
 
     def reinstall(self) -> None:

@@ -174,7 +174,9 @@ def test_full_disk_reaches_the_phone_with_what_fills_it(
     hosts[0].output(
         "mount -t tmpfs -o size=10m data /mnt && mkdir /mnt/logs && fallocate -l 9500k /mnt/logs/a"
     )
-    assert re.search(r"web-1 +/mnt +full +93%", user.types("qd disks"))
+    wait_for(
+        lambda: re.search(r"web-1 +/mnt +full +93%", user.types("qd disks")), "the disk is listed as full"
+    )
     assert "/var/lib/" in user.types("qd du web-1:/var")
     (message,) = wait_for(
         lambda: [each for each in receivers.on_phone(TOPIC) if each["title"] == "disk full: /mnt on web-1"],

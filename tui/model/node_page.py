@@ -60,13 +60,15 @@ def gauge(label: str, value: float | None, room: int, glyphs: Glyphs) -> Line:
 
 
 def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the loads as bars, dimmed if they are old."""
+    """Returns the loads as bars and the other figures as text, dimmed if they are old."""
     gone = row.state in ("dead", UNSEEN) or row.away
     room = max(6, min(30, cells - LABEL_CELLS - 9))
     lines = [
         gauge(label, None if gone else row.figure(key), room, glyphs)
         for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
     ]
+    for label, text in disk_section.figure_facts(row):
+        lines += fact(label, text, cells)
     return [[(text, "dim") for text, _ in line] for line in lines] if row.is_stale(now) else lines
 
 
@@ -75,8 +77,6 @@ def load_lines(
 ) -> list[Line]:
     """Returns the present loads, and graphs over time: recorded ones if there are any, else those seen from here."""
     lines = gauges(row, now, cells, glyphs)
-    for label, text in disk_section.figure_facts(row):
-        lines += fact(label, text, cells, "dim" if row.is_stale(now) else "text")
     course = document.get("course")
     if (
         isinstance(course, Mapping)

@@ -61,6 +61,7 @@ class ListedEntry(Listed, frozen=True, kw_only=True):
     kind: Annotated[
         str | None, Doc("what it is; `deleted`: a file that is deleted, but still open", words=ENTRY_KINDS)
     ] = None
+    files: Annotated[int | None, Doc("of a folder: the number of files and folders in it")] = None
     mostly: Annotated[str | None, Doc("the deepest folder in it that takes most of this space")] = None
     held_by: Annotated[str | None, Doc("of a deleted file: a process that has it open")] = None
     partial: Annotated[bool | None, Doc("true if not all of it was counted, so that it may be larger")] = None

@@ -43,6 +43,7 @@ class EntryRow(ListRow):
 
 field = Fields(DU)
 SIZE = field("size_bytes", "", (12,), 0, cell=lambda row, context, cells: [(row.size_text, "text")])
+FILES = or_blank(field("files", priority=3))
 PATH: Column[EntryRow] = text_column(
     "path", "PATH", (20, 400), 0, lambda row: row.text("path") + "/" * row.is_folder, DU.fields["path"].about, grows=(1,),
 )  # fmt: skip
@@ -61,8 +62,8 @@ REMARK = or_blank(
 
 VIEW = list_view(
     DU,
-    *(SIZE, PATH, REMARK, field("node", priority=3, role="name")),
-    printed=(SIZE, PATH, REMARK),
+    *(SIZE, PATH, FILES, REMARK, field("node", priority=3, role="name")),
+    printed=(SIZE, PATH, FILES, REMARK),
     model=lambda: FleetAnswers(lambda data, now: EntryRow(DU, data, now)),
     order=lambda row: (-(row.figure("size_bytes") or 0), row.id),
     noun=("entry", "entries"),

@@ -93,11 +93,11 @@ class DiskWatch:
             await asyncio.wait([self._look_soon()], timeout=FIRST_WAIT_S if is_first else ANSWER_WAIT_S)
         if self._looked_at == float("-inf"):
             raise Refused("busy", "the file systems have not answered yet; try again")
-        now_ms, machine = wall_ms(), self._machine()
+        now_ms = wall_ms()
+        listed = [each for each in self.disks if each.row.state != OK or not query.brief]
+        machine = self._machine() if listed else None
         rows = [
-            replace(each.row, since_ms=max(0, now_ms - each.since_ms), machine=machine)
-            for each in self.disks
-            if each.row.state != OK or not query.brief
+            replace(each.row, since_ms=max(0, now_ms - each.since_ms), machine=machine) for each in listed
         ]
         return Report(rows, self._notes)
 

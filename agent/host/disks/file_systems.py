@@ -89,7 +89,10 @@ def file_systems(table: Sequence[Mount], ignored: Iterable[str] = ()) -> list[Fi
     served = {each.path for each in mounts if each.has_server and each.kind != "autofs"} - {"/"}
     pools: dict[tuple[str, str], list[Mount]] = {}
     shares: dict[str, tuple[str, str]] = {}
+    of_system = {each.number for each in mounts if each.kind == "tmpfs" and _SYSTEM.match(each.path)}
     for mount in sorted(filter(_counts, mounts), key=_main_first):
+        if mount.number in of_system and mount.root != "/":  # as a sandbox hides folders with parts of /run
+            continue
         pool = shares.setdefault(mount.source, pool_of(mount)) if _is_share(mount) else pool_of(mount)
         pools.setdefault(pool, []).append(mount)
     found = (

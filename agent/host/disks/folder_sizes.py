@@ -15,6 +15,8 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.core.lists.disks import DELETED, FILE, FOLDER, ListedEntry
 from agent.host.disks.file_systems import pool_of
 from agent.host.disks.walk_request import Sizes, SizesRequest
@@ -24,6 +26,8 @@ from agent.process.system.mounts import Mount, read_mounts, visible_mounts
 BLOCK_BYTES = 512
 TURN_ENTRIES = 200
 """Entries that are counted in one folder before the next gets its turn, so that a walk that is cut short has seen all."""
+MANY_FILES = 1000
+"""From this number on, the folder with the most files is listed however small it is: it may have taken the inodes."""
 MOSTLY, MOSTLY_DEPTH = 0.7, 4
 _BYTE = re.compile(r"\\x([89a-f][0-9a-f])")
 _DELETED = " (deleted)"
@@ -44,16 +48,19 @@ def read_sizes(request: SizesRequest) -> Sizes:
     except OSError as why:
         return Sizes(error=why.strerror or str(why))
     found = sorted([*walk.entries(), *deleted], key=lambda row: (-(row.size_bytes or 0), row.path))
-    shown = [row for at, row in enumerate(found) if at < request.most or row.kind == DELETED][
-        : 2 * request.most
-    ]
+    most_files = max([MANY_FILES, *(row.files or 0 for row in found)])
+    shown = [
+        row
+        for at, row in enumerate(found)
+        if at < request.most or row.kind == DELETED or row.files == most_files
+    ][: 2 * request.most]
     rest_bytes = walk.total_bytes - sum(row.size_bytes or 0 for row in shown if row.kind != DELETED)
     rest = walk.count - sum(row.kind != DELETED for row in shown)
     return Sizes(shown, rest, rest_bytes, walk.unreadable, not walk.is_complete)
 
 
-def _entry(path: str, size: int, kind: str, **more: str | bool | None) -> ListedEntry:
-    return ListedEntry(path=host_text(path), size_bytes=size, kind=kind, **more)  # type: ignore[arg-type]
+def _entry(path: str, size: int, kind: str, held_by: str | None = None) -> ListedEntry:
+    return ListedEntry(path=host_text(path), size_bytes=size, kind=kind, held_by=held_by)
 
 
 class _Walk:
@@ -67,6 +74,8 @@ class _Walk:
         """A heap of the largest files in the top folder."""
         self._sizes = Counter[str]()
         """Size of the folders down to MOSTLY_DEPTH, without those of them that are listed too."""
+        self._counts = Counter[str]()
+        """Number of the entries below each folder in the top one."""
         self._turns = deque[tuple[str, Iterator[None]]]()
         self._partial = set[str]()
         self.count = self.total_bytes = self.unreadable = 0
@@ -105,6 +114,7 @@ class _Walk:
                         self._sizes[own] += size
                         self.total_bytes += size
                         waiting += [(entry.path, own, depth + 1)] * is_folder
+                        self._counts[first] += 1
                         counted += 1
                         if at % (50 * TURN_ENTRIES) == 0:
                             yield
@@ -139,14 +149,20 @@ class _Walk:
             below.setdefault(above, []).append(folder)
             sizes[above] += sizes[folder]
         partial = self._partial | {folder for folder, _ in self._turns}
-        for folder in heapq.nlargest(self._most, below.get(self._top, ()), key=sizes.__getitem__):
+        largest = heapq.nlargest(self._most, below.get(self._top, ()), key=sizes.__getitem__)
+        for folder in {*largest, *(folder for folder, _ in self._counts.most_common(1))}:
             mostly = folder
             while (next_one := max(below.get(mostly, ()), key=sizes.__getitem__, default="")) and (
                 sizes[next_one] >= MOSTLY * sizes[folder] > 0
             ):
                 mostly = next_one
             inner = host_text(mostly) if mostly != folder else None
-            yield _entry(folder, sizes[folder], FOLDER, mostly=inner, partial=folder in partial)
+            yield replace(
+                _entry(folder, sizes[folder], FOLDER),
+                files=self._counts[folder],
+                mostly=inner,
+                partial=folder in partial,
+            )
         yield from (_entry(path, size, FILE) for size, path in self._files)
 
 

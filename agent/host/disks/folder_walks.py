@@ -46,7 +46,7 @@ class FolderWalks:
         await self._tasks.close()
 
     def prepare_alerts(self) -> None:
-        """Begins the walk of each local file system that has become full. Called while an alert watches them."""
+        """Begins the walk of each local file system that has become full. Called only when somebody asks about them."""
         full = {each.row.mount for each in self._disks.disks if each.row.state == FULL and not each.row.share}
         self._kept = {path: walk for path, walk in self._kept.items() if path in full or not walk[1].done()}
         self._known = {path: sizes for path, sizes in self._known.items() if path in self._kept}

@@ -96,6 +96,8 @@ class SpaceProbes:
                 await call_on_path("the space of disks", ask_each)
         except PathHangs:
             self._stuck.update(places[len(found) :][:1])
+        except OSError:  # no thread can be started
+            pass
         return found.copy()
 
     async def _ask_by_program(self, servers: dict[str, str]) -> dict[str, Answer]:

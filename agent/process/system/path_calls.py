@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import functools
 import math
 import os
 import shutil
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from agent.process.host_text import host_text
-from agent.process.system.mounts import read_mounts
+from agent.process.system.mounts import Mount, read_mounts
 
 T = TypeVar("T")
 
@@ -160,13 +161,19 @@ def _outcome_of(work: Callable[[], T]) -> Callable[[], T]:
     return lambda: result
 
 
+@functools.lru_cache(1)
+def _mounts_in_second(second: int) -> dict[Path, Mount]:
+    """Returns the mounts by their paths. Work that visits each mount would else read the whole table for each."""
+    return {Path(each.path): each for each in read_mounts()}
+
+
 def _refuse_hanging(path: str) -> None:
     """PathHangs if another thread hangs on this path, or on the same network mount."""
     now, me = time.monotonic(), threading.current_thread()
     hanging = [call.path for thread, call in _calls.copy().items() if call.hangs_from <= now and thread != me]
     if not hanging:
         return
-    mounts = {Path(each.path): each for each in read_mounts()}
+    mounts = _mounts_in_second(int(now))
 
     def place_of(path: Path) -> Path:
         mount = next((place for place in (path, *path.parents[:-1]) if place in mounts), None)

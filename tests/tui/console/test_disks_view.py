@@ -57,7 +57,7 @@ def test_enter_goes_down_folder_by_folder_and_going_back_walks_nothing_again() -
             await here.shows("/srv/My Logs/", "/srv/small")
             await here.press("enter")
             await here.shows("deleted, but still open in app")
-            await here.press("-")
+            await here.press("escape")
             await here.shows("/srv/small")
             assert agent.walked == ["/srv", "/srv/My Logs"]
 

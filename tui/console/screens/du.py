@@ -80,6 +80,10 @@ class FoldersView(ListView):
         else:
             self.app.visit(self.view, place)
 
+    def do_escape(self) -> None:
+        if not self.app.go_back():
+            self.app.everywhere.do_escape()
+
     def _empty(self) -> list[Line]:
         if self.model.answered_at is None and not self.model.error and all(self._place()):
             return [[(f"   adding up {self._place()[1]} on {self._place()[0]}…", "soft")]]

@@ -67,6 +67,7 @@ def test_root_counts_whatever_its_type_unless_it_is_an_image() -> None:
 def test_file_system_goes_by_the_mount_of_its_top_folder() -> None:
     assert paths("/a xfs /dev/sdb1 8:17 /photos", "/mnt/data xfs /dev/sdb1 8:17") == {"/", "/mnt/data"}
     assert paths("/var/log btrfs /dev/sdb 0:9 /@log", "/home btrfs /dev/sdb 0:9 /@home") == {"/", "/home"}
+    assert paths("/run tmpfs tmpfs 0:2", "/home tmpfs tmpfs 0:2 /systemd/inaccessible/dir") == {"/"}
     assert paths("/a cifs //nas/all 0:8", "/b cifs //nas/all 0:9") == {"/", "/a"}
 
 

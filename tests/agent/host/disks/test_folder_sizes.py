@@ -5,6 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
+from agent.host.disks import folder_sizes
 from agent.host.disks.folder_sizes import _borders, read_sizes
 from agent.host.disks.walk_request import Sizes, SizesRequest
 from agent.process.system.mounts import Mount
@@ -31,9 +34,22 @@ def test_entries_come_largest_first_and_the_rest_is_counted(tmp_path: Path) -> N
     found = sizes(tmp_path, most=2)
     folder, file = found.entries
     assert (folder.path, folder.kind, folder.mostly) == (f"{tmp_path}/a", "folder", f"{tmp_path}/a/b/c/d")
+    assert folder.files == 7
     assert 400 * KIB <= (folder.size_bytes or 0) < 500 * KIB
     assert (file.path, file.kind, file.size_bytes) == (f"{tmp_path}/file", "file", 200 * KIB)
     assert found.rest == 3 and 40 * KIB <= found.rest_bytes < 60 * KIB and not found.stopped_early
+
+
+def test_folder_with_the_most_files_is_listed_however_small(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(folder_sizes, "MANY_FILES", 3)
+    for name, kib in {"large/x": 100, "middle/x": 50, "spool/1": 0, "spool/2": 0, "spool/3": 0}.items():
+        write(tmp_path / name, kib)
+    assert [(Path(row.path).name, row.files) for row in sizes(tmp_path, most=1).entries] == [
+        ("large", 1),
+        ("spool", 3),
+    ]
 
 
 def test_deleted_file_that_is_open_is_named_with_its_process(tmp_path: Path) -> None:
