@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from agent.core.lists.listing import Query
-from tests.tui.console.console_fixture import NORMAL, console
+from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import FakeClient, first_frame
 
 
@@ -37,7 +37,7 @@ class HostWithPast(FakeClient):
 
 def test_enter_opens_the_page_with_the_hardware_and_left_goes_back_minute_by_minute() -> None:
     async def main() -> None:
-        async with console(size=NORMAL, clients=[agent := HostWithPast()]) as here:
+        async with console(size=(160, 70), clients=[agent := HostWithPast()]) as here:
             await here.press(":", *"hardware", "enter")
             await here.shows("2 devices", "1 failing", "degraded: 1 of 2", "51 °C")
             await here.press("enter")
