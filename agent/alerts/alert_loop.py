@@ -159,6 +159,7 @@ class AlertLoop:
         rows, gone = self._rows.changes(
             every_row=evaluator.wants_every_row, figures=evaluator.wants_figures(now)
         )
+        evaluator.muting.set_turns(self._rows.hosts_at_work(), now)
         if evaluator.put_fleet(rows, gone, self._rows.planned, now):
             self._leading.clear()
         for view, due_s in self._poll_due_s.items():

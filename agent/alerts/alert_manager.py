@@ -376,7 +376,7 @@ class AlertManager:
         """Returns what mutes an alert, for its row: a silence, or the reason. Empty if this node doesn't evaluate alerts."""
         if self._loop is None or not alert.quiet or not alert.is_firing:
             return {}
-        if self._loop.evaluator.muting.is_planned(alert.node_id):
+        if self._loop.evaluator.is_planned(alert.name, alert.node_id):
             return {"reason": f"muted by planned work on {alert.node}"}
         return {"silence": self._loop.evaluator.silence_of(alert, time.monotonic())}
 

@@ -36,6 +36,7 @@ def make_alerts(
     inventory: Inventory,
     others: Callable[[], RemoteRows],
     daemons_by_spec: Callable[[int], set[str]],
+    hosts_at_work: Callable[[], set[str]],
 ) -> AlertManager:
     """Returns the manager of one node's alerts.
 
@@ -52,7 +53,7 @@ def make_alerts(
             LocalRows,  # late: loads agent.core.views, which only notifiers need
         )
 
-        return LocalRows(pool.swim, view, inventory)
+        return LocalRows(pool.swim, view, inventory, hosts_at_work)
 
     def make_loop(alerts: AlertManager) -> AlertLoop:
         from agent.alerts.alert_loop import AlertLoop  # late, as above

@@ -510,8 +510,13 @@ class Evaluator:
         """Returns True if nobody is to be notified about this alert now."""
         return self._is_muted(alert.key, alert, now)
 
+    def is_planned(self, name: str, node_id: str | None) -> bool:
+        """Returns True if planned work on a node mutes its alerts of the rule `name`."""
+        is_check = name in self._matchers and self._matchers[name].view == "checks"
+        return self.muting.is_planned(node_id) or (is_check and self.muting.has_turn(node_id))
+
     def _is_muted(self, key: AlertKey, about: Alert | Match, now: Now) -> bool:
-        if self.muting.is_planned(about.node_id):
+        if self.is_planned(key[0], about.node_id):
             return True
         # the silence of one alert ends with it, so that its end is told
         alert_id = about.id if isinstance(about, Alert) and about.is_firing else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 from agent.core.planned_work import is_planned
@@ -19,7 +20,15 @@ from discovery.swim import Swim
 class LocalRows:
     """Returns the rows of `qd nodes --all` for one mesh. Costs grow with the number of changes, not of nodes."""
 
-    def __init__(self, swim: Swim, member_rows: MemberRows, inventory: Inventory) -> None:
+    def __init__(
+        self,
+        swim: Swim,
+        member_rows: MemberRows,
+        inventory: Inventory,
+        hosts_at_work: Callable[[], set[str]] = set,
+    ) -> None:
+        self.hosts_at_work = hosts_at_work
+        """Returns the ids of the hosts that have their turn in a job."""
         self._swim = swim
         self._member_rows = member_rows
         self._inventory = inventory

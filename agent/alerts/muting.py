@@ -24,6 +24,7 @@ class Muting:
         self.silences: list[SilenceMatcher] = []
         self._valid_until_ms = 0
         self._planned_until: dict[str, float] = {}
+        self._turn_until: dict[str, float] = {}
 
     def set_silences(self, silences: Iterable[Silence]) -> None:
         """Takes the silences of the admin chain. They count from the next `expire`."""
@@ -40,12 +41,21 @@ class Muting:
             if row.state == "dead" and row.evidence[0] == "left":  # it was shut down, and nobody planned that
                 self._planned_until.pop(row.id, None)
 
+    def set_turns(self, hosts: Iterable[str], now: Now) -> None:
+        """Takes the hosts that have their turn in a job now. Without a drain that mutes only their checks."""
+        self._turn_until |= dict.fromkeys(hosts, now.s + PLANNED_GRACE_S)
+
+    def has_turn(self, node_id: str | None) -> bool:
+        """Returns True if a host has its turn in a job, or had a moment ago."""
+        return node_id in self._turn_until
+
     def expire(self, now: Now) -> None:
         """Drops what has ended."""
         if self._valid_until_ms <= now.ms:
             self.silences = active_silences(self._given, now.ms)
             self._valid_until_ms = min((hush.until_ms for hush in self.silences), default=2**53)
         self._planned_until = {node: until for node, until in self._planned_until.items() if until > now.s}
+        self._turn_until = {node: until for node, until in self._turn_until.items() if until > now.s}
 
     def is_planned(self, node_id: str | None) -> bool:
         """Returns True if a node is in planned work, or was a moment ago."""

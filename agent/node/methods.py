@@ -293,6 +293,7 @@ class NodeMethods:
             self._network.federation.inventory,
             others=self._remote_rows,
             daemons_by_spec=self._missing_daemons.belonging_to,
+            hosts_at_work=self._workload.jobs.hosts_at_work,
         )
         self._alert_methods = AlertMethods(
             self._context, self.alerts, self._fanout, self._watch_methods.watch

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -57,6 +58,9 @@ from discovery.identity import id_text
 from discovery.lifecycle import Cause, CauseCode
 from discovery.member import Vitals
 from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.exec.jobs.job_health import JobHealth
 
 
 class Workload(msgspec.Struct, frozen=True):
@@ -142,7 +146,8 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
     checks = CheckManager(context, swim, network.federation.inventory, fanout)
-    jobs = JobManager(context, swim, router, fanout, engine, chains, host_services, name_of)
+    health = partial(_job_health, host_services, checks, fanout, name_of)
+    jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)
     handlers = node_handlers.handlers() | services.handlers() | JobHandlers(jobs, swim).handlers()
     secrets = SecretSync(context, fanout)
@@ -242,6 +247,14 @@ class _Machine:
         me, others = self._swim.local.record, (member.record for member in self._swim.members.values())
         self._is_shared |= any(each.host == me.host and each.id != me.id and each.is_host for each in others)
         return me.host.hex() if self._is_shared else id_text(me.id)
+
+
+def _job_health(
+    services: HostServices, checks: CheckManager, fanout: Fanout, name_of: Callable[[int], str]
+) -> JobHealth:
+    from agent.exec.jobs.job_health import JobHealth  # late: an idle agent needs none of it
+
+    return JobHealth(services, checks, fanout, name_of)
 
 
 def _reports_host(swim: Swim, kind: str) -> bool:

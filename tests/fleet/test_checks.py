@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -103,6 +104,29 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     assert page.count("200 OK") == 3 and "502 Bad Gateway" in page.partition("changes, newest first")[2]
     receiver.wait("shop is ", "over")
     assert [each["word"] for each in receiver.received] == ["firing", "over"]
+
+
+@pytest.mark.slow
+def test_job_waits_until_a_check_that_was_up_succeeds_again(watched: Watched, tmp_path: Path) -> None:
+    fleet, go_on = watched.fleet, tmp_path / "go-on"
+    watched.wait("shop", "up", 3)
+    script = f"until test -e {go_on}; do sleep 0.1; done"
+    with ThreadPoolExecutor() as background:
+        job = background.submit(fleet.qd, "run", "--rolling", "a", "--", "sh", "-c", script, timeout_s=120)
+        try:
+            watched.agents[0].wait("job.run")
+            watched.site.statuses["/shop"] = 502
+            go_on.touch()
+            reasons = lambda: [event["reason"] or "" for event in watched.agents[0].of("job.check")]  # noqa: E731
+            wait_for(
+                lambda: any("check shop failing" in reason for reason in reasons()),
+                "the job says why it waits",
+            )
+        finally:
+            go_on.touch()
+            watched.site.statuses.pop("/shop", None)
+        assert job.result().returncode == 0
+    watched.wait("shop", "up", 3)
 
 
 @pytest.mark.soak

@@ -53,7 +53,7 @@ def test_reboot_waits_for_an_inhibitor_and_the_next_host_for_a_port(operator: Op
         unit = f"[Service]\nExecStart={command}\n[Install]\nWantedBy=multi-user.target\n"
         first.write(f"etc/systemd/system/{name}.service", unit)
     first.output(
-        "touch /run/warm; systemctl daemon-reload; systemctl enable --now slow; systemctl start byhand"
+        "touch /run/warm; systemctl daemon-reload; systemctl enable --now slow; systemctl start byhand podman"
     )
     first.output("systemd-run -u backup systemd-inhibit --what=shutdown --who=backup --why=copying sleep 600")
     wait_for(

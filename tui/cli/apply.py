@@ -107,11 +107,13 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
             return _show_difference(scope, goal, now, diff, warnings)
         signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
         if not scope.json:
-            lines = preview_lines(goal, now, diff, warnings)
+            lines = preview_lines(goal, now, diff)
             for line in lines[:LINES_SHOWN]:
                 say(line)
             if len(lines) > LINES_SHOWN:
                 say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
+        for line in warnings:  # also behind a long difference, and beside JSON
+            say(f"  {line}")
         if asks(scope):
             require_yes("apply", "apply it?", f"signed as {signer.fingerprint}")
         result = await send_spec(goal, now, text, signer, timeout_s, condition)

@@ -195,6 +195,7 @@ async def _copy(
             what = f"{', '.join(str(path) for path in files)} to {to.path}"
             ask_confirmation(scope, "copy", what + f", then {shlex.join(to.then)}" * bool(to.then), selection)
             warn_of_old_hosts(condition, targets)
+            say_unconfirmed(condition, bool(to.then))  # its command may take long, or cut the connection
             noted = await asyncio.gather(
                 *(note_ways_in(scope.home, target) for target in targets if condition)
             )
@@ -219,7 +220,7 @@ async def _copy(
         _tell(copied)
         _tell_then(copied, to.then)
     warn(copied, to)
-    say_unconfirmed(condition, any(row["confirm_id"] for row in copied))
+    say_unconfirmed(condition, not to.then and any(row["confirm_id"] for row in copied))
     if selection.elsewhere:
         say(selection.elsewhere)
     return max(

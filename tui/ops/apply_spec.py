@@ -219,9 +219,10 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
 async def spec_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
     from agent.core.spec.check_rules import check_warnings
+    from agent.core.spec.command_warnings import command_warnings
 
     return [
-        *(f"! {line}" for line in check_warnings(spec.check)),
+        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check))),
         *await _receiver_warnings(goal, spec, text),
     ]
 

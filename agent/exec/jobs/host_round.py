@@ -52,6 +52,8 @@ CHECK_S = 300.0
 """Time for the services to be as well as before. What `--settle` has beyond its default is added."""
 PLACEMENT_S = 3.0
 """Time after a resume in which other nodes may still decide to give daemons back to this one."""
+PROBE_PAUSE_S = 2.0
+"""Time after checks have failed, before they are probed again."""
 QUIET_S = 10.0
 """Time after which a host that waits says for what, and between two such reports."""
 OUTPUT_LINES, LINE_CHARS = 20, 300
@@ -370,9 +372,13 @@ class HostRound:
         return [] if self._engine.loop.life.joined else [Lack("the mesh", "not found yet")]
 
     async def _lacks(self, job: Job) -> list[Lack]:
-        """Returns what lacks here. Other hosts are asked only when that is nothing."""
+        """Returns what lacks here. Checks and other hosts are asked only when that is nothing."""
         here = await self._health.lacks(self.state, job.args.settling_ms, self._batch(job))
-        return here or await self._lacks_of_done()
+        if here or not job.args.settling_ms:
+            return here
+        if failing := await self._health.failing_checks(self.state):
+            await asyncio.sleep(PROBE_PAUSE_S)
+        return failing or await self._lacks_of_done()
 
     async def _lacks_of_done(self) -> list[Lack]:
         latest = self._latest()

@@ -4,12 +4,14 @@ that are done."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 
+from agent.checks.check_manager import CheckManager
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.services import SERVICES, ListedService
 from agent.exec.jobs.as_before import WELL, Lack, SeenService, find_lacks, has_settled, unsettled_text
@@ -17,22 +19,30 @@ from agent.exec.jobs.round_state import RoundState
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
+from agent.host.services.systemd_dbus import find_buses, open_systemd
+from agent.host.services.unit_details import waits_at_its_socket
 from agent.mesh.federation.fanout import Fanout
 from agent.process.event_log import wall_ms
+from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
 
 COUNT_S = 3.0
 """Time for a node to list its daemons."""
 JUDGE_S = 10.0
 """Time for a host to look at its services."""
+STARTED_BY_A_LOOK = "unit:podman.service"
+"""Listing the containers starts it, and it ends soon after. Its containers don't depend on it."""
 NO_PORTS = Ports(frozenset(), frozenset())
 
 
 class JobHealth:
     """Notes what is well before a host's turn, and finds what lacks later."""
 
-    def __init__(self, services: HostServices, fanout: Fanout, name_of: Callable[[int], str]) -> None:
+    def __init__(
+        self, services: HostServices, checks: CheckManager, fanout: Fanout, name_of: Callable[[int], str]
+    ) -> None:
         self._services = services
+        self._checks = checks
         self._fanout = fanout
         self._name_of = name_of
 
@@ -43,17 +53,18 @@ class JobHealth:
         elsewhere = await self._count_daemons(batch, 0, None)
         state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
         state.ports = {each.key: sorted(each.own_ports) for each in well if each.own_ports}
+        state.checks = await self._checks.up_urls()
         state.by_hand = sorted(each.name for each in seen if each.by_hand)
         state.services = sorted(each.key for each in well if each.kind != "daemon")
 
     async def lacks_here(self, state: RoundState, settle_ms: int) -> list[Lack]:
         """Returns what the services and daemons of this host lack."""
-        return _lacks_of(state, await self._look(), settle_ms)
+        return await _lacks_of(state, await self._look(), settle_ms)
 
     async def lacks(self, state: RoundState, settle_ms: int, batch: Collection[str]) -> list[Lack]:
         """Returns the same, and the daemons that fewer nodes run well than before. A daemon may have moved."""
         seen = await self._look()
-        found = _lacks_of(state, seen, settle_ms)
+        found = await _lacks_of(state, seen, settle_ms)
         here = {each.name for each in seen if each.kind == "daemon" and each.enabled and each.is_well}
         named = {lack.name for lack in found}
         for since_ms, what in ((0, "not running as before"), (settle_ms, unsettled_text(settle_ms))):
@@ -65,6 +76,11 @@ class JobHealth:
                     found.append(Lack(name, what, settling=since_ms > 0))
                     named.add(name)
         return found
+
+    async def failing_checks(self, state: RoundState) -> list[Lack]:
+        """Has the checks probed that were up before, and returns those that fail."""
+        failed = await self._checks.probe_again(state.checks)
+        return [Lack(f"check {name}", f"failing ({why})") for name, why in failed.items()]
 
     async def gone_by_hand(self, state: RoundState) -> list[str]:
         """Returns the services that somebody had started by hand, and that don't run any more."""
@@ -107,9 +123,25 @@ class JobHealth:
         return [_seen(row, ports.get(_key(row), NO_PORTS)) for row in rows if not row.wanted_as]
 
 
-def _lacks_of(state: RoundState, seen: Sequence[SeenService], settle_ms: int) -> list[Lack]:
-    before = [*(state.services or ()), *(f"daemon:{name}" for name in state.daemons)]
+async def _lacks_of(state: RoundState, seen: Sequence[SeenService], settle_ms: int) -> list[Lack]:
+    before = [key for key in state.services or () if key != STARTED_BY_A_LOOK]
+    before += [f"daemon:{name}" for name in state.daemons]
+    stopped = [
+        each.name for each in seen if each.key in before and (each.kind, each.state) == ("unit", "stopped")
+    ]
+    for name in await _started_on_demand(stopped):
+        before.remove(f"unit:{name}")
     return find_lacks(before, state.ports, seen, settle_ms, _turn_ms(state))
+
+
+async def _started_on_demand(units: Sequence[str]) -> set[str]:
+    """Returns the units that serve although they don't run, as Ubuntu's sshd before the first login."""
+    found = set()
+    for bus in await find_buses() if units else ():
+        with contextlib.suppress(Refused, Unreachable):
+            async with open_systemd(bus) as manager:
+                found |= {name for name in units if await waits_at_its_socket(manager, name)}
+    return found
 
 
 def _turn_ms(state: RoundState) -> int | None:

@@ -37,7 +37,6 @@ from agent.exec.jobs.job_state import (
     pick_carrier,
     sight_of,
 )
-from agent.host.services.host_services import HostServices
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
@@ -72,7 +71,7 @@ RETRY_CODES = frozenset({"no_job", "too_early", "busy", "repeated", "in_update",
 
 
 class JobManager:
-    """Jobs of one node's mesh."""
+    """Jobs of one node's mesh. `health()` loads its code only when a job needs it."""
 
     def __init__(
         self,
@@ -82,7 +81,7 @@ class JobManager:
         fanout: Fanout,
         engine: Engine,
         chains: NodeChains,
-        host_services: HostServices,
+        health: Callable[[], JobHealth],
         name_of: Callable[[int], str],
     ) -> None:
         self._context = context
@@ -92,7 +91,7 @@ class JobManager:
         self._fanout = fanout
         self._engine = engine
         self._chains = chains
-        self._host_services = host_services
+        self._health = health
         self._name_of = name_of
         self.folder = context.place.path / "jobs"
         self._known_jobs = KnownJobs()
@@ -390,11 +389,6 @@ class JobManager:
             self._context, self._engine, self._health(), folder, state, self._report_step, latest
         )
 
-    def _health(self) -> JobHealth:
-        from agent.exec.jobs.job_health import JobHealth
-
-        return JobHealth(self._host_services, self._fanout, self._name_of)
-
     def _start_round(self, job: Job, state: RoundState) -> None:
         work = self._round_of(state)
         work.save()
@@ -421,7 +415,10 @@ class JobManager:
 
     def hosts_at_work(self) -> set[str]:
         """Returns the ids of the hosts that have their turn in a job now."""
-        return {host for _, progress in self._with_progress().values() for host in progress.busy()}
+        is_idle = self._carrying is None or self._carrying.done()
+        return (
+            set() if is_idle else {host for _, _, progress in self._unfinished() for host in progress.busy()}
+        )
 
 
 def _may_carry(member: Member, job: Job) -> bool:

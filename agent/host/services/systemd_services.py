@@ -233,7 +233,9 @@ class SystemdServices:
                 pid=pid or None,
                 restarts=restarts if restarts < UNSET_COUNT else None,
                 enabled=enabled,
-                by_hand=bool(pid) and not enabled and await was_started_by_hand(manager, unit.path),
+                by_hand=bool(pid)
+                and not enabled
+                and await was_started_by_hand(manager, unit.name, unit.path),
             )
         return row
 

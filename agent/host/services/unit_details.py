@@ -23,6 +23,8 @@ TRIGGER_TIMES = {
 REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
 """Times of a timer that start its service again and again. The others start it once, as a daemon with a delay."""
 UNSET_US = 2**63
+PASSING = ("user@", "run-", "getty@", "autovt@", "container-getty@", "container-shell@")
+"""Beginnings of the names of units that serve one login or one command."""
 BY_OTHERS = frozenset({"static", "indirect", "generated"})
 """States of unit files that are not enabled themselves, as systemctl(1) explains them. Other units may start the unit."""
 
@@ -37,12 +39,23 @@ async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None
     return file_state == "enabled" if file_state else None
 
 
-async def was_started_by_hand(manager: SystemdConnection, path: str) -> bool:
+async def was_started_by_hand(manager: SystemdConnection, name: str, path: str) -> bool:
     """Returns True if nothing starts a running unit again after a boot: no other unit, socket, timer or call over D-Bus."""
+    if name.startswith(PASSING):
+        return False
     file_state, *starters = await manager.get_all(
         path, "Unit.UnitFileState", "Unit.WantedBy", "Unit.RequiredBy", "Unit.TriggeredBy", "Service.BusName"
     )
     return file_state in ("disabled", "linked", "static", "transient") and not any(starters)
+
+
+async def waits_at_its_socket(manager: SystemdConnection, name: str) -> bool:
+    """Returns True if systemd listens for a unit, and starts it at the next connection."""
+    (triggers,) = await manager.get_all(await manager.load_unit(name), "Unit.TriggeredBy")
+    for socket in (trigger for trigger in triggers if trigger.endswith(".socket")):
+        if await manager.get_all(await manager.load_unit(socket), "Unit.ActiveState") == ["active"]:
+            return True
+    return False
 
 
 async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[str]) -> bool:

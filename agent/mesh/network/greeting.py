@@ -42,8 +42,8 @@ async def _is_greeted(way: WayIn, limit_s: float) -> bool:
 
 
 def lockout_text(closed: Iterable[WayIn], source: str) -> str:
-    """Returns why a change is not confirmed."""
-    ways = " and ".join(map(str, closed))
+    """Returns why a change is not confirmed, with one address for each service."""
+    ways = " and ".join({way.service: str(way) for way in closed}.values())
     return (
         f"{source} could connect to {ways} before the change, and can't now; wait until it is undone, or keep it with "
         "`qd confirm --force`"

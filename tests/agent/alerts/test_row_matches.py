@@ -145,6 +145,15 @@ def test_message_about_a_unit_has_place_cause_setting_and_command() -> None:
     assert end == "shop.service on web-1 no longer fails, after 3 min"
 
 
+def test_message_about_a_job_has_the_last_lines_of_the_host_but_its_row_has_not() -> None:
+    output = "\n".join(f"line {number}" for number in range(20))
+    host = {"node": "web-2", "stage": "failed", "failed": True, "output": output}
+    job = JobRow({"id": "J1", "op": "run", "state": "failed", "hosts": [host]}, 0.0)
+    alert = alert_of("job failed", match_of("job failed", job))
+    assert "line 19" not in alert.text, "operators who are no admins may read this text"
+    assert "Last lines on web-2:\nline 14\n" in make_notification(alert, "firing", "lab", 0).text
+
+
 def test_title_about_a_job_names_the_host_and_no_command_line() -> None:
     hosts = [{"node": "web-1", "stage": "done"}, {"node": "web-2", "stage": "failed"}]
     job = {"id": "J1", "op": "run", "state": "failed", "command": "echo " + "secret " * 99, "hosts": hosts}
