@@ -2,8 +2,8 @@
 the two libraries would take 8 MB each.
 
 asyncio imports TLS if it finds it, and hashlib the faster of two sets of functions. This module hides both while it
-imports asyncio and hashlib. `load_tls` loads TLS before the first TLS connection, and `load_fast_hashes` the faster
-functions before large amounts of data are hashed. Import this module before asyncio and hashlib; otherwise it changes
+imports asyncio and hashlib. `load_tls` loads TLS before the first TLS connection; large amounts of data are hashed with
+cryptography. Import this module before asyncio and hashlib; otherwise it changes
 nothing.
 """
 
@@ -45,14 +45,4 @@ def load_tls() -> None:
             module.__dict__["ssl"] = ssl
 
 
-def load_fast_hashes() -> None:
-    """Loads OpenSSL's functions into hashlib. They take half the time or less, and let other threads run meanwhile.
-    Repeated calls are harmless."""
-    global _hashes_fast
-    if not _hashes_fast:
-        _hashes_fast = True
-        importlib.reload(sys.modules["hashlib"])
-
-
 _load()
-_hashes_fast = "_hashlib" in sys.modules

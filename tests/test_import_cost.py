@@ -39,14 +39,11 @@ HASHING = """
 import sys
 import discovery.lazy_openssl, hashlib
 from agent.engine.copies.chunks import hash_chunks
-before, slow = hashlib.sha256, hashlib.sha256(b"abc").digest()
-hash_chunks([b"abc"])
-assert "_hashlib" in sys.modules and hashlib.sha256 is not before and hashlib.sha256(b"abc").digest() == slow
-hashlib.pbkdf2_hmac("sha256", b"", b"", 1)
+assert hash_chunks([b"abc"]).hash == hashlib.sha256(b"abc").hexdigest() and "_hashlib" not in sys.modules
 """
 
 
-def test_large_hashes_use_openssl() -> None:
+def test_large_hashes_load_no_second_openssl() -> None:
     done = subprocess.run([sys.executable, "-c", HASHING], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import hashlib
 import os
 import secrets
 import shutil
@@ -19,7 +18,7 @@ from typing import IO, Any
 import msgspec
 
 from agent.core.ops.exec_args import WayIn, Witness
-from agent.engine.copies.chunks import sha256
+from agent.engine.copies.chunks import CHUNK_BYTES, Sha256
 from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
@@ -189,7 +188,10 @@ def _create_private(path: Path) -> IO[bytes]:
 
 def _sha256(path: Path) -> str:
     with path.open("rb") as file:
-        return hashlib.file_digest(file, sha256).hexdigest()
+        hasher = Sha256()
+        while chunk := file.read(CHUNK_BYTES):
+            hasher.update(chunk)
+        return hasher.hexdigest()
 
 
 def _packed(access: FileAccess) -> dict[str, Any]:

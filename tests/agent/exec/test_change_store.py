@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.engine.copies.chunks import sha256
+from agent.engine.copies.chunks import Sha256
 from agent.exec.change_store import Change, ChangeStore
 from agent.process.host_text import host_text
 from agent.process.system.deadline import Clocks, Deadline
@@ -20,7 +20,7 @@ def stored_change(store: ChangeStore, path: Path, op_id: str = "01A") -> Change:
     """Replaces the file as a copy does, and returns the stored change."""
     deadline = Deadline.after(60_000, Clocks.read())
     change = Change(op_id, "k3f9", "copy", host_text(path), "ops1", "SHA256:x", 1, deadline)
-    change = store.keep_file(change, path, sha256(NEW).hexdigest())
+    change = store.keep_file(change, path, Sha256(NEW).hexdigest())
     replace_file(path)
     return change
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
-from agent.engine.copies.chunks import sha256
+from agent.engine.copies.chunks import Sha256
 from agent.exec.unconfirmed import UnconfirmedChanges
 from discovery.errors import Refused
 
@@ -128,7 +128,7 @@ def test_failed_undo_is_reported_with_its_last_line(tmp_path: Path) -> None:
 def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: Path) -> None:
     host, file = Host(tmp_path), tmp_path / "file"
     file.write_text("old")
-    about: dict[str, Any] = {"hash": sha256(b"new").hexdigest(), "list": "", "size": 3}
+    about: dict[str, Any] = {"hash": Sha256(b"new").hexdigest(), "list": "", "size": 3}
 
     async def run() -> None:
         agent = host.agent()
@@ -152,7 +152,7 @@ def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: P
 def test_later_changes_are_undone_first_and_files_of_one_copy_are_reloaded_once(tmp_path: Path) -> None:
     host, log = Host(tmp_path), tmp_path / "log"
     files = [tmp_path / "cert", tmp_path / "key"]
-    about: dict[str, Any] = {"hash": sha256(b"new").hexdigest(), "list": "", "size": 3}
+    about: dict[str, Any] = {"hash": Sha256(b"new").hexdigest(), "list": "", "size": 3}
     then = ["sh", "-c", f"cat {files[0]} {files[1]} >>{log}"]
 
     async def run() -> None:
