@@ -82,7 +82,7 @@ def test_unknown_name_and_wrong_host_are_one_line_and_the_job_runs(site: Site) -
     ) and "bakup" in done.stderr
     assert site.refusal("bakup").returncode == 2
     done = site.refusal("dump", "--via", "a")
-    assert done.returncode == 4 and 'on = "node=b"' in done.stderr
+    assert done.returncode == 4 and 'on = "node=b"' in done.stderr and "your key" not in done.stderr
     site.wait("dump", "pending")
 
 

@@ -65,13 +65,13 @@ def exec_job(words: Sequence[str]) -> NoReturn:
 
 
 def _first_environment() -> dict[bytes, bytes]:
-    """Returns the environment without the LC_CTYPE that Python sets under cron's locale."""
-    environment = dict(os.environb)
-    with contextlib.suppress(OSError):
-        entries = (each.partition(b"=") for each in Path("/proc/self/environ").read_bytes().split(b"\0"))
-        environment.pop(b"LC_CTYPE", None)
-        environment |= {name: value for name, _, value in entries if name == b"LC_CTYPE"}
-    return environment
+    """Returns the environment that this process was started with. Python adds LC_CTYPE under cron's locale, and that of
+    `qd deploy` adds SSL_CERT_FILE."""
+    try:
+        entries = [each.partition(b"=") for each in Path("/proc/self/environ").read_bytes().split(b"\0")]
+    except OSError:
+        return dict(os.environb)
+    return {name: value for name, mark, value in entries if name and mark}
 
 
 class WatchedJob:

@@ -104,8 +104,9 @@ def _deliver(report: Report, agent: Agent) -> Fail | bool:
         unwritten = why
     answer = _send(agent.folder, data, ANSWER_S if report.ended_at_ms is not None else 0.0)
     if answer is not None and answer.code:
-        status = USAGE if answer.code == "unknown" else NOT_AUTHORISED
-        return Fail(status, f"heartbeat {report.name}: {answer.sentence}")
+        if answer.code == "unknown":
+            return Fail(USAGE, f"heartbeat {report.name}: {answer.sentence}")
+        return Fail(NOT_AUTHORISED, f"heartbeat {report.name}: {answer.sentence}; change its `on` in the spec")
     if answer is not None:
         return True
     if isinstance(unwritten, PermissionError):

@@ -16,8 +16,9 @@ from tui.cli.heartbeat import last_lines
 
 ROOT = Path(__file__).parents[3]
 WATCH = """
-import sys
+import os, sys
 from tui.cli.watched_job import WatchedJob, end_as
+os.environ["SSL_CERT_FILE"] = "from sitecustomize"
 job = WatchedJob(sys.argv[2:])
 status = job.wait()
 with open(sys.argv[1], "wb") as file:
