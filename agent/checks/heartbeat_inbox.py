@@ -23,6 +23,7 @@ from agent.core.node_context import NodeContext
 from agent.core.rights import OBSERVE
 from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import (
+    IN_USE,
     REPORT_MAX_BYTES,
     SOCKET,
     SPOOL,
@@ -92,6 +93,7 @@ class HeartbeatInbox:
         """Makes folder and socket. The group may add files to the spool, but not read or delete those of others."""
         folder, group = self._folder, -1
         (folder / SPOOL).mkdir(0o700, parents=True, exist_ok=True)
+        (folder / IN_USE).touch(0o600)
         if SYSTEM_FOLDER in folder.parents:
             with contextlib.suppress(KeyError):
                 group = grp.getgrnam(GROUP).gr_gid

@@ -63,6 +63,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         a = fleet.agent("a", "--metrics", "0").start()
         b = fleet.agent("b", "--max-role", "observe").start()
         fleet.converged([a, b])
+        (fleet.home / "state/alpha/a/heartbeats").mkdir()  # as by a report while the agent was away
         early = fleet.qd("heartbeat", "backup")
         assert early.returncode == 2 and "no heartbeat" in early.stderr
         (folder / "spec.toml").write_text(SPEC.format(receiver=receiver.url))

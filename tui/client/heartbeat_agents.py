@@ -15,8 +15,8 @@ import msgspec
 
 from agent.process.home import Home
 from agent.process.home.heartbeat_spool import (
+    IN_USE,
     REPORT_MAX_BYTES,
-    SOCKET,
     SPOOL,
     SYSTEM_FOLDER,
     Answer,
@@ -46,9 +46,9 @@ class Agent(NamedTuple):
 
     @property
     def is_without_heartbeats(self) -> bool:
-        """True if the agent runs and has no socket. One that is away may have missed a spec."""
+        """True if the agent runs and takes no reports. One that is away may have missed a spec."""
         running = self.home.running() if self.home else []
-        return any(entry.mesh == self.mesh for entry in running) and not (self.folder / SOCKET).exists()
+        return any(entry.mesh == self.mesh for entry in running) and not (self.folder / IN_USE).exists()
 
 
 def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Agent]:
@@ -93,20 +93,20 @@ def deliver(report: Report, agents: list[Agent]) -> Fail | None:
 
 def _deliver(report: Report, agent: Agent) -> Fail | bool:
     """Returns True if the agent has taken the report, False if it waits in the spool, else why it is lost."""
+    if agent.is_without_heartbeats:
+        return _unknown(report.name)
     data, unwritten = msgspec.json.encode(report) + b"\n", None
-    is_unknown = agent.is_without_heartbeats
     try:
-        if (
-            not is_unknown or agent.folder.is_dir()
-        ):  # an agent that is starting has a folder, and no socket yet
-            _spool(agent.folder / SPOOL / report.file_name, data, durable=report.ended_at_ms is not None)
+        _spool(agent.folder / SPOOL / report.file_name, data, durable=report.ended_at_ms is not None)
     except OSError as why:
         unwritten = why
     answer = _send(agent.folder, data, ANSWER_S if report.ended_at_ms is not None else 0.0)
     if answer is not None and answer.code:
         if answer.code == "unknown":
             return Fail(USAGE, f"heartbeat {report.name}: {answer.sentence}")
-        return Fail(NOT_AUTHORISED, f"heartbeat {report.name}: {answer.sentence}; change its `on` in the spec")
+        return Fail(
+            NOT_AUTHORISED, f"heartbeat {report.name}: {answer.sentence}; change its `on` in the spec"
+        )
     if answer is not None:
         return True
     if isinstance(unwritten, PermissionError):
@@ -114,7 +114,7 @@ def _deliver(report: Report, agent: Agent) -> Fail | bool:
     if unwritten is not None:
         what = f"no agent answers, and the report can't wait in {agent.folder}: {unwritten.strerror}"
         return Fail(FAILED, f"heartbeat {report.name}: {what}; see `qd doctor`")
-    return _unknown(report.name) if is_unknown and not agent.folder.is_dir() else False
+    return False
 
 
 def _spool(path: Path, data: bytes, *, durable: bool) -> None:

@@ -23,6 +23,8 @@ from agent.process.systemd_unit import HOME
 SYSTEM_FOLDER = Path("/var/spool/quarterdeck")
 """Has the folder of the system's agent, whose home only root can enter."""
 SOCKET, SPOOL = "socket", "reports"
+IN_USE = "in-use"
+"""File that the agent makes. A folder without it was made for a report while the agent was away."""
 REPORT_MAX_BYTES = 64 * 1024
 LINES_MAX = 20
 LINE_MAX_CHARS = 200
@@ -58,7 +60,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 def heartbeat_folder(home: Home, node_folder: Path) -> Path:
     """Returns the folder of the node that has its state in `node_folder`."""
-    if str(home.root) == HOME:
+    if str(home.root) == HOME and node_folder.stat().st_uid == 0:
         return SYSTEM_FOLDER / node_folder.parent.name / node_folder.name
     return node_folder / "heartbeats"
 
