@@ -202,8 +202,8 @@ def findings_table(findings: Sequence[Finding]) -> str:
 
 
 TRIES = (
+    ("view_checks", "shows the checks: the shop and its backup fail soon, and come back"),
     ("op_kill", "stops a running node: see which nodes notice, and how soon"),
-    ("op_drain", "drains a node: its daemons stop, or move to other nodes"),
     ("view_events", "shows what happened; press [ there to see the fleet as it was before"),
 )
 """Suggestions for a first start, by their key; each disappears once it was tried."""

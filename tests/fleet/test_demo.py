@@ -204,6 +204,10 @@ def test_demo_has_a_life_to_look_at_and_leaves_nothing_when_it_is_killed(tmp_pat
     with Terminal([sys.executable, str(ROOT / "demo_fleet.py")], env) as screen:
         screen.shows("fleet  9 nodes")
         screen.shows("✕ beta.broker", "process has exited")
+        screen.keys("K")
+        screen.shows("503 Service Unavailable", "cannot stat")
+        screen.keys("0")
+        screen.shows("check failed")
         screen.keys("4")
         screen.shows("crash looping", "mailer.conf: no such file", "nearly full", "ledger")
         screen.keys("5")
