@@ -25,16 +25,7 @@ if TYPE_CHECKING:
     from agent.process.home.home import Home
     from tui.client.client import Client
 
-HOSTS = {
-    "edge-1": "gateway",
-    "db-1": "broker",
-    "db-2": "broker",
-    "web-1": "compute",
-    "web-2": "compute",
-    "web-3": "compute",
-    "build-1": "compute",
-    "build-2": "compute",
-}
+HOSTS = ("edge-1", "db-1", "db-2", "web-1", "web-2", "web-3", "build-1", "build-2")
 PICTURES: dict[str, Sequence[str]] = {
     "fleet": (),
     "services": ("4",),
@@ -68,6 +59,11 @@ command = ["sleep", "100000"]
 on = "node=build-1"
 all = true
 health = { tcp = "127.0.0.1:9", interval_s = 2, timeout_s = 1 }
+
+[[check]]
+name = "mail"
+url = "tcp://127.0.0.1:9"
+every = "2s"
 """
 
 
@@ -82,8 +78,8 @@ async def qd(home: Path, *words: str) -> None:
 async def start_fleet(folder: Path) -> None:
     """Starts the agents and their programs."""
     await qd(folder, "init", "--mesh", "lab")
-    for name, kind in HOSTS.items():
-        await qd(folder, "spawn", "--mesh", "lab", "--name", name, "--kind", kind)
+    for name in HOSTS:
+        await qd(folder, "spawn", "--mesh", "lab", "--name", name, "--kind", "compute")
     spec = folder / "fleet.toml"
     spec.write_text(SPEC, "utf-8")
     await qd(folder, "apply", str(spec), "--yes")

@@ -61,7 +61,9 @@ def test_module_that_a_page_names_exists(page: str) -> None:
 
 
 def test_specs_that_pages_show_are_specs() -> None:
-    shown = [(ROOT / "examples" / "fleet.toml").read_text(encoding="utf-8")]
+    shown = [
+        (ROOT / "examples" / f"{name}.toml").read_text(encoding="utf-8") for name in ("fleet", "homelab")
+    ]
     for page in PAGES:
         blocks = re.findall(r"(?:^(?:    .*|)\n)+", page.read_text(encoding="utf-8"), re.MULTILINE)
         shown += [
