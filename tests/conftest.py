@@ -35,7 +35,7 @@ gc.set_threshold(50_000, 50, 100)
 os.environ |= {
     "DBUS_SYSTEM_BUS_ADDRESS": "unix:path=/nonexistent",
     "DOCKER_HOST": "unix:///nonexistent",
-    "XDG_RUNTIME_DIR": "/nonexistent",
+    "XDG_RUNTIME_DIR": "/proc/nonexistent",  # a browser that root starts would create any other folder
 }
 
 # The path of a Unix socket may have 107 bytes, and pytest's folders for a test take up to 80 of them.

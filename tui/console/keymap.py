@@ -196,7 +196,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "everything", ("a",), "all",
-        "Show what is folded away: the system's own units, routine events; on a node's page all services",
+        "Show what is hidden: the system's own units, routine events; on a node's page all services",
         "Look", PAGE | {"daemons", "events"}, None, 23,
     ),
     Action(
