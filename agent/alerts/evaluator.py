@@ -25,6 +25,7 @@ from agent.alerts.alert_record import (
 )
 from agent.alerts.causes import causes_of, death
 from agent.alerts.evaluation import NEVER, Evaluation, Now, Rule, described_by
+from agent.alerts.event_rows import OUTAGE, is_part_of
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows, has_current_state, is_passing
 from agent.alerts.muting import Muting, RowsBehind
@@ -318,11 +319,12 @@ class Evaluator:
 
     def _place(self, key: AlertKey, match: Match, now: Now) -> tuple[AlertKey, Match] | None:
         """Returns the alert that a matching row belongs to: its own, that of a dead node, or that of this node's own
-        network. None if the row waits for news of a node, or is about this console or workstation."""
+        network. None if the row waits for news of a node, is a known boot, or is about this console or workstation."""
         if not self._seat.is_host and match.node_id == self._node_id:
             return None
         if match.is_event:
-            return key, match
+            outage = self.known_alerts.latest((key[0], OUTAGE)) if key[1] != OUTAGE else None
+            return None if outage is not None and is_part_of(outage, match, now.ms) else (key, match)
         fleet, firing = self._fleet, self.known_alerts.firing_for
         is_owed = any(alert.owed for alert in firing(key))
         # a daemon that was in trouble before its node went, which nobody has to hear of, as in maintenance

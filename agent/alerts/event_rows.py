@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agent.alerts.alert_record import Alert, Match
 from agent.core.views.failures import FailureRow
 from agent.daemons.supervisor import UNWATCHED_END
 from agent.host.host_events import CLOCK_WAIT_MS, FIRST_WAIT_MS
@@ -30,6 +31,14 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
         row.id = OUTAGE if OUTAGE in row.data else f"{row.node_id}/{row.source}/{row.target}"[:256]
         newest[row.id, row.node_id] = row
     return [*first_failures([row for row in rows if not row.is_event]), *newest.values()]
+
+
+def is_part_of(outage: Alert, event: Match, now_ms: int) -> bool:
+    """Returns True for a boot that the alert about an outage has named. Its row stands alone while the host that was up
+    first is away."""
+    at_ms, until_ms = now_ms - event.since_s * 1000, min(outage.over_ms or 0, outage.began_ms + FIRST_WAIT_MS)
+    is_named = bool(event.causes) and set(event.causes) <= set(outage.causes)
+    return is_named and outage.began_ms - REPORTED_MS <= at_ms <= until_ms
 
 
 def first_failures(rows: Sequence[FailureRow]) -> list[FailureRow]:

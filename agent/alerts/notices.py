@@ -16,10 +16,8 @@ from agent.alerts.alert_record import CUT_OFF, DEAD, LISTED_MAX, PAUSED, RECEIVE
 from agent.alerts.causes import causes_of, death
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
-from agent.alerts.event_rows import OUTAGE
 from agent.alerts.receivers import Receiver
 from agent.core.spec.alert_rules import AlertRule, reminder_ms
-from agent.host.host_events import FIRST_WAIT_MS
 
 SAME_TIME_MS = 15_000
 """Milliseconds by which views may differ about the time at which one cause began or ended."""
@@ -252,13 +250,6 @@ class Round:
             return other.is_firing and self._evaluator.sight.is_cut_off
         if other.is_event and alert.cause == DEAD:  # a boot, of which a receiver has heard first
             return alert.began_ms <= other.began_ms <= (alert.over_ms or 0)
-        if other.row == OUTAGE and alert.is_event:  # a boot stands alone while the first host is away
-            until_ms = min(other.over_ms or 0, other.began_ms + FIRST_WAIT_MS)
-            return (
-                other.began_ms - SAME_TIME_MS
-                <= alert.began_ms
-                <= max(until_ms, other.began_ms + SAME_TIME_MS)
-            )
         if self._is_momentary(other):
             is_same_time = abs(other.began_ms - alert.began_ms) <= SAME_TIME_MS
             return is_same_time and (alert.is_event or not other.is_event)

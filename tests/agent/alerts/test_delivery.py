@@ -315,4 +315,4 @@ def test_boot_after_a_power_cut_is_no_news_when_the_first_host_is_away() -> None
     boot(mesh, 2)
     assert mesh.titles(200) == ["a: unplanned reboot: all hosts were down (n1, n2)"]
     del mesh.failures[0]
-    assert mesh.titles() == []
+    assert mesh.titles() == [] and len(mesh.known_alerts.alerts) == 1
