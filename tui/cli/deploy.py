@@ -224,7 +224,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             await console_keys.grant(place, new_hosts=any(map(_is_new, up)))
             await membership.introduce_meshes()
             await offer_to_end(scope, membership.mesh, asks)
-            await say_alert_gap(membership.client)
+            if not membership.is_apart:
+                await say_alert_gap(membership.client)
     return status
 
 

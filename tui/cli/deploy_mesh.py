@@ -57,6 +57,8 @@ class MeshMembership:
         self._silent = False
         """True if no agent has answered, and none was started since. Asking again would only cost time."""
         self._bundle: asyncio.Task[bytes] | None = None
+        self.is_apart = False
+        """True if new hosts were admitted while no other one answered. They know nothing of the mesh yet."""
         self.failure: QuarterdeckError | None = None
         """The reason why none of the known hosts can be asked, if there are any."""
 
@@ -138,6 +140,7 @@ class MeshMembership:
         home = self._scope.home
         if await self.find() is None and self.mesh in home.meshes():
             if self.failure is not None:
+                self.is_apart = True
                 say(
                     f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later"
                 )
