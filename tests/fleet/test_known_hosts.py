@@ -196,10 +196,14 @@ def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, lap
                     break
 
     asyncio.run(watched())
+    a, b = site.agents["a"], site.agents["b"]
+    foreign = [a.fleet.foreign(each) for each in (a, b)]
     asyncio.run(MeshMembership(Scope(home, None, None, None, False, {}), "beta").introduce_meshes())
-    a = site.agents["a"]
     wait_for(lambda: "beta" in a.fleet.meshes(a), "alpha has found beta", 60)
     assert "s" not in a.fleet.rows(a), "its hosts get only the counts"
+    assert [a.fleet.foreign(each) for each in (a, b)] == foreign, (
+        "one of them isn't on the backbone, but was greeted"
+    )
 
 
 def test_spec_does_not_go_to_another_mesh_because_the_first_is_off(site: Site, laptop: Fleet) -> None:
