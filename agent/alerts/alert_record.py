@@ -22,6 +22,8 @@ DEAD, CUT_OFF, DAEMON = "dead", "cut off", "daemon"
 """Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, or daemons fail."""
 PAUSED = "paused"
 """Cause of a job that waits for a majority of the nodes."""
+REPORT = "report"
+"""`Alert.state` of a message that tells no trouble."""
 RECEIVERS_MAX, LISTED_MAX = 1_024, 64
 """Number of receivers that an alert keeps track of, and of those in the lists that 0.3.0 reads too."""
 DAEMONS_MAX = 256

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agent.alerts.alert_record import CUT_OFF, DEAD, Alert
+from agent.alerts.alert_record import CUT_OFF, DEAD, REPORT, Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
 from agent.core.views.safe_text import clean, elide, shorten
@@ -62,7 +62,7 @@ def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notifi
     foot = [*([f"More: {alert.more}"] if alert.more and not over else []), f"(mesh {mesh}, alert {alert.id})"]
     while not _fits("\n".join([*lines, *foot])):
         lines = lines[:-1] or [shorten(lines[0][: len(lines[0]) * 3 // 4] + "…", len(lines[0]))]
-    title = alert_title(alert, word)
+    title, kind = alert_title(alert, word), "info" if alert.state == REPORT else APPRISE_TYPES[word]
     since_ms = alert.over_ms if over and alert.over_ms is not None else alert.began_ms
     fields = {
         "id": alert.id,
@@ -76,7 +76,7 @@ def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notifi
         "since_ms": max(0, now_ms - since_ms),
         "daemons": alert.daemons if alert.cause == DEAD else None,
     }
-    return Notification(title, "\n".join([*lines, *foot]), APPRISE_TYPES[word], fields)
+    return Notification(title, "\n".join([*lines, *foot]), kind, fields)
 
 
 def _urgency(alert: Alert, word: str) -> tuple[bool, bool, bool, int]:

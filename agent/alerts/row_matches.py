@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from typing import Any
 
-from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED, Alert, Match
+from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED, REPORT, Alert, Match
 from agent.alerts.causes import ailment, death, same_row
 from agent.alerts.check_matches import end_of_check, match_of_check
 from agent.alerts.disk_alerts import DISK_ENDS, disk_match
@@ -229,6 +229,7 @@ def _of_window(row: JobRow, now: float) -> Match:
         None,
         "; ".join(part for part in parts if part),
         _seconds(row.age_ms(now)),
+        state=REPORT,
         title=f"{row.text('window')}, {counts}",
         details=tuple(shorten(line, REPORT_CHARS) for line in lines),
         causes=(same_row("jobs", row.id, row.state),),

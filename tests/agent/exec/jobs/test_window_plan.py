@@ -3,6 +3,9 @@
 import msgspec
 import pytest
 
+from agent.alerts.alert_record import Alert
+from agent.alerts.evaluation import FIRING, described_by
+from agent.alerts.messages import make_notification
 from agent.alerts.row_matches import make_match
 from agent.core.chain.admin.admin_state import Job
 from agent.core.chain.admin.windows import window_id
@@ -159,6 +162,12 @@ def test_closed_window_begins_no_host_and_its_report_names_those_left_out():
     report = make_match(row, 0.0)
     assert hosts == [] and report.is_event and report.details == ("a, rebooted: web 1 → 2",)
     assert report.text == "night: 1 host patched, 1 rebooted; left out: b (away), c (the window had closed)"
+
+
+def test_report_does_not_ring_as_a_failure():
+    report = make_match(run_window(START + 3 * HOUR, UPGRADED)[1], 0.0)
+    alert = Alert(id="a", name="patch report", row=JOB, began_ms=START, **described_by(report))
+    assert make_notification(alert, FIRING, "lab", START).type == "info"
 
 
 def test_window_that_changed_nothing_has_no_report():
