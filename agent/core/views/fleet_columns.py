@@ -313,6 +313,34 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     return frozenset(facts | figure_columns.figure_facts(rows))
 
 
+RELEASED_COLUMNS = (
+    *(
+        "name",
+        "kind",
+        "mesh",
+        "host",
+        "state",
+        "cpu",
+        "mem",
+        "disk",
+        "rtt",
+        "daemons",
+        "failures",
+        "maintenance",
+    ),
+    *("build", "addr", "age", "notes"),
+)
+
+
+def text_columns(rows: list[NodeRow], me: str) -> list[Column[NodeRow]]:
+    """Returns the columns of `qd view`: those of 0.3.0 in their places, because scripts count them, then the newer ones."""
+    facts = fleet_facts(rows, me) | {"kinds", "far", "builds"}
+    shown = {column.key: column for column in FLEET if not column.needs or column.needs in facts}
+    if not any(row.figure("failures") for row in rows):
+        del shown["failures"]
+    return [shown.pop(key) for key in RELEASED_COLUMNS if key in shown] + list(shown.values())
+
+
 def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
     """Returns the line below a node that needs an explanation; empty for others. `mesh`: the node's mesh, if
     known."""

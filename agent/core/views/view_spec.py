@@ -37,6 +37,8 @@ class ViewSpec:
     detail: Callable[[Any, float], str] | None = None
     """Returns the line below a row, which explains its state."""
     height: Callable[[Any], int] = lambda item: 1
+    text_columns: Callable[[list[Any], str], list[Column[Any]]] | None = None
+    """Returns the columns for scripts and files, where these aren't those of the console."""
 
     @property
     def key(self) -> str:
@@ -69,6 +71,8 @@ class ViewSpec:
 
     def shown_columns(self, items: Sequence[Any], me: str = "") -> list[Column[Any]]:
         """Returns the columns that have content."""
+        if self.text_columns is not None:
+            return self.text_columns(list(items), me)
         facts = self.facts(list(items), me)
         return [column for column in self.columns if not column.needs or column.needs in facts]
 

@@ -217,6 +217,12 @@ def test_default_order_is_trouble_first_then_name() -> None:
 
 def test_headless_table_is_the_view_without_a_screen() -> None:
     rows = VIEWS["fleet"].text_table(fleet(), parse_locator("fleet state:degraded"))
+    newer = [{**fleet()[0], "failures": 0, "daemons": None, "load": 0.5, "uptime_ms": 60_000, "patches": 3}]
+    titles = " ".join(VIEWS["fleet"].text_table(newer, parse_locator("fleet"))[0])
+    assert (
+        titles.startswith("NODE KIND STATE CPU MEM DISK RTT BUILD ADDRESS SEEN ")
+        and "LOAD PATCHES UP" in titles
+    )
     assert rows[0][0] == "NODE"
     assert len(rows) == 2
     assert rows[1][0] == "alpha.broker.77b1e9"
