@@ -44,6 +44,7 @@ SUBJECTS = (
     "messages",
     "light",
     "commands",
+    "checks",
     "idle",
     "goodbye",
     "crash",

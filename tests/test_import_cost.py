@@ -11,6 +11,7 @@ import agent.node.command, agent.node.node
 unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.core.views"}
 unused |= {"asyncssh.process", "difflib", "statistics", "typing_extensions"}
 unused |= {"agent.daemons.daemon_process", "agent.exec.remote_command", "agent.host.services.adopted_service"}
+unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.core.spec.check_rules", "agent.mesh.network.probe"}
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
 import asyncio

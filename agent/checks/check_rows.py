@@ -8,7 +8,7 @@ from agent.checks.keeper import Keeper, Now, Standing
 from agent.core.lists.checks import DOWN, UNKNOWN, UP, CheckHost, HostResult, LineDown, ListedCheck
 from agent.core.lists.listing import Query
 
-NEWS_S = 120.0
+NEWS_S = 30.0
 """Time for which a brief list still has a check that is up again."""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import threading
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -11,7 +12,7 @@ from typing import Any
 class WebSite:
     """Serves while used as a context manager. A path answers with its entry in `statuses`, or else 200."""
 
-    def __init__(self, host: str = "127.0.0.1") -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
         self.statuses: dict[str, int] = {}
         self.requests: Counter[str] = Counter()
         self.authorizations: dict[str, str | None] = {}
@@ -30,9 +31,14 @@ class WebSite:
             def log_message(self, *_: Any) -> None:
                 """Says nothing."""
 
-        self._server = ThreadingHTTPServer((host, 0), Handler)
+        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.socket.listen(256)
-        self.url = f"http://{host}:{self._server.server_address[1]}"
+        if tls is not None:
+            self._server.socket = tls.wrap_socket(
+                self._server.socket, server_side=True, do_handshake_on_connect=False
+            )
+        self._server.handle_error = lambda *_: None  # type: ignore[method-assign]  # a probe hangs up when it knows enough
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self._server.server_address[1]}"
 
     def __enter__(self) -> WebSite:
         threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()

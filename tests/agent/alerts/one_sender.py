@@ -51,6 +51,7 @@ class Mesh:
         self.failures: list[dict[str, Any]] = []
         self.disks: list[dict[str, Any]] = []
         self.hardware: list[dict[str, Any]] = []
+        self.checks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
@@ -178,6 +179,7 @@ class Mesh:
         self._changed = set()
         failures = [{**row, "age_ms": now.ms - row["at_ms"]} for row in self.failures]
         for name, rows in (
+            ("checks", self.checks),
             ("daemons", self.daemons),
             ("disks", self.disks),
             ("failures", failures),

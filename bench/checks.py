@@ -1,0 +1,92 @@
+"""Cost of 500 checks a minute on each of three hosts, beyond that of the same hosts with alerts and no checks."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from bench.figures import Figure
+from bench.fleet import BIN, Fleet, Hangar, environment
+from bench.idle import memory_mb
+from tests.certificates import self_signed
+from tests.fleet.web_site import WebSite
+
+CHECKS, HOSTS = 500, 3
+BAR_CPU, BAR_MB = 2.0, 10.0
+PERIOD_S = 60.0
+ALERTS = '[[alert]]\nname = "check failed"\nto = []\n[[alert]]\nname = "certificate expires"\nto = []\n'
+
+
+def measure(hangar: Hangar) -> Iterator[Figure]:
+    """Each host probes each check. The server runs in this process."""
+    for scheme in ("http", "https")[: hangar.runs(2, 1)]:
+        hangar.clear()
+        with Fleet() as fleet:
+            tls = _trusted_server(fleet.home.root) if scheme == "https" else None
+            try:
+                fleet.boot(HOSTS)
+            finally:
+                os.environ.pop("SSL_CERT_FILE", None)
+            with WebSite(tls=tls) as site:
+                yield from _measure(
+                    fleet, site, f"{CHECKS} {scheme} checks a minute, on each of {HOSTS} hosts"
+                )
+
+
+def _trusted_server(folder: Path) -> ssl.SSLContext:
+    """Returns the context of a server that agents which start now trust, beside the host's usual authorities."""
+    certificate, key = self_signed(folder, "localhost")
+    usual = ssl.get_default_verify_paths().cafile
+    (folder / "roots.pem").write_bytes(
+        certificate.read_bytes() + (Path(usual).read_bytes() if usual else b"")
+    )
+    os.environ["SSL_CERT_FILE"] = str(folder / "roots.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    return context
+
+
+def _measure(fleet: Fleet, site: WebSite, what: str) -> Iterator[Figure]:
+    pids, url = [agent.pid for agent in fleet.running()], site.url.replace("127.0.0.1", "localhost")
+    _apply(fleet, ALERTS)
+    time.sleep(8)
+    idle_cpu, idle_mb = _cpu(pids, 10.0), [memory_mb(pid)["Rss"] for pid in pids]
+    _apply(fleet, ALERTS + "".join(f'[[check]]\nname = "c{n}"\nurl = "{url}/{n}"\n' for n in range(CHECKS)))
+    time.sleep(2 * PERIOD_S)
+    asked = site.requests.total()
+    cpu = _cpu(pids, PERIOD_S)
+    memory = [memory_mb(pid)["Rss"] - before for pid, before in zip(pids, idle_mb, strict=True)]
+    up = sum(row["state"] == "up" for row in json.loads(_qd(fleet, "checks", "--json")))
+    note = f"{site.requests.total() - asked:,} requests in that minute; {up} checks are up"
+    more_cpu = [now - before for now, before in zip(cpu, idle_cpu, strict=True)]
+    yield Figure(f"{what}: processor time", "% of a core", more_cpu, BAR_CPU, note=note)
+    yield Figure(f"{what}: RSS", "MB", memory, BAR_MB)
+
+
+def _cpu(pids: list[int], window_s: float) -> list[float]:
+    """Returns the processor time of each process in percent. It includes threads that have ended, as lookups do."""
+    before, began = [_seconds(pid) for pid in pids], time.monotonic()
+    time.sleep(window_s)
+    return [
+        100 * (_seconds(pid) - had) / (time.monotonic() - began)
+        for pid, had in zip(pids, before, strict=True)
+    ]
+
+
+def _seconds(pid: int) -> float:
+    return time.clock_gettime((~pid << 3) | 2)  # the clock that clock_getcpuclockid(3) returns
+
+
+def _apply(fleet: Fleet, text: str) -> None:
+    (fleet.home.root / "spec.toml").write_text(text)
+    _qd(fleet, "apply", str(fleet.home.root / "spec.toml"), "--yes")
+
+
+def _qd(fleet: Fleet, *words: str) -> bytes:
+    argv = [str(BIN / "qd"), *words, "--home", str(fleet.home.root)]
+    return subprocess.run(argv, env=environment(fleet.home), check=True, capture_output=True).stdout

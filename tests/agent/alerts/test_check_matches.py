@@ -1,0 +1,102 @@
+"""Messages about checks, certificates and a line that is down."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from agent.alerts.check_matches import owned_lines, with_line_row
+from agent.core.lists.checks import LINE_DOWN, CheckHost, LineDown
+from agent.core.lists.listing import Listing
+from discovery.identity import id_text
+from tests.agent.alerts.one_sender import START_MS, Mesh
+
+DAY_MS = 86_400_000
+
+
+def check(state: str, name: str = "shop", **more: Any) -> dict[str, Any]:
+    reason = "down from 3 of 3: 502" if state == "down" else None
+    row = {"name": name, "mesh": "alpha", "kind": "http", "target": "https://shop/", "state": state}
+    return {**row, "since_ms": 0, "reason": reason, **more}
+
+
+def on(node: int, *, absent: bool = False) -> list[dict[str, Any]]:
+    return [{"node": f"n{node}", "node_id": id_text(node), "absent": absent}]
+
+
+def watched() -> Mesh:
+    mesh = Mesh(contacts="a")
+    mesh.run(5)
+    return mesh
+
+
+def test_check_that_is_down_is_one_message_that_only_a_verdict_ends() -> None:
+    mesh = watched()
+    mesh.checks = [check("down"), check("partial", "other")]
+    ((_, message),) = mesh.notifications(2)
+    assert message.title == "check failed: shop"
+    assert message.text.splitlines()[:2] == [
+        "shop (https://shop/) is down from 3 of 3: 502",
+        "More: qd check shop",
+    ]
+    for state in ("unknown", "pending", "down"):
+        mesh.checks = [check(state)]
+        mesh.restart()
+        assert mesh.titles(20) == []
+    mesh.checks = [check("up")]
+    assert mesh.messages() == [("a", "over", "shop is up after 62 s")]
+
+
+def test_check_of_a_host_that_dies_and_returns_is_part_of_its_messages() -> None:
+    mesh = watched()
+    mesh.checks = [check("down", hosts=on(2, absent=True))]
+    assert mesh.titles(10) == []
+    mesh.change("dead", 2)
+    assert mesh.titles(60) == ["a: host down: n2"]
+    assert owned_lines([check("up", "api", hosts=on(2)), *mesh.checks, check("up", "far")], id_text(2)) == [
+        "Its checks: shop (down), api"
+    ]
+    mesh.change("alive", 2)
+    assert mesh.titles(30) == ["a: over: host down: n2"]
+    mesh.checks = [check("up", hosts=on(2))]
+    assert mesh.titles(60) == []
+
+
+def test_check_that_stays_down_after_its_host_is_back_is_reported() -> None:
+    mesh = watched()
+    mesh.checks = [check("down", hosts=on(2, absent=True))]
+    mesh.change("dead", 2)
+    mesh.run(60)
+    mesh.change("alive", 2)
+    assert len(mesh.titles(30)) == 2
+    mesh.checks = [check("down", hosts=on(2), since_ms=90_000)]
+    assert mesh.titles(60) == ["a: check failed: shop"]
+
+
+def test_check_of_a_drained_host_is_muted_until_the_work_is_over() -> None:
+    mesh = watched()
+    mesh.planned, mesh.checks = {id_text(2)}, [check("down", hosts=on(2))]
+    assert mesh.titles(120) == []
+    mesh.planned = set()
+    assert mesh.titles(60) == ["a: check failed: shop"]
+
+
+def test_checks_with_one_certificate_give_one_message_beside_that_about_a_failure() -> None:
+    mesh = watched()
+    ending = {"expiring": True, "cert_expires_at_ms": START_MS + 3 * DAY_MS, "cert_left_ms": 3 * DAY_MS}
+    mesh.checks = [check("up", "api", **ending), check("up", **ending)]
+    ((_, message),) = mesh.notifications()
+    assert message.title == "certificate expires: api" and "expires in 3 days" in message.text
+    mesh.checks = [check("up", "api", **ending), check("down", **ending)]
+    assert mesh.titles() == ["a: check failed: shop"]
+
+
+def test_line_that_is_down_is_one_message_for_all_its_hosts_and_checks() -> None:
+    mesh, rows = watched(), [check("unknown"), check("unknown", "api")]
+    line = LineDown([CheckHost(f"n{node}", id_text(node)) for node in (1, 2)], ["shop", "api"])
+    mesh.checks = with_line_row(Listing(rows, more={LINE_DOWN: msgspec.to_builtins(line)}), "alpha")
+    ((_, message),) = mesh.notifications()
+    assert message.title == "check failed: line of n1, n2 is down" and "2 checks: shop, api" in message.text
+    mesh.checks = with_line_row(Listing(rows), "alpha")
+    assert mesh.messages() == [("a", "over", "the line of n1, n2 is back after 20 s")]
