@@ -23,6 +23,7 @@ METHODS = {
         name: (name,)
         for name in ("jobs", "orders", "specs", "operators", "audit", "search", "chains", "tail")
     },
+    "checks": ("checks",),
     "doctor": ("doctor",),
     "deploy": ("greet",),
     "get": ("artifact", "fetch"),
