@@ -212,10 +212,17 @@ class CheckLoop:
             self._wake.set()
 
     async def greet(self, members: Sequence[Member]) -> bool:
-        """Asks nodes for a sign of life. Returns True if any has given one; a refusal is one, too."""
+        """Asks nodes for a sign of life. Returns True if any has given one."""
         asked_s = time.monotonic()
         answers = await self._fanout.ask(members, NEWS, {}, GREET_S, needs=None)
-        alive = [member for member in members if member.record.name not in answers.missing.silent]
+        # other refusals may come from a relay on the way
+        refusing = {
+            *answers.missing.old,
+            *(name for name, why in answers.missing.refused.items() if why.code == "busy"),
+        }
+        alive = [member for member, _ in answers.given] + [
+            each for each in members if each.record.name in refusing
+        ]
         for member in alive:
             self.node.answered(id_text(member.id), asked_s)
         return bool(alive)

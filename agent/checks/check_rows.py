@@ -66,22 +66,20 @@ def unjudged_rows(keeper: Keeper, query: Query) -> list[ListedCheck]:
     ]
 
 
-def _hosts(
-    keeper: Keeper, standing: Standing, is_absent: Callable[[str, Standing], bool]
-) -> tuple[CheckHost, ...]:
+def _hosts(keeper: Keeper, standing: Standing, is_absent: Callable[[str, Standing], bool]) -> list[CheckHost]:
     """Returns the hosts that a check belongs to. An alert is about the first, so those in planned work come last."""
     known = keeper.roster.hosts
     hosts = sorted(
         (known[key] for key in standing.verdict.hosts if key in known), key=lambda h: (h.planned, h.name)
     )
     is_down = standing.verdict.state == DOWN
-    return tuple(
+    return [
         CheckHost(host.name, host.key, not host.present or (is_down and is_absent(host.key, standing)))
         for host in hosts
-    )
+    ]
 
 
-def _results(keeper: Keeper, standing: Standing, now: Now) -> tuple[HostResult, ...]:
+def _results(keeper: Keeper, standing: Standing, now: Now) -> list[HostResult]:
     hosts = keeper.roster.hosts
     found = [
         HostResult(
@@ -111,10 +109,10 @@ def _results(keeper: Keeper, standing: Standing, now: Now) -> tuple[HostResult, 
             for key, runs in keeper.runs_of(standing.check).items()
             if runs.ended_at_ms is not None
         ]
-    return tuple(sorted(found, key=lambda result: result.node))
+    return sorted(found, key=lambda result: result.node)
 
 
-def _last_lines(keeper: Keeper, standing: Standing) -> tuple[str, ...] | None:
+def _last_lines(keeper: Keeper, standing: Standing) -> list[str] | None:
     """Returns the output of the last run of a heartbeat; of a failed one, if a host's last run has failed."""
     if standing.target is not None:
         return None
@@ -124,7 +122,7 @@ def _last_lines(keeper: Keeper, standing: Standing) -> tuple[str, ...] | None:
         key=lambda runs: (standing.verdict.state == DOWN and not runs.ok, runs.ended_at_ms),
         default=None,
     )
-    return None if last is None else last.lines
+    return None if last is None else list(last.lines)
 
 
 def line_down(keeper: Keeper) -> LineDown | None:

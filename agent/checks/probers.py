@@ -51,6 +51,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         return id_text(self.id)
 
+    @property
+    def is_server(self) -> bool:
+        """False for a console or workstation: no check belongs to these."""
+        return self.kind != CONSOLE and not self.workstation
+
 
 class Target(NamedTuple):
     """A check with a `url`, parsed."""
@@ -142,7 +147,7 @@ class Roster:
         self._pools: dict[tuple[str, int], list[Host]] = {}
         self._by_address: dict[str, list[str]] = {}
         for key, host in self.hosts.items():
-            for address in host.addresses if host.kind != CONSOLE and not host.workstation else ():
+            for address in host.addresses if host.is_server else ():
                 self._by_address.setdefault(address, []).append(key)
 
     def matching(self, on: str) -> list[Host]:
@@ -190,7 +195,7 @@ class Roster:
                     for key, view in views.items()
                     if address in _own_addresses(view.interfaces)
                     and (host := self.hosts.get(key))
-                    and not host.workstation
+                    and host.is_server
                 ]
         return tuple(sorted(set(found)))
 

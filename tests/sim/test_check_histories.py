@@ -151,7 +151,7 @@ def test_failed_run_and_the_past_outlive_every_host_that_knew_them() -> None:
         world.kill(old)
     world.run(15)
     backup, shop = world.rows()["backup"], world.rows(query=Query(name="shop"))["shop"]
-    assert (backup.state, backup.last_lines, backup.hosts[0].node) == ("down", ("disk full",), "nas")
+    assert (backup.state, backup.last_lines, backup.hosts[0].node) == ("down", ["disk full"], "nas")
     assert shop.history and [change.state for change in shop.history.changes] == ["down", "up"]
     assert shop.uptime and 0.6 < shop.uptime < 0.9
 

@@ -124,7 +124,9 @@ def _changes(check: ListedCheck, cells: int, glyphs: Glyphs) -> list[Line]:
     return lines
 
 
-def checks_of_node(document: Mapping[str, Any], node_id: str, cells: int, glyphs: Glyphs) -> list[Line]:
+def checks_of_node(
+    document: Mapping[str, Any], node_id: str, node: str, cells: int, glyphs: Glyphs
+) -> list[Line]:
     """Returns the checks that belong to a node, and those that fail from there; the others that it probes are counted."""
     rows = sorted(
         (CheckRow(data, 0.0) for data in mappings(document.get("checks"))),
@@ -143,7 +145,7 @@ def checks_of_node(document: Mapping[str, Any], node_id: str, cells: int, glyphs
         lines.append([*head, (shorten(text, max(1, cells - line_width(head) - 1), glyphs.ellipsis), "text")])
     if rest := len(rows) - len(lines):
         what = f"and {rest} more" if lines else f"it probes {rest}"
-        lines.append([(f" {what}; `qd checks NODE` lists them", "soft")])
+        lines.append([(f" {what}; `qd checks {node}` lists them", "soft")])
     return lines
 
 

@@ -275,7 +275,7 @@ def _host_sections(
     then = (
         ("disks", disk_section.disks(document, cells, glyphs)),
         ("hardware", hardware_section.hardware(document, cells, glyphs)),
-        ("checks", checks_of_node(document, row.id, cells, glyphs)),
+        ("checks", checks_of_node(document, row.id, row.name, cells, glyphs)),
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_well else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),

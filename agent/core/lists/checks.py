@@ -83,11 +83,11 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
         ),
     ] = None
     results: Annotated[
-        tuple[HostResult, ...],
+        list[HostResult],
         Doc(
             "an array with the last result of each host: `node`, `ok`, `took_ms`, `age_ms`, `detail`, `node_id`, `address`"
         ),
-    ] = ()
+    ] = []
     took_ms: Annotated[float | None, Doc("the median time of its good results")] = None
     cert_left_ms: Annotated[int | None, Doc("time until its certificate ends; negative after that")] = None
     expiring: Annotated[
@@ -100,11 +100,9 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
         ),
     ] = ""
     hosts: Annotated[
-        tuple[CheckHost, ...], Doc("an array of the hosts that it belongs to: `node`, `node_id`, `absent`")
-    ] = ()
-    last_lines: Annotated[tuple[str, ...] | None, Doc("the last output of a heartbeat's job", "operate")] = (
-        None
-    )
+        list[CheckHost], Doc("an array of the hosts that it belongs to: `node`, `node_id`, `absent`")
+    ] = []
+    last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,
         Doc(

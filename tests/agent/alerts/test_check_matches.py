@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from agent.alerts.check_matches import owned_lines, with_line_row
-from agent.core.lists.checks import LINE_DOWN, CheckHost, LineDown
+from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
 from agent.core.lists.listing import Listing
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import START_MS, Mesh
@@ -18,7 +18,10 @@ DAY_MS = 86_400_000
 def check(state: str, name: str = "shop", **more: Any) -> dict[str, Any]:
     reason = "down from 3 of 3: 502" if state == "down" else None
     row = {"name": name, "mesh": "alpha", "kind": "http", "target": "https://shop/", "state": state}
-    return {**row, "since_ms": 0, "reason": reason, **more}
+    [found] = Listing.of(
+        CHECKS.parse([{**row, "since_ms": 0, "reason": reason, **more}])
+    ).rows  # as a keeper lists it
+    return found
 
 
 def on(node: int, *, absent: bool = False) -> list[dict[str, Any]]:
