@@ -62,7 +62,7 @@ class CheckMethods:
         if (line := line_down(node.keeper)) is not None:
             found.more[LINE_DOWN] = msgspec.to_builtins(line)
             text = (
-                "no public address answers there, so its line counts as down, and these results don't count"
+                "no public address answers there, so the line counts as down, and those results don't count"
             )
             found.notes += [Note(host.node, text, LINE_DOWN) for host in line.hosts]
         return found

@@ -85,6 +85,7 @@ def test_check_with_secret_waits_for_it_and_sends_it_as_header(watched: Watched)
     assert watched.site.authorizations["/shop"] is None
 
 
+@pytest.mark.slow
 def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watched: Watched) -> None:
     fleet, receiver = watched.fleet, watched.receiver
     row = watched.wait("shop", "down", 3)
@@ -100,6 +101,7 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
 
     del watched.site.statuses["/shop"]
     assert 0 <= watched.wait("shop", "up", 3)["uptime"] < 1
+    assert "write `qd check shop`" in fleet.qd("checks", "shop").stderr
     page = fleet.qd("check", "shop").stdout
     assert page.count("200 OK") == 3 and "502 Bad Gateway" in page.partition("changes, newest first")[2]
     receiver.wait("shop is ", "over")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.lists.checks import CHECKS
+from discovery.errors import Refused
 from tui.cli.common import Scope, document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.exit_codes import USAGE, Fail, nearest
@@ -32,7 +33,14 @@ def checks(scope: Scope, nodes: tuple[str, ...]) -> int:
     from agent.core.views.checks import VIEW
 
     locator = _filter_of_checks(nodes)
-    found = run(read_list(scope, CHECKS, () if locator else nodes))
+    try:
+        found = run(read_list(scope, CHECKS, () if locator else nodes))
+    except Refused as why:
+        if why.code == "unknown" and len(nodes) == 1 and run(read_list(scope, CHECKS, name=nodes[0])).rows:
+            raise Fail(
+                USAGE, f"{nodes[0]}: that is a check, and no node; write `qd check {nodes[0]}`"
+            ) from why
+        raise
     if locator:
         found.rows = [dict(row) for row in VIEW.select_documents(found.rows, locator)]
     return print_list(scope, CHECKS, found, by_name=bool(nodes) and not locator)

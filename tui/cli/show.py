@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.core.lists import LISTS
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.disks import DISKS
-from agent.core.lists.list_spec import Row
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
 from discovery.errors import QuarterdeckError, Refused
@@ -140,7 +141,8 @@ async def _node(scope: Scope, text: str) -> None:
         else:
             lists = {
                 "patches": await _patches(resolver, page["node"]),
-                "disks": await _disks(resolver, page["node"]),
+                "disks": await _rows_of(resolver, DISKS, page["node"]),
+                "checks": await _rows_of(resolver, CHECKS, page["node"]),
             }
             out(node_page({**page, **lists}))
 
@@ -153,11 +155,11 @@ async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row
     return []
 
 
-async def _disks(resolver: TargetResolver, node: Row) -> list[Row]:
-    """Returns the file systems of a node for its page; none if it doesn't tell them."""
+async def _rows_of(resolver: TargetResolver, spec: ListSpec[Any], node: Row) -> list[Row]:
+    """Returns the rows of a list for a node's page; none if they can't be had."""
     with contextlib.suppress(QuarterdeckError):
         target = await resolver.resolve(node["id"])
-        return (await target.client.fetch(DISKS, Query(nodes=(target.id,)))).rows
+        return (await target.client.fetch(spec, Query(nodes=(target.id,)))).rows
     return []
 
 

@@ -87,7 +87,7 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
         Doc(
             "an array with the last result of each host: `node`, `ok`, `took_ms`, `age_ms`, `detail`, `node_id`, `address`"
         ),
-    ] = []
+    ] = msgspec.field(default_factory=list)
     took_ms: Annotated[float | None, Doc("the median time of its good results")] = None
     cert_left_ms: Annotated[int | None, Doc("time until its certificate ends; negative after that")] = None
     expiring: Annotated[
@@ -101,7 +101,7 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     ] = ""
     hosts: Annotated[
         list[CheckHost], Doc("an array of the hosts that it belongs to: `node`, `node_id`, `absent`")
-    ] = []
+    ] = msgspec.field(default_factory=list)
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,

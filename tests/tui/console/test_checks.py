@@ -1,0 +1,61 @@
+"""Checks in the console: the table, the page of a check, and the section on a node's page."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from agent.checks.history import HALF_HOUR_MS, History
+from agent.core.lists.listing import Query
+from tests.tui.console.console_fixture import NORMAL, console
+from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
+
+
+class MeshWithChecks(FakeClient):
+    def __init__(self) -> None:
+        super().__init__(frame := first_frame())
+        self.host = next(row for row in frame["rows"] if row["state"] == "alive")
+        self.lists["checks"] = self._checks
+
+    def _checks(self, query: Query) -> list[dict[str, Any]]:
+        history, now_ms = History(0, 0), int(WALL_MS)
+        for at_ms, state in ((now_ms - HALF_HOUR_MS, "up"), (now_ms, "down")):
+            history.record(state, "it began with a 503" * (state == "down"), at_ms, 0)
+            history.spend(state, 60_000, 25.0, 3, at_ms)
+        where = {"node": self.host["name"], "node_id": self.host["id"]}
+        row = {"mesh": self.host["mesh"], "kind": "http", "since_ms": 60_000, "uptime": 0.5}
+        shop = {
+            **row,
+            "name": "shop",
+            "target": "https://shop.example/",
+            "state": "down",
+            "reason": "down from 1 of 1: 502\x1b[2J",
+            "recent": history.recent(now_ms),
+            "results": [{**where, "ok": False, "took_ms": 31.0, "age_ms": 0, "detail": "502 Bad Gateway"}],
+            "hosts": [where],
+            "history": msgspec.to_builtins(history.listed(now_ms)) if query.name else None,
+        }
+        blog = {**row, "name": "blog", "target": "https://blog.example/", "state": "up", "took_ms": 12.0}
+        return [
+            {**blog, "expiring": True, "cert_expires_at_ms": now_ms, "cert_left_ms": 3 * 86_400_000},
+            shop,
+        ]
+
+
+def test_table_has_reason_and_bar_and_enter_opens_the_past_of_a_check() -> None:
+    async def main() -> None:
+        async with console(size=NORMAL, clients=[agent := MeshWithChecks()]) as here:
+            await here.press(":", *"checks", "enter")
+            await here.shows(
+                "2 checks", "1 down", "down from 1 of 1: 502", "··▂█", "12ms", "expires in 3 days"
+            )
+            await here.press("enter")
+            await here.shows("what each host sees", "502 Bad Gateway", "the last 30 days", "down for 60 s")
+            await here.press("pagedown")
+            await here.shows("it began with a 503")
+            await here.press("escape", ":", *f"fleet name={agent.host['name']}", "enter", "enter")
+            await here.shows("shop  down 1m")
+
+    asyncio.run(main())
