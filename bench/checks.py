@@ -31,7 +31,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
             try:
                 fleet.boot(HOSTS)
             finally:
-                os.environ.pop("SSL_CERT_FILE", None)
+                os.environ.pop("CURL_CA_BUNDLE", None)
             with WebSite(tls=tls) as site:
                 yield from _measure(
                     fleet, site, f"{CHECKS} {scheme} checks a minute, on each of {HOSTS} hosts"
@@ -45,7 +45,7 @@ def _trusted_server(folder: Path) -> ssl.SSLContext:
     (folder / "roots.pem").write_bytes(
         certificate.read_bytes() + (Path(usual).read_bytes() if usual else b"")
     )
-    os.environ["SSL_CERT_FILE"] = str(folder / "roots.pem")
+    os.environ["CURL_CA_BUNDLE"] = str(folder / "roots.pem")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
     return context

@@ -317,6 +317,18 @@ def test_nightly_job_reports_with_crons_path_and_shows_on_the_page(
     )
 
 
+def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator) -> None:
+    spec = operator.output("cat fleet.toml")
+    operator.write(
+        "fleet.toml", f'{spec}\n[[check]]\nname = "shop"\nurl = "http://127.0.0.1:9/"\nevery = "2s"\n'
+    )
+    user.types("qd apply fleet.toml")
+    wait_for(lambda: "down from 3 of 3: connection refused" in user.types("qd checks state:down"), "down", 60)
+    assert all(name in user.types("qd check shop") for name in HOSTS)
+    operator.write("fleet.toml", spec)
+    user.types("qd apply fleet.toml")
+
+
 def test_trouble_is_looked_into(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
     assert "refused" in operator.qd("reach", "db-1:5432").stdout
     hosts[2].output("systemd-run systemd-socket-activate --accept -l 5432 true")

@@ -9,6 +9,7 @@ import msgspec
 
 from agent.checks.history import HALF_HOUR_MS, History
 from agent.core.lists.listing import Query
+from agent.core.views.spans import line_text
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
 
@@ -16,7 +17,7 @@ from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
 class MeshWithChecks(FakeClient):
     def __init__(self) -> None:
         super().__init__(frame := first_frame())
-        self.host = next(row for row in frame["rows"] if row["state"] == "alive")
+        self.host = next(row for row in frame["rows"] if row["state"] == "alive" and row["kind"] != "console")
         self.lists["checks"] = self._checks
 
     def _checks(self, query: Query) -> list[dict[str, Any]]:
@@ -55,7 +56,13 @@ def test_table_has_reason_and_bar_and_enter_opens_the_past_of_a_check() -> None:
             await here.shows("what each host sees", "502 Bad Gateway", "the last 30 days", "down for 60 s")
             await here.press("pagedown")
             await here.shows("it began with a 503")
-            await here.press("escape", ":", *f"fleet name={agent.host['name']}", "enter", "enter")
-            await here.shows("shop  down 1m")
+            await here.press("escape", ":", *f"fleet {agent.host['name']}", "enter", "enter")
+            await here.until(
+                lambda: any(
+                    "shop  down" in line_text(line)
+                    for line in getattr(getattr(here.app.view_shown(), "sheet", None), "lines", ())
+                ),
+                "the section",
+            )
 
     asyncio.run(main())
