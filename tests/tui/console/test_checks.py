@@ -9,8 +9,7 @@ import msgspec
 
 from agent.checks.history import HALF_HOUR_MS, History
 from agent.core.lists.listing import Query
-from agent.core.views.spans import line_text
-from tests.tui.console.console_fixture import NORMAL, console
+from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
 
 
@@ -47,7 +46,7 @@ class MeshWithChecks(FakeClient):
 
 def test_table_has_reason_and_bar_and_enter_opens_the_past_of_a_check() -> None:
     async def main() -> None:
-        async with console(size=NORMAL, clients=[agent := MeshWithChecks()]) as here:
+        async with console(size=(160, 60), clients=[agent := MeshWithChecks()]) as here:
             await here.press(":", *"checks", "enter")
             await here.shows(
                 "2 checks", "1 down", "down from 1 of 1: 502", "··▂█", "12ms", "expires in 3 days"
@@ -57,12 +56,6 @@ def test_table_has_reason_and_bar_and_enter_opens_the_past_of_a_check() -> None:
             await here.press("pagedown")
             await here.shows("it began with a 503")
             await here.press("escape", ":", *f"fleet {agent.host['name']}", "enter", "enter")
-            await here.until(
-                lambda: any(
-                    "shop  down" in line_text(line)
-                    for line in getattr(getattr(here.app.view_shown(), "sheet", None), "lines", ())
-                ),
-                "the section",
-            )
+            await here.shows("shop  down")
 
     asyncio.run(main())
