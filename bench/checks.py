@@ -27,7 +27,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     for scheme in ("http", "https")[: hangar.runs(2, 1)]:
         hangar.clear()
         with Fleet() as fleet:
-            tls = _trusted_server(fleet.home.root) if scheme == "https" else None
+            tls = _trusted_server(Path(str(fleet.home.root))) if scheme == "https" else None
             try:
                 fleet.boot(HOSTS)
             finally:
@@ -84,8 +84,9 @@ def _seconds(pid: int) -> float:
 
 
 def _apply(fleet: Fleet, text: str) -> None:
-    (fleet.home.root / "spec.toml").write_text(text)
-    _qd(fleet, "apply", str(fleet.home.root / "spec.toml"), "--yes")
+    spec = Path(str(fleet.home.root), "spec.toml")
+    spec.write_text(text)
+    _qd(fleet, "apply", str(spec), "--yes")
 
 
 def _qd(fleet: Fleet, *words: str) -> bytes:
