@@ -217,3 +217,31 @@ def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
     assert fleet.qd("update", "n1").returncode == 0
     wait_for(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
     assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"
+
+
+@pytest.mark.soak
+def test_host_of_0_3_0_takes_plain_jobs_and_changes_and_is_refused_the_new_options(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
+    fleet.converged([fleet.agent("new").start(), released_agent(fleet, "old", released["0.3.0"]).start()])
+    (tmp_path / "file").write_text("new")
+
+    def qd(line: str, via: str = "new") -> tuple[int, bool]:
+        """Returns the exit status, and True if the command was refused for the version of a host."""
+        verb, *words = line.split()
+        done = fleet.qd(verb, "--via", via, *words)
+        return done.returncode, "older version that can't" in done.stderr
+
+    for via in ("new", "old"):
+        assert qd("run --rolling old new -- true", via) == (0, False)
+        assert qd("run --rolling --settle 5s old new -- true", via) == (1, True)
+        assert qd("run new old --confirm 5m --undo true -- true", via) == (0, False)
+        assert qd("confirm --force" if via == "new" else "confirm", via) == (0, False)
+    assert qd("run --rolling --settle 0 old -- true") == (0, False)
+    assert qd("run --rolling --settle 0 new -- true") == (0, False)
+    assert qd(f"copy {tmp_path}/file old:{tmp_path}/copy --then true") == (1, True)
+    assert qd("run --rolling old -- false") == (1, False)
+    done = fleet.qd(
+        "jobs", "resume", fleet.qd_json("jobs", "--via", "new")[0]["id"], "--retry", "--via", "new"
+    )
+    assert done.returncode == 1 and "old runs an older version" in done.stderr

@@ -53,6 +53,9 @@ class Mesh:
         self.hardware: list[dict[str, Any]] = []
         self.checks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
+        self.checks: list[dict[str, Any]] = []
+        self.turns: set[str] = set()
+        """Hosts that have their turn in a job."""
         self.reasons: dict[int, str] = {}
         """Reasons of degraded nodes."""
         self.starts: dict[int, int] = {}
@@ -175,6 +178,7 @@ class Mesh:
     def _read_rows(self) -> None:
         evaluator, now = self.evaluator, self.now
         nodes = self.states if evaluator.wants_every_row or evaluator.wants_figures(now) else self._changed
+        evaluator.muting.set_turns(self.turns, now)
         evaluator.put_fleet([self._row(node) for node in nodes], (), self.planned, now)
         self._changed = set()
         failures = [{**row, "age_ms": now.ms - row["at_ms"]} for row in self.failures]
@@ -185,6 +189,7 @@ class Mesh:
             ("failures", failures),
             ("hardware", self.hardware),
             ("jobs", self.jobs),
+            ("checks", self.checks),
         ):
             if name in evaluator.views:
                 found = VIEWS[name].items(rows, now.s)

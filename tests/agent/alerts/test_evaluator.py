@@ -275,3 +275,16 @@ def test_muted_trouble_of_a_host_does_not_mute_its_death(how: str) -> None:
     assert mesh.messages() == []
     mesh.change("alive", 2)
     assert [state for _, state, _ in mesh.messages()] == ["over"], "the silence ends with its alert"
+
+
+def test_turn_of_a_host_in_a_job_mutes_its_checks_but_not_its_daemons() -> None:
+    mesh = Mesh(rule("shop down", "checks state:down") + DAEMONS)
+    mesh.turns = {id_text(2)}
+    hosts = [{"node": "n2", "node_id": id_text(2), "absent": False}]
+    mesh.checks = [
+        {"name": "shop", "mesh": "alpha", "kind": "tcp", "target": "", "state": "down", "hosts": hosts}
+    ]
+    mesh.crash(2, "api")
+    assert [message.title for _, message in mesh.notifications(60)] == ["daemon down: api on n2"]
+    mesh.turns = set()
+    assert [message.title.partition(":")[0] for _, message in mesh.notifications(60)] == ["shop down"]
