@@ -17,10 +17,14 @@ BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 NAMES = ("web-1", "web-2", "web-3")
 
 
-def test_hosts_reboot_one_after_the_other_without_a_request_that_fails(operator: Operator) -> None:
-    network = operator.network
-    hosts = network.up(*NAMES)
+@pytest.fixture(scope="module", autouse=True)
+def mesh(operator: Operator) -> None:
+    operator.network.up(*NAMES)
     operator.make_mesh(*NAMES)
+
+
+def test_hosts_reboot_one_after_the_other_without_a_request_that_fails(operator: Operator) -> None:
+    hosts = [operator.network[name] for name in NAMES]
     operator.apply(WEB_SPEC)
     wait_for(
         lambda: [row["health"] for row in operator.ask("daemons")] == ["healthy"] * 2, "the service runs", 60
@@ -67,7 +71,9 @@ def test_reboot_waits_for_an_inhibitor_and_the_next_host_for_a_port(operator: Op
 
     operator.begin("reboot", "web-2", "web-1", "--settle", "1s")
     wait_for(lambda: says("waits for backup (inhibitor: copying)"), "the job says for whom it waits", 60)
-    assert "gone after a reboot: byhand.service\n" in (operator.home / "begun.log").read_text()
+    assert (
+        "gone after a reboot: backup.service, byhand.service\n" in (operator.home / "begun.log").read_text()
+    )
     assert first.output(BOOT_ID) == boots[0]
     first.output("systemctl stop backup")
     wait_for(lambda: says("slow.service not listening on port 8081"), "the job waits for the port", 120)
@@ -77,18 +83,16 @@ def test_reboot_waits_for_an_inhibitor_and_the_next_host_for_a_port(operator: Op
     assert second.output(BOOT_ID) == boots[1]
 
 
-def test_firewall_that_keeps_only_open_connections_is_not_confirmed(operator: Operator) -> None:
-    rules = "iif lo accept; ct state established,related accept"
-    operator.write(
-        "closed.nft",
-        f"table inet f {{ chain in {{ type filter hook input priority 0; policy drop; {rules}; }}; }}\n",
-    )
-    operator.output("qd copy closed.nft web-3:/srv/")
-    operator.output(
-        "qd run web-3 --via web-1 --confirm 15s --undo 'nft flush ruleset' -- nft -f /srv/closed.nft"
-    )
-    done = operator.qd("confirm", "--via", "web-1")
-    assert done.returncode == 1 and "could connect to its agent at" in done.stderr, done.stderr
-    wait_for(
-        lambda: operator.shell("ssh -o ConnectTimeout=1 root@web-3 true").returncode == 0, "it is undone", 60
-    )
+def test_firewall_that_takes_no_new_login_is_not_confirmed(operator: Operator) -> None:
+    chain = "chain in { type filter hook input priority 0; tcp dport 22 reject with tcp reset; }"
+    operator.write("closed.nft", f"table inet f {{\n{chain}\n}}\n")
+    operator.output("qd copy closed.nft web-3:/srv/ --then 'nft -f /srv/closed.nft' --confirm 10m")
+
+    def is_refused() -> bool:
+        done = operator.qd("confirm")
+        assert done.returncode != 0, done.stdout
+        return "could connect to its sshd at" in done.stderr
+
+    wait_for(is_refused, "the connection that fails is named", 60)
+    operator.output("qd run web-3 -- nft delete table inet f")
+    wait_for(lambda: operator.qd("confirm").returncode == 0, "it is confirmed", 60)
