@@ -173,7 +173,7 @@ class Fleet:
             env=environment(self.home),
             stdin=subprocess.DEVNULL,
             check=True,
-            stdout=subprocess.PIPE,
+            capture_output=True,
             timeout=120,
         ).stdout
 

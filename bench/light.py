@@ -22,7 +22,7 @@ from bench.messages import Phone
 from bench.serf import free_port
 
 NODES, CHECKS = 5, 10
-REST_S, WINDOW_S, READ_EVERY_S = 75, 300, 15
+REST_S, WINDOW_S, READ_EVERY_S = 120, 300, 15
 BAR_MB_AN_HOUR = 5.0
 BAR_GROWTH = 10.0
 FILE_BYTES = 64 << 20
@@ -71,10 +71,16 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
             yield Figure(f"{who}: processor time", "% of a core", cpu[:NODES][part], bar_cpu)
             yield Figure(f"{who}: RSS", "MB", sizes[:NODES][part], BAR_RSS)
             yield Figure(f"{who}: written to disk", "MB an hour", written[:NODES][part], BAR_MB_AN_HOUR)
+        idle = [memory_mb(pid) for pid in pids]
         _use(fleet)
         time.sleep(hangar.runs(int(2 * TRIM_S), 1))
-        grown = [100 * (memory_mb(pid)["Rss"] / idle - 1) for pid, idle in zip(pids, sizes, strict=False)]
-        yield Figure("RSS after commands, a stored file and all lists: above idle", "%", grown, BAR_GROWTH)
+        used_up = [memory_mb(pid) for pid in pids]
+        # The kernel may drop pages of libraries meanwhile, which lowers only the RSS.
+        for key, what in (("Rss", "RSS"), ("Anonymous", "memory without files")):
+            grown = [100 * (new[key] / old[key] - 1) for old, new in zip(idle, used_up, strict=True)]
+            yield Figure(
+                f"{what} after commands, a stored file and all lists: above idle", "%", grown, BAR_GROWTH
+            )
 
 
 def _use(fleet: Fleet) -> None:
