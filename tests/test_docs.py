@@ -121,7 +121,7 @@ def test_pip_of_a_page_is_that_of_a_virtual_environment(page: Path) -> None:
 
 
 def test_service_unit_in_the_manual_equals_the_installed_one() -> None:
-    page = (ROOT / "docs" / "hosts.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8")
     text = re.search(r"^    \[Unit\]\n(?:(?:    .*)?\n)+", page, re.MULTILINE)
     assert text is not None
     shown = re.sub("^    ", "", text[0], flags=re.MULTILINE).strip()

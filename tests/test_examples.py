@@ -64,7 +64,7 @@ def test_ssh_settings_use_the_mesh_only_for_hosts_without_a_direct_connection(tm
 @needs("promtool")
 def test_prometheus_accepts_the_scrape_config(tmp_path: Path) -> None:
     config = tmp_path / "prometheus.yml"
-    config.write_text(example("alerts.md", "scrape_configs:"))
+    config.write_text(example("metrics.md", "scrape_configs:"))
     done = subprocess.run(["promtool", "check", "config", config], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
@@ -72,7 +72,7 @@ def test_prometheus_accepts_the_scrape_config(tmp_path: Path) -> None:
 @needs("systemd-analyze")
 def test_systemd_accepts_the_service_unit(tmp_path: Path) -> None:
     unit = tmp_path / "quarterdeck.service"
-    text = example("hosts.md", "[Unit]")
+    text = example("by-hand.md", "[Unit]")
     assert "/opt/quarterdeck/current/bin/qd-agent" in text
     unit.write_text(text.replace("/opt/quarterdeck/current/bin/qd-agent", str(find("true"))))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)

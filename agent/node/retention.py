@@ -1,6 +1,6 @@
 """Retention: deletes what a node has kept for long enough, where no write of the same kind comes to do it.
 
-docs/hosts.md has the table of all limits.
+docs/files.md has the table of all limits.
 """
 
 from __future__ import annotations
