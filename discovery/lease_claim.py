@@ -118,15 +118,6 @@ def is_signed_by_holder(signed: SignedClaim, claim: Claim, verify: Verify) -> bo
     return verify(claim.holder, CLAIM_CONTEXT + signed.blob, signed.sig)
 
 
-def open_claim(signed: SignedClaim, verify: Verify) -> Claim:
-    """Returns the claim after a check of its form, name and signature. Raises RemoteError if one is wrong. `verify(pub,
-    data, sig)` checks a signature."""
-    claim = decode_claim(signed)
-    if not is_signed_by_holder(signed, claim, verify):
-        raise RemoteError("claim signed by another key")
-    return claim
-
-
 def pack_claim(signed: SignedClaim) -> bytes:
     """Returns the encoded claim, for the body of a note."""
     return _encode(signed)

@@ -102,20 +102,7 @@ MOVES: dict[tuple[State, State], Actor] = {
 """Legal transitions, with their origin. From Updating back to Alive, Degraded or Draining is a failed update. From Dead
 to any state needs a higher incarnation, which `swim` checks."""
 
-PRESENT = frozenset({_J, _A, _D, _U, _R})
-"""States of present nodes: probed, counted as alive by gossip, and reachable for ops."""
-
 
 def may_move(old: State, new: State) -> bool:
     """Returns True if a node may go from `old` to `new`. Staying in a state is no transition."""
     return (old, new) in MOVES
-
-
-def diagram() -> str:
-    """Returns the table of transitions as a Mermaid state diagram, for the docs."""
-    lines = ["stateDiagram-v2", "    [*] --> Joining"]
-    lines += [
-        f"    {a.name.title()} --> {b.name.title()}: {by}" for (a, b), by in MOVES.items() if a is not _X
-    ]
-    lines += ["    Dead --> Joining: higher incarnation", "    Leaving --> [*]"]
-    return "\n".join(lines)

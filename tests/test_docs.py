@@ -15,7 +15,7 @@ import pytest
 
 from agent.core.spec.parser import read_spec
 from agent.process.systemd_unit import unit_text
-from discovery.lifecycle import diagram
+from discovery.lifecycle import MOVES, State
 from tui.cli.program import command_first, program
 
 ROOT = Path(__file__).parents[1]
@@ -107,6 +107,18 @@ def test_command_and_options_that_a_sentence_names_exist(page: Path) -> None:
         }
         named = re.findall(r"(?<!\S)--[a-z][\w-]*", rest.split(" -- ")[0])
         assert [option for option in named if option not in {*known, "--help"}] == [], f"qd {name}{rest}"
+
+
+def diagram() -> str:
+    """Returns the table of transitions as a Mermaid state diagram, for the docs."""
+    lines = ["stateDiagram-v2", "    [*] --> Joining"]
+    lines += [
+        f"    {a.name.title()} --> {b.name.title()}: {by}"
+        for (a, b), by in MOVES.items()
+        if a is not State.DEAD
+    ]
+    lines += ["    Dead --> Joining: higher incarnation", "    Leaving --> [*]"]
+    return "\n".join(lines)
 
 
 def test_design_shows_the_diagram_of_the_table_of_moves() -> None:

@@ -7,7 +7,7 @@ from discovery.links.limits import Limits, Login
 from discovery.links.link import Handler, Link
 from discovery.links.listener import Authorise, Listener, OnRefused
 from discovery.links.socket_pair import link_over_socket
-from discovery.links.ssh_channel import agent_keys, key_line, sign_with
+from discovery.links.ssh_channel import agent_keys, key_line
 from discovery.links.stock_ssh import VISITOR, StartVisit, StockSession, Terminal, VisitHandler
 from discovery.links.tunnel import IdleTimeout, SocketStream, Tunnel, TunnelMethod, splice
 
@@ -34,7 +34,6 @@ __all__ = [
     "key_line",
     "link_over_socket",
     "paused_timeout",
-    "sign_with",
     "splice",
     "wait_for_touch",
 ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import logging
 import os
@@ -14,11 +13,9 @@ import asyncssh
 import asyncssh.agent
 from asyncssh.kex import get_kex_algs
 
-from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.links.frames import one_line
 from discovery.links.link import Link
-from discovery.sshsig import armor, signed_data
 
 SUBSYSTEM = "quarterdeck"
 TCP_USER_TIMEOUT_MS = 20_000
@@ -106,24 +103,6 @@ async def agent_keys() -> Sequence[asyncssh.SSHKeyPair]:
         return []
 
 
-async def sign_with(key: asyncssh.SSHKeyPair, message: bytes, namespace: str) -> str:
-    """Returns the armored SSHSIG signature of a message by a key pair from a file, an ssh-agent or a hardware key.
-
-    Raises Refused `signing` if the agent or the hardware refuses. A pair with a certificate signs with the certificate.
-    """
-    if b"rsa" in key.sig_algorithm:
-        key.set_sig_algorithm(b"rsa-sha2-512")
-    data = signed_data(message, namespace)
-    try:
-        if isinstance(key, asyncssh.agent.SSHAgentKeyPair):
-            signature = await key.sign_async(data)
-        else:
-            signature = await asyncio.get_running_loop().run_in_executor(None, key.sign, data)
-    except (ValueError, OSError, asyncssh.Error) as why:
-        raise Refused("signing", f"the key would not sign: {why}") from why
-    return armor(key.public_data, namespace, signature)
-
-
 class Channel:
     """The SSH channel that carries a link, with a connection for it alone."""
 
@@ -195,20 +174,3 @@ def reason_of(exc: BaseException | None) -> str:
             return one_line(exc.reason, 80) or "closed by the other side"
         case _:
             return type(exc).__name__
-
-
-__all__ = [
-    "ALGORITHMS",
-    "CHANNEL",
-    "SUBSYSTEM",
-    "Channel",
-    "ClientSession",
-    "Key",
-    "ServerSession",
-    "agent_keys",
-    "key_line",
-    "reason_of",
-    "set_tcp_options",
-    "sign_with",
-    "to_asyncssh_key",
-]

@@ -223,7 +223,6 @@ async def splice(
     *,
     idle_s: float | None = None,
     bytes_per_s: float | None = None,
-    carried: Callable[[int], None] = lambda size: None,
     failed: Callable[[QuarterdeckError], None] = lambda why: None,
 ) -> None:
     """Copies bytes between two streams until one of them ends, then closes both. `failed` is called before that if the end
@@ -242,7 +241,6 @@ async def splice(
                 if idle_s is not None:
                     patience.reschedule(loop.time() + idle_s)
                 await sink.write(data)
-                carried(len(data))
                 if bytes_per_s is not None:
                     due = max(due, time.monotonic()) + len(data) / bytes_per_s
                     if (ahead_s := due - time.monotonic()) > PACE_SLACK_S:

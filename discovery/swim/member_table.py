@@ -458,7 +458,7 @@ class MemberTable:
     def apply_goodbye(self, record: Record, signed: SignedRecord) -> None:
         """Removes a member that said goodbye. Its tombstone keeps this incarnation from coming back."""
         node = record.id
-        self._store_tombstone(Tombstone(record, signed, Evidence.LEFT, self.now))
+        self.add_tombstone(Tombstone(record, signed, Evidence.LEFT, self.now))
         self._remove(node, Evidence.LEFT, record, ())
         self.broadcast(("record", node), wire.Update(signed))
 
@@ -470,9 +470,7 @@ class MemberTable:
         self._remove_from_ring(member)
         member.state, member.since = State.DEAD, self.now
         member.evidence, member.evidence_by, member.suspect_since = evidence, by, None
-        self._store_tombstone(
-            Tombstone(member.record, member.signed, evidence, self.now, by, accusations[:8])
-        )
+        self.add_tombstone(Tombstone(member.record, member.signed, evidence, self.now, by, accusations[:8]))
         self.timers.set(("evict", member.id), self.now + self.config.dead_shown_s)
         self.on_member_removed(member.id)
         incarnation = member.record.incarnation
@@ -497,10 +495,7 @@ class MemberTable:
         )
 
     def add_tombstone(self, tomb: Tombstone) -> None:
-        """Adds another member's tombstone for a node that isn't in view."""
-        self._store_tombstone(tomb)
-
-    def _store_tombstone(self, tomb: Tombstone) -> None:
+        """Stores a tombstone, made here or by another member."""
         self.tombstones.pop(tomb.record.id, None)
         if len(self.tombstones) >= self.config.max_tombstones:
             oldest = next((node for node in self.tombstones if node not in self.members), None)

@@ -18,11 +18,11 @@ from discovery.lease_claim import (
     Claim,
     claim_weight,
     eligible_holders,
-    open_claim,
     pack_claim,
     seal_claim,
     unpack_claim,
 )
+from tests.discovery.lease_claims import open_claim
 
 CONFIG = LeaseConfig()
 E = TypeVar("E")

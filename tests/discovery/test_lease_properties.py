@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from discovery import lease_effects as fx
 from discovery.identity import node_id
 from discovery.lease import Lease, LeaseConfig
-from discovery.lease_claim import open_claim, unpack_claim
+from discovery.lease_claim import unpack_claim
+from tests.discovery.lease_claims import open_claim
 
 CONFIG = LeaseConfig()
 CALM_S = 15.0

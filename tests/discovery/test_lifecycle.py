@@ -9,11 +9,9 @@ import pytest
 from discovery.lifecycle import (
     EVIDENCE_TEXT,
     MOVES,
-    PRESENT,
     Actor,
     Evidence,
     State,
-    diagram,
     may_move,
 )
 
@@ -41,11 +39,6 @@ def test_a_move_to_dead_is_made_by_observers_and_no_other_is(pair: tuple[State, 
     assert (MOVES[pair] is Actor.OBSERVER) == (pair[1] is X)
 
 
-@pytest.mark.parametrize("state", State)
-def test_present_is_every_state_but_leaving_and_dead(state: State) -> None:
-    assert (state in PRESENT) == (state not in (L, X))
-
-
 def test_the_numbers_that_travel_never_change() -> None:
     words = ["joining", "alive", "degraded", "updating", "draining", "leaving", "dead"]
     assert [(state.value, state.word) for state in State] == list(enumerate(words))
@@ -53,11 +46,3 @@ def test_the_numbers_that_travel_never_change() -> None:
 
 def test_every_evidence_has_its_sentence() -> None:
     assert set(EVIDENCE_TEXT) == set(Evidence)
-
-
-def test_the_diagram_shows_each_move_of_the_table_once() -> None:
-    lines = diagram().splitlines()
-    arrows = [line for line in lines if "-->" in line]
-    assert len(arrows) == len(set(arrows))
-    shown = sum(1 for (old, _) in MOVES if old is not X)
-    assert len(arrows) == shown + 3

@@ -30,7 +30,6 @@ NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 REPLICAS = 3
 REPLICAS_MAX = 64
 REDRAW_EVERY_S = 0.1
-MIB = 2**20
 STANDARD = Path("-")
 """Stands for standard input or output."""
 
@@ -257,6 +256,3 @@ def _name(name: str, file: Path | None, *, given: bool) -> str:
     if not given:
         cure = f"name it with --name; {cure}"
     raise Fail(USAGE, f"{what}: not a valid name for a stored file; {cure}")
-
-
-__all__ = ["get", "put"]

@@ -83,18 +83,6 @@ async def _audit(scope: Scope, place: Path | None) -> None:
         out(audit_table(shown))
 
 
-def _when(at_ms: Any) -> str:
-    """Formats a Unix time as local date and time: an audit covers more than a day."""
-    from datetime import datetime
-
-    from agent.core.views.formatting import UNKNOWN
-
-    try:
-        return datetime.fromtimestamp(at_ms / 1000).strftime("%Y-%m-%d %H:%M:%S")
-    except (TypeError, OverflowError, OSError, ValueError):
-        return UNKNOWN
-
-
 def _keys() -> tuple[str, ...]:
     from agent.core.chain.admin.audit_rows import COLUMNS
 
@@ -104,7 +92,7 @@ def _keys() -> tuple[str, ...]:
 def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Formats audit rows for people."""
     from agent.core.views.command_outcome import failure_text
-    from agent.core.views.formatting import UNKNOWN
+    from agent.core.views.formatting import UNKNOWN, date, number
     from tui.cli.text_table import table
 
     if not rows:
@@ -114,7 +102,7 @@ def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
         ["AT", "OP", "TARGET", "OPERATOR", "RESULT", "SIGNATURE", "REASON"],
         [
             [
-                _when(row.get("at_ms")),
+                date(number(row.get("at_ms"))),
                 *(str(row.get(key) or UNKNOWN) for key in ("op", "target", "operator")),
                 failure_text(row) or str(row.get("result") or UNKNOWN),
                 verified.get(row.get("verified"), UNKNOWN),

@@ -21,7 +21,7 @@ from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_opt
 from agent.process.home import Home
 from agent.process.host_text import with_host_text
 from tui.cli.text_arguments import require_text_params
-from tui.exit_codes import FAILED, USAGE, Fail
+from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -262,11 +262,6 @@ def on_terminal() -> bool:
 def must_confirm(yes: bool, as_json: bool) -> bool:
     """Returns True if a person has to confirm before something is sent."""
     return not (yes or as_json) and on_terminal()
-
-
-def failed(text: str, status: int = FAILED) -> Fail:
-    """Returns the exception for an error of this command."""
-    return Fail(status, text)
 
 
 def node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:

@@ -169,6 +169,3 @@ def record_lines(row: Mapping[str, Any]) -> str:
         return f"{head}  base64 {clean(row.get('base64'))}"
     lines = [clean(line.replace("\t", "    ")) for line in text.rstrip("\n").split("\n")]
     return "\n".join([f"{head}  {lines[0]}", *(f"    {line}" for line in lines[1:])])
-
-
-__all__ = ["append", "tail"]

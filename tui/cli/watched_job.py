@@ -205,7 +205,7 @@ class _Relay:
                 waiting.clear()
 
     def _copy(self, source: int) -> bool:
-        """Passes on what is there. Returns False if that was nothing."""
+        """Passes on what is there. Returns False if there was no data."""
         try:
             data = os.read(source, READ_BYTES)
         except BlockingIOError:

@@ -32,7 +32,7 @@ from tui.exit_codes import FAILED, NOT_AUTHORISED, UNREACHABLE, USAGE, Fail
 ANSWER_S = 2.0
 """Longest time that an agent which hangs adds to a job."""
 NAME = re.compile(r"[^/\0.][^/\0]{0,127}")
-"""Names that can stand in the name of a file; the agent knows the rest."""
+"""Names that are safe in a file name. The agent checks whether the spec has such a heartbeat."""
 
 
 class Agent(NamedTuple):
@@ -45,7 +45,7 @@ class Agent(NamedTuple):
     """None for the system's agent, unless this is root."""
 
     @property
-    def is_without_heartbeats(self) -> bool:
+    def takes_no_reports(self) -> bool:
         """True if the agent runs and takes no reports. One that is away may have missed a spec."""
         running = self.home.running() if self.home else []
         return any(entry.mesh == self.mesh for entry in running) and not (self.folder / IN_USE).exists()
@@ -93,7 +93,7 @@ def deliver(report: Report, agents: list[Agent]) -> Fail | None:
 
 def _deliver(report: Report, agent: Agent) -> Fail | bool:
     """Returns True if the agent has taken the report, False if it waits in the spool, else why it is lost."""
-    if agent.is_without_heartbeats:
+    if agent.takes_no_reports:
         return _unknown(report.name)
     data, unwritten = msgspec.json.encode(report) + b"\n", None
     try:

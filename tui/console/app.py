@@ -484,6 +484,3 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
 
     def on_table_view_moved(self, _message: TableView.Moved) -> None:
         self.bars.remake()
-
-
-__all__ = ["ConsoleOptions", "QuarterdeckApp"]

@@ -22,11 +22,11 @@ from tui.client.mesh_clients import client_for
 from tui.console.alert_ops import (
     SILENCE_FOR,
     ends_silences,
+    forecast_alerts,
     node_of_mesh,
     ops_of,
     selected_alerts,
 )
-from tui.console.alert_ops import forecast_alerts as foresee_alerts
 from tui.console.job_ops import forecast_jobs, selected_jobs
 from tui.console.keymap import OP_VERBS, Action
 from tui.console.widgets.dialogs import Confirm, Pick
@@ -199,7 +199,7 @@ class ConsoleOps:
                     self._start(verb, node, name, args)
 
         def look() -> Forecast:
-            return foresee_alerts(verb, alerts, max((app.now() - alert.received) * 1000 for alert in alerts))
+            return forecast_alerts(verb, alerts, max((app.now() - alert.received) * 1000 for alert in alerts))
 
         ends = ends_silences(verb, alerts)
         lasting = SILENCE_FOR if verb == "silence" and not ends else None

@@ -6,7 +6,6 @@ import time
 from typing import TYPE_CHECKING
 
 from agent.core.views import formatting
-from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import clean, elide, shorten, width, wrap
 from agent.core.views.spans import Line, fit, justify, line_width
 from agent.core.views.tabs import ON_DEMAND
@@ -218,6 +217,3 @@ class FrameLines:
         if counts:
             text += " " + ", ".join(f"{count} {state}" for state, count in counts.items() if state != "alive")
         return [[(part, "text")] for part in wrap(text, max(1, cells))][: max(1, size.height)]
-
-
-__all__ = ["VIEWS", "FrameLines"]

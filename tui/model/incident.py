@@ -14,8 +14,6 @@ from agent.core.views.formatting import number
 from agent.core.views.safe_text import clean
 from agent.process.system.log_levels import level_of
 
-KINDS = ("event", "change", "command", "log", "load")
-"""Kinds of records."""
 CONTENTS = (
     "It has names, addresses, command lines of processes, and log lines. What looks like a password is replaced by •••, "
     "but other secrets may be left: read it before you pass it on. Files with contacts are never read."

@@ -23,15 +23,15 @@ LINES_MAX = 2
 COMMAND_CELLS = 30
 
 
-class Ailment(NamedTuple):
+class TroubleKind(NamedTuple):
     rank: int
     role: str
     words: str
-    """`full`: follows one name as well as a count."""
+    """Text such as `full`, which fits after one name and after a count."""
 
 
 class Finding(NamedTuple):
-    ailment: Ailment
+    kind: TroubleKind
     subject: str
     node: str
     reason: str
@@ -46,13 +46,13 @@ class WatchedList:
     """Returns the trouble of a row of the list's view; None if it has none."""
 
     def troubles(self, rows: Iterable[ReportedRow], now: float) -> list[Trouble]:
-        groups: dict[Ailment, list[Case]] = {}
+        groups: dict[TroubleKind, list[Case]] = {}
         for row in rows:
             if (found := self.find(row)) is not None:
                 since_ms = row.figure("since_ms")
                 since_ms = None if since_ms is None else since_ms + (now - row.received) * 1000
                 case = Case(row.id, found.subject, found.node, row.mesh, found.reason, since_ms)
-                groups.setdefault(found.ailment, []).append(case)
+                groups.setdefault(found.kind, []).append(case)
         return [
             Trouble(
                 rank, role, tuple(case.title for case in cases), words, self.noun,
@@ -63,41 +63,41 @@ class WatchedList:
         ]  # fmt: skip
 
 
-def _by_state(subject: str, ailments: Mapping[str, Ailment]) -> Callable[[ReportedRow], Finding | None]:
+def _by_state(subject: str, kinds: Mapping[str, TroubleKind]) -> Callable[[ReportedRow], Finding | None]:
     def find(row: ReportedRow) -> Finding | None:
-        ailment = ailments.get(row.text("state"))
-        return ailment and Finding(ailment, row.text(subject), row.node, row.reason)
+        kind = kinds.get(row.text("state"))
+        return kind and Finding(kind, row.text(subject), row.node, row.reason)
 
     return find
 
 
 _DISKS = {
-    disks.HANGING: Ailment(overview.DOWN, "dead", "hanging"),
-    disks.READ_ONLY: Ailment(overview.DOWN, "dead", "read-only"),
-    disks.FULL: Ailment(overview.DOWN, "dead", "full"),
-    disks.FILLING: Ailment(overview.WAITING, "degraded", "filling up"),
+    disks.HANGING: TroubleKind(overview.DOWN, "dead", "hanging"),
+    disks.READ_ONLY: TroubleKind(overview.DOWN, "dead", "read-only"),
+    disks.FULL: TroubleKind(overview.DOWN, "dead", "full"),
+    disks.FILLING: TroubleKind(overview.WAITING, "degraded", "filling up"),
 }
 _HARDWARE = {
-    "failing": Ailment(overview.DOWN, "dead", "failing"),
-    "warning": Ailment(overview.WAITING, "degraded", "with a warning"),
+    "failing": TroubleKind(overview.DOWN, "dead", "failing"),
+    "warning": TroubleKind(overview.WAITING, "degraded", "with a warning"),
 }
 _CHECKS = {
-    DOWN: Ailment(overview.DOWN, "dead", "down"),
-    PARTIAL: Ailment(overview.WAITING, "degraded", "partly down"),
+    DOWN: TroubleKind(overview.DOWN, "dead", "down"),
+    PARTIAL: TroubleKind(overview.WAITING, "degraded", "partly down"),
 }
-_EXPIRING = Ailment(overview.WAITING, "degraded", "expiring")
+_EXPIRING = TroubleKind(overview.WAITING, "degraded", "expiring")
 
 
 def _of_check(check: CheckRow) -> Finding | None:
-    if ailment := _CHECKS.get(check.state):
-        return Finding(ailment, check.name, "", check.reason)
+    if kind := _CHECKS.get(check.state):
+        return Finding(kind, check.name, "", check.reason)
     return Finding(_EXPIRING, check.name, "", check.expiry) if check.is_expiring else None
 
 
 def _of_job(job: JobRow) -> Finding | None:
-    ailment = Ailment(overview.FAILING, "degraded", job.state)
+    kind = TroubleKind(overview.FAILING, "degraded", job.state)
     name = f"job {elide(job.command, COMMAND_CELLS)}"
-    return Finding(ailment, name, "", job.reason) if job.has_trouble else None
+    return Finding(kind, name, "", job.reason) if job.has_trouble else None
 
 
 WATCHED = (

@@ -15,7 +15,7 @@ from agent.core.views import formatting
 from agent.core.views.fleet import NodeRow, node_marks
 from agent.core.views.fleet_columns import load_role
 from agent.core.views.glyphs import STATES, UNICODE, Glyphs, bar
-from agent.core.views.mesh_columns import state_counts as mesh_counts
+from agent.core.views.mesh_columns import state_counts
 from agent.core.views.meshes import MeshRow
 from agent.core.views.safe_text import elide, width, wrap
 from agent.core.views.spans import Line, fit, line_width
@@ -258,7 +258,7 @@ class _Lane:
             if count:
                 counts += [(" ", "text"), (f"{self._style.glyphs.state(state)}{count}", state)]
         if not rows and self._mesh_row is not None:
-            counts = [(" ", "text"), *mesh_counts(self._mesh_row, self._style.glyphs)]
+            counts = [(" ", "text"), *state_counts(self._mesh_row.counts, self._style.glyphs)]
         head: Line = [
             (f"{top_left}{rule} ", "frame"),
             (elide(self.mesh, max(4, self._style.cells - 12)), "title"),

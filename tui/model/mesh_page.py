@@ -68,7 +68,7 @@ def _nodes(mesh: MeshRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
         (" " + pad("nodes", LABEL_CELLS), "soft"),
         (formatting.UNKNOWN if total is None else f"{total:.0f}  ", "text"),
     ]
-    lines: list[Line] = [[*heading, *state_counts(mesh, glyphs)]]
+    lines: list[Line] = [[*heading, *state_counts(mesh.counts, glyphs)]]
     room = max(6, min(30, cells - LABEL_CELLS - 9))
     for key, label in (("cpu", "cpu"), ("mem", "memory")):
         lines.append(gauge(label, None if mesh.expired else mesh.figure(key), room, glyphs))

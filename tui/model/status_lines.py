@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.views import formatting
 from agent.core.views.fleet import Fleet, NodeRow
-from agent.core.views.glyphs import STATES, UNICODE, Glyphs
+from agent.core.views.glyphs import UNICODE, Glyphs
 from agent.core.views.meshes import MeshRow, impostor_text
 from agent.core.views.safe_text import clean, elide, width
 from agent.core.views.spans import Line
@@ -47,16 +47,6 @@ def host_count(table: Table[NodeRow]) -> str:
     total = sum(row.is_host for row in table.items.values())
     shown = sum(table.items[key].is_host for key in table.order)
     return f"{shown} of " * (shown != total) + counted(total, "node")
-
-
-def state_counts(fleet: Fleet, mesh: str | None, glyphs: Glyphs = UNICODE) -> Line:
-    """Returns `●5 ◐1 ✕1`, healthy nodes first."""
-    out: Line = []
-    counts = fleet.by_state(mesh)
-    for state in reversed(STATES):
-        if counts.get(state):
-            out += [(f"{glyphs.state(state)}{counts[state]}", state), (" ", "text")]
-    return out[:-1]
 
 
 def build_text(fleet: Fleet) -> str:

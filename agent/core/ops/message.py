@@ -482,7 +482,6 @@ def build_op(
     lifetime_ms: int = 60_000,
     deadline_ms: int | None = None,
     chains: list[str] | None = None,
-    retire_ms: int | None = None,
     fields: Mapping[str, object] | None = None,
 ) -> bytes:
     """Returns the exact bytes to sign. `now_ms` is the target's clock, from its challenge. `fields` are further
@@ -499,10 +498,6 @@ def build_op(
         if spec.deadline is None:
             raise LocalError(f"{verb} takes no deadline")
         args["deadline_ms"] = deadline_ms
-    if retire_ms is not None:
-        if spec.args is not Retire:
-            raise LocalError(f"{verb} takes no --retire")
-        args["retire_ms"] = retire_ms
     if spec.args is Chains:
         args["chains"] = list(chains or [])
     args |= fields or {}

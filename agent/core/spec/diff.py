@@ -218,11 +218,6 @@ def changes_text(old: FleetSpec, new: FleetSpec) -> str:
     return "; ".join(phrases) or "only comments or layout"
 
 
-def restarts(old: DaemonSpec, new: DaemonSpec) -> bool:
-    """Returns True if a process started by `old` must be replaced to match `new`."""
-    return any(getattr(old, key) != getattr(new, key) for key in RESTARTING_KEYS)
-
-
 def _entries(table: str, old: FleetSpec, new: FleetSpec) -> Iterable[EntryChange]:
     before: dict[str, Entry] = {entry.name: entry for entry in getattr(old, table)}
     after: dict[str, Entry] = {entry.name: entry for entry in getattr(new, table)}

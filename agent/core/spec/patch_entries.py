@@ -26,7 +26,7 @@ def window_ms(entry: PatchSpec) -> int:
 
 
 def settle_ms(entry: PatchSpec) -> int:
-    """Raises ValueError."""
+    """Returns the entry's `settle` in milliseconds. Raises ValueError."""
     return duration_ms(entry.settle, SETTLE_MAX_MS)
 
 

@@ -72,7 +72,7 @@ UNITS: dict[str, Unit] = {
 
 
 def figure_facts(rows: list[NodeRow]) -> set[str]:
-    """Returns the columns of `SHOWN` that have something to say."""
+    """Returns the columns of `SHOWN` in which a node has a value; a share counts from `NOTABLE_SHARE`."""
     return {
         column.key
         for column in SHOWN

@@ -93,7 +93,6 @@ def load_graphs(
     lines: int,
     *,
     glyphs: Glyphs = UNICODE,
-    style: Style | None = None,
     role: str = "text",
 ) -> list[Line]:
     """Draws all loads of a node, one below the other, `lines` high each, with its last and highest value.
@@ -112,7 +111,7 @@ def load_graphs(
             caption = f"{share(known[-1])} last, {share(highest)} at most"
             drawn.append([(f" {name}", "title"), (f"  {caption}", "soft")])
             drawn += load_graph(
-                values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, style=style, role=role
+                values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role
             )
         else:
             drawn.append([(f" {name}", "title"), ("  nothing recorded", "soft")])
@@ -128,7 +127,7 @@ def load_graphs(
             top, label = _top(figure, max(known))
             drawn += load_graph(
                 [None if value is None else value / top for value in values], from_ms, to_ms, cells,
-                min(lines - 1, FIGURE_LINES), glyphs=glyphs, style=style, role=role, scale=(label, "", "0"),
+                min(lines - 1, FIGURE_LINES), glyphs=glyphs, role=role, scale=(label, "", "0"),
             )  # fmt: skip
     return drawn
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from agent.core.views import formatting
 from agent.core.views.fleet_columns import load_role
@@ -26,11 +26,11 @@ def mesh_lead(row: MeshRow, glyphs: Glyphs) -> Line:
     return [(glyphs.state("alive"), "alive")]
 
 
-def state_counts(row: MeshRow, glyphs: Glyphs = UNICODE) -> Line:
+def state_counts(counts: Mapping[str, int], glyphs: Glyphs = UNICODE) -> Line:
     """Returns `●5 ◐1 ✕1`, healthy nodes first; `?4` for a mesh out of sight."""
     out: Line = []
     for state in reversed(STATES):
-        if count := row.counts.get(state):
+        if count := counts.get(state):
             out += [(f"{glyphs.state(state)}{count}", state), (" ", "text")]
     return out[:-1]
 
@@ -45,7 +45,7 @@ def _nodes(row: MeshRow, context: CellContext, cells: int) -> Line:
 
 
 def _states(row: MeshRow, context: CellContext, cells: int) -> Line:
-    found = state_counts(row, context.glyphs)
+    found = state_counts(row.counts, context.glyphs)
     while found and line_width(found) > cells:  # drops healthy states first; troubled ones stand last
         found = found[2:]
     return found or [(formatting.UNKNOWN, "soft")]
@@ -139,7 +139,7 @@ MESHES: tuple[Column[MeshRow], ...] = (
     Column("nodes", "NODES", "number", (5,), 1, _nodes, lambda m, now: m.total, "number of nodes", right=True),
     Column(
         "states", "STATES", "text", (8, 40), 0, _states, lambda m, now: " ".join(m.counts) or None,
-        "its nodes by state", ideal=lambda m, s: line_width(state_counts(m, s.glyphs)), grows=(2,),
+        "its nodes by state", ideal=lambda m, s: line_width(state_counts(m.counts, s.glyphs)), grows=(2,),
     ),
     Column(
         "publisher", "PUBLISHER", "text", (12, 40), 1, _publisher, lambda m, now: m.publisher or None,

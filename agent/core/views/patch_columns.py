@@ -1,4 +1,4 @@
-"""Columns of the fleet view for pending upgrades. Each is shown while a host has something to say in it."""
+"""Columns of the fleet view for pending upgrades. Each is shown while a host has a value in it."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class PatchRow(ListRow):
 
     @property
     def remarks(self) -> list[str]:
-        """Returns what the numbers don't say."""
+        """Returns why figures are unknown, why a reboot is needed, and which packages are kept back."""
         kept = self.data.get("kept_back")
         return [
             *filter(None, [self.reason]),

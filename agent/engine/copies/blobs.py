@@ -323,6 +323,3 @@ class BlobStore:
                     self.counters["stray"] += 1
                     self._sizes.pop(path.name, None)
                     path.unlink(missing_ok=True)
-
-
-__all__ = ["RESERVE_BYTES", "ArtifactEntry", "BlobStore"]

@@ -321,6 +321,3 @@ class DataService:
         self.artifacts.refresh_entries(entry.hash)
         with contextlib.suppress(Exception):
             self._emit("artifact.damaged", reason=f"{entry.name}: {damaged} is damaged; fetched again")
-
-
-__all__ = ["DataService"]

@@ -260,6 +260,3 @@ def _calling_member(link: Link) -> int:
     if link.login.kind != "member" or link.login.node is None:
         raise Refused("login", "only members may exchange lists of copies")
     return link.login.node
-
-
-__all__ = ["HoldingsSync"]

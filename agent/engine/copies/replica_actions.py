@@ -518,6 +518,3 @@ def _is_later(item: Item | None, before: Item | None) -> bool:
 
 def _with_pending(candidate: HolderCandidate, pending: int) -> HolderCandidate:
     return replace(candidate, pending=candidate.pending + pending) if pending else candidate
-
-
-__all__ = ["Pull", "ReplicaActions"]

@@ -561,6 +561,3 @@ def _position_of(record: Record, writer: bytes) -> Position:
     except RemoteError:
         stamp = Stamp(record.emitted_at_ms, 0)
     return Position(stamp.wall_ms, stamp.counter, node_id(writer), record.id)
-
-
-__all__ = ["UserChains", "is_user_chain"]

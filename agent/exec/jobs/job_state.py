@@ -23,7 +23,6 @@ STEP_KIND = "job.step"
 Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
 JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
-NOT_TRIED = "not_tried"
 REASON_CHARS, OUTPUT_CHARS = 500, 2_000
 PACKAGES_CHARS = 300
 RETRY_MS = 24 * 3_600_000

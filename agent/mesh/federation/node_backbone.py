@@ -422,6 +422,3 @@ class NodeBackbone:
             pool.close()
         if self._pool_connections is not None:
             await self._pool_connections.close()
-
-
-__all__ = ["NodeBackbone"]

@@ -1,4 +1,4 @@
-"""The way of a report from `qd heartbeat` to the agent of its host.
+"""Carries reports from `qd heartbeat` to the agent of its host.
 
 Each agent whose spec has a heartbeat keeps a folder with a socket and a spool. A report is first written to the spool, and
 then sent to the socket: the file waits for an agent that is away, and the socket works while the disk is full. An agent
@@ -21,7 +21,7 @@ from agent.process.host_time import LATEST_MS
 from agent.process.systemd_unit import HOME
 
 SYSTEM_FOLDER = Path("/var/spool/quarterdeck")
-"""Has the folder of the system's agent, whose home only root can enter."""
+"""Parent of the folder of the system's agent. It is outside that agent's home, which only root can enter."""
 SOCKET, SPOOL = "socket", "reports"
 IN_USE = "in-use"
 """File that the agent makes. A folder without it was made for a report while the agent was away."""

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from discovery import sshkey, sshsig
 from discovery.errors import Refused
-from discovery.links import Login, agent_keys, dial, sign_with
+from discovery.links import Login, agent_keys, dial
 from discovery.links.ssh_channel import POST_QUANTUM, SERVED_KEX
 from discovery.member import Addr
 from tests.discovery.links.loopback_links import (
@@ -29,6 +29,7 @@ from tests.discovery.links.loopback_links import (
     until,
 )
 from tests.needs import need, needs
+from tui.keys.signers import KeySigner
 
 # --- OpenSSH's own client
 
@@ -155,7 +156,7 @@ def test_dial_with_a_key_of_the_ssh_agent_logs_in(agent: Path) -> None:
 def test_key_of_the_ssh_agent_signs_what_verifies(agent: Path) -> None:
     async def run() -> str:
         (key,) = await agent_keys()
-        return await sign_with(key, b"message", "quarterdeck-op")
+        return await KeySigner(key, "key").sign(b"message", "quarterdeck-op")
 
     signer = sshsig.verify(b"message", asyncio.run(run()), "quarterdeck-op")
     assert signer.line == CLIENT.pub_openssh()
@@ -166,7 +167,7 @@ def test_key_that_the_ssh_agent_lost_is_refused(agent: Path) -> None:
         (key,) = await agent_keys()
         assert (await run_program("ssh-add", "-q", "-D"))[0] == 0
         with pytest.raises(Refused) as why:
-            await sign_with(key, b"message", "quarterdeck-op")
+            await KeySigner(key, "key").sign(b"message", "quarterdeck-op")
         assert why.value.code == "signing"
 
     asyncio.run(run())
@@ -176,7 +177,7 @@ def test_key_that_the_ssh_agent_lost_is_refused(agent: Path) -> None:
 def test_key_of_a_file_signs_what_verifies(kind: str) -> None:
     key = asyncssh.generate_private_key(kind)
     (pair,) = asyncssh.load_keypairs([key])
-    armored = asyncio.run(sign_with(pair, b"message", "quarterdeck-op"))
+    armored = asyncio.run(KeySigner(pair, "key").sign(b"message", "quarterdeck-op"))
     signer = sshsig.verify(b"message", armored, "quarterdeck-op")
     assert signer.line == key.export_public_key().decode().strip()
 

@@ -461,10 +461,7 @@ def test_splice_carries_between_sockets_until_one_ends_and_closes_the_other() ->
         a.setblocking(False)
         b.setblocking(False)
         loop = asyncio.get_running_loop()
-        carried: list[int] = []
-        splicing = asyncio.create_task(
-            splice(SocketStream(here), SocketStream(there, first=b"hello "), carried=carried.append)
-        )
+        splicing = asyncio.create_task(splice(SocketStream(here), SocketStream(there, first=b"hello ")))
         await loop.sock_sendall(b, b"world")
         assert await loop.sock_recv(a, 6) + await loop.sock_recv(a, 100) == b"hello world"
         await loop.sock_sendall(a, b"and back")
@@ -472,7 +469,6 @@ def test_splice_carries_between_sockets_until_one_ends_and_closes_the_other() ->
         assert await loop.sock_recv(b, 100) == b"and back"
         assert await loop.sock_recv(b, 100) == b""
         await asyncio.wait_for(splicing, 60)
-        assert sum(carried) == 19
         b.close()
 
     asyncio.run(run())

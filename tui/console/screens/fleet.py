@@ -11,6 +11,7 @@ from textual.app import ComposeResult
 from agent.core.views import fleet_columns
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.locator import Locator
+from agent.core.views.mesh_columns import state_counts
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import wrap
 from agent.core.views.spans import Line, fit_pieces, justify, line_width
@@ -21,7 +22,7 @@ from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
 from tui.model.overview import Trouble, overview, recovered
-from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices, state_counts
+from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
 from tui.model.trouble_text import LINES_MAX, trouble_lines
 
 if TYPE_CHECKING:
@@ -257,7 +258,7 @@ class FleetView(PanedTable):
             left.append((f" {table.locator.filter_text()}", "accent"))
         if fleet.received is not None:
             left.append((f"  {host_count(table)}  ", "text"))
-        left += state_counts(fleet, mesh, self.app.glyphs)
+        left += state_counts(fleet.by_state(mesh), self.app.glyphs)
         if missed := sum(row.is_host and mesh in (None, row.mesh) for row in fleet.away.values()):
             left.append((f"  {missed} away", "dead"))
         if table.marks:

@@ -11,6 +11,7 @@ from textual.strip import Strip
 
 from agent.core.views.fleet import FleetChange, NodeRow
 from agent.core.views.locator import Locator
+from agent.core.views.mesh_columns import state_counts
 from agent.core.views.registry import VIEWS
 from agent.core.views.safe_text import elide, wrap
 from agent.core.views.spans import Line, justify
@@ -23,7 +24,7 @@ from tui.console.widgets.scroll_page import PageView, highlight_part
 from tui.model import dependencies
 from tui.model import mesh_map as chart_model
 from tui.model.mesh_map import MeshMap
-from tui.model.status_lines import host_count, state_counts
+from tui.model.status_lines import host_count
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -280,7 +281,7 @@ class MapView(ConsoleView):
         if self.table.locator.terms:
             left.append((f" {self.table.locator.filter_text()}", "accent"))
         left.append((f"  {host_count(self.table)}  ", "text"))
-        left += state_counts(app.fleet, mesh, app.glyphs)
+        left += state_counts(app.fleet.by_state(mesh), app.glyphs)
         if self.table.marks:
             left.append((f"  {len(self.table.marks)} marked", "accent"))
         return justify(left, [(f"round trips from {elide(self._origin(), 32)} ", "soft")], cells)

@@ -9,7 +9,7 @@ from textual.strip import Strip
 
 from agent.core.views.glyphs import UNICODE, Glyphs
 from agent.core.views.safe_text import head, width
-from agent.core.views.spans import Line, fit, line_width
+from agent.core.views.spans import Line, fit
 from tui.console.widgets.lines import Themed
 
 
@@ -154,6 +154,3 @@ class Panel(Themed, can_focus=False, inherit_bindings=False):
 def highlight(line: Line) -> Line:
     """Returns a line drawn as the selected one."""
     return [("", "@cursor"), *line]
-
-
-__all__ = ["Dialog", "Panel", "highlight", "line_width"]

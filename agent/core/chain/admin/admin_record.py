@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
-from msgspec import Meta
 
 from agent.core.chain.hlc import Position, Stamp, order_stamp, parse_stamp
 from agent.core.chain.record import Record
@@ -30,9 +29,6 @@ OP = "admin.op"
 OWN = "admin.own"
 RESULT = "admin.result"
 CONTENT_MAX_BYTES = 192 * 1024
-
-Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-Whole = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 ONE_TIME_VERBS = frozenset(name for name, verb in VERBS.items() if verb.once)

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from math import ceil
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -57,8 +57,6 @@ from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text, node_id, verify
 from discovery.topic import Topic
-
-T = TypeVar("T")
 
 FEEDS_MAX = 10_000
 """Feeds per chain: as many as a mesh may have members."""
@@ -300,14 +298,11 @@ class FeedStore(FeedReader):
         loop = next((job.loop for job in jobs if job.loop is not None), None)
         if loop is not None:
             for chain in names:
-                call_on_loop(loop, self._notify_change, chain)
+                call_on_loop(loop, self.changed.publish, chain)
         self._commits += 1
         if self._commits % CHECKPOINT_COMMITS == 0 and self._file.needs_checkpoint():
             with contextlib.suppress(sqlite3.Error):
                 self._file.db.execute("PRAGMA wal_checkpoint(PASSIVE)")
-
-    def _notify_change(self, chain: str) -> None:
-        self.changed.publish(chain)
 
     def _publish_feeds(self, feeds: dict[tuple[str, bytes], Feed], dropped: Collection[str] = ()) -> None:
         """Replaces the feeds that readers see as a whole, so that a reader in another thread sees either the

@@ -38,7 +38,7 @@ ARGS = {
     "drain": {"deadline_ms": 300_000},
     "maintenance_enter": {"deadline_ms": 5},
     "drop_replicas": {"chains": ["x"]},
-    "rotate_key": {"retire_ms": 60_000},
+    "rotate_key": {"fields": {"retire_ms": 60_000}},
     "append": {"fields": RECORD},
     "tag": {"fields": TAGS},
     "invite": {"fields": {"ttl_ms": 600_000}},

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.reconciler.daemon_state import same_process
-from agent.core.spec.diff import Change, changes_text, diff_specs, restarts
+from agent.core.spec.diff import Change, changes_text, diff_specs
 from agent.core.spec.parser import read_spec
 from agent.core.spec.placement import Candidate
 from agent.core.spec.resources import Capacity
@@ -65,6 +65,11 @@ replicas = 5
 [[artifact]]
 name = "model"
 """
+
+
+def restarts(old: DaemonSpec, new: DaemonSpec) -> bool:
+    """Returns True if a process started by `old` must be replaced to match `new`."""
+    return any(getattr(old, key) != getattr(new, key) for key in RESTARTING_KEYS)
 
 
 def test_entries_are_added_removed_changed_by_key_or_unchanged() -> None:
