@@ -273,10 +273,12 @@ def end_text(alert: Alert, row: Any) -> str:
         return f"{row.name} on {row.node} runs again {after}"
     if isinstance(row, DaemonRow) and row.state == "stopped":
         return f"{place} is stopped now, {after}"
-    if alert.state == FAILING:  # it may have been replaced, or no longer answer
-        return f"{place} is no longer listed as failing, {after}"
+    if alert.state == FAILING:  # it may have been replaced, or have dropped off its bus
+        return (
+            f"{place} is no longer listed as failing, {after}; `qd hardware` shows whether it is still there"
+        )
     if alert.state in DISK_ENDS:
-        return f"{place} {DISK_ENDS[alert.state]} {after}"
+        return f"{alert.subject} on {alert.node} {DISK_ENDS[alert.state]} {after}"
     if isinstance(row, JobRow):
         return f"job {row.id} is {row.state} now, {after}; {row.progress} hosts done"
     return f"{place} no longer fails, {after}" if alert.cause == DAEMON else f"{place}: over {after}"

@@ -131,15 +131,37 @@ def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, key: str, limit: int
         raise Fail(
             WRONG_USE, f"--at {date(at_ms)}: that is in the future; give a time that has passed, such as 40m"
         )
-    middle_ms = at_ms + MINUTE_MS // 2 if at_ms % MINUTE_MS == 0 else at_ms  # 03:12 means that whole minute
-    found = run(read_list(scope, USAGE, nodes, at_ms=max(0, middle_ms)))
+    found = run(read_list(scope, USAGE, nodes, at_ms=max(0, at_ms)))
+    ends = {row["at_ms"] for row in found.rows}
+    if at_ms % MINUTE_MS == 0:  # 03:12 means that whole minute, which lies across two of a host's own
+        first, found = found, run(read_list(scope, USAGE, nodes, at_ms=max(0, at_ms + MINUTE_MS - 1)))
+        ends |= {row["at_ms"] for row in found.rows}
+        found.rows = whole_minute([*first.rows, *found.rows], at_ms + MINUTE_MS)
     found.rows = sorted(found.rows, key=lambda row: -(row[key] or 0))[:limit]
     found.notes = [note for note in found.notes if note.code != AWAY]
-    if len(ends := {row["at_ms"] for row in found.rows}) == 1 and not scope.json:
-        say(f"the minute before {date(ends.pop())}")
+    if found.rows and not scope.json and (len(ends) == 1 or len({row["node_id"] for row in found.rows}) == 1):
+        say(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
     return print_list(
         scope, PROCESSES, found, by_name=bool(nodes), empty=f"nothing is recorded of {date(at_ms)}"
     )
+
+
+def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
+    """Returns one row for each service in recorded minutes: its highest memory, and its CPU weighted by how much each of
+    them overlaps the minute before `end_ms`."""
+    weights: dict[str, dict[int, int]] = {}
+    services: dict[tuple[object, ...], dict[int, Row]] = {}
+    for row in rows:
+        weights.setdefault(row["node_id"], {})[row["at_ms"]] = max(1, MINUTE_MS - abs(row["at_ms"] - end_ms))
+        services.setdefault((row["node_id"], row["service"], row["command"]), {})[row["at_ms"]] = row
+    merged: list[Row] = []
+    for minutes in services.values():
+        last = minutes[max(minutes)]
+        weight = weights[last["node_id"]]
+        cpu = sum((row["cpu"] or 0) * weight[end] for end, row in minutes.items()) / sum(weight.values())
+        most = max(row["mem_bytes"] or 0 for row in minutes.values())
+        merged.append({**last, "cpu": round(cpu, 4), "mem_bytes": most})
+    return merged
 
 
 def _all_well(rows: Sequence[Row]) -> str:

@@ -36,7 +36,7 @@ class DiskRow(ListRow):
         """Returns `/srv on web-1 is full: 95% used, 4.9G of 98.0G free`."""
         size, free = (formatting.size(self.figure(key)) for key in ("size_bytes", "free_bytes"))
         why = self.reason or f"{formatting.share(self.figure('used'))} used, {free} of {size} free"
-        what = ", ".join(filter(None, (self.text("fstype"), self.text("device"))))
+        what = ", ".join(filter(None, dict.fromkeys((self.text("fstype"), self.text("device")))))
         words = "" if self.state == OK else f" {STATE_WORDS.get(self.state, f'is {self.state}')}"
         return f"{self.name} on {self.node} ({what}){words}: {why}"
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
@@ -51,10 +51,8 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
             *_real_disks(Path(request.root)),
             *(drive.name for drive in request.known if shutil.which("smartctl")),
         }
-        return Hardware(
-            [Device("drive", name, "unknown", str(why), at_ms=now_ms) for name in sorted(names)],
-            request.known,
-        )
+        unknown = [Device("drive", name, "unknown", str(why), at_ms=now_ms) for name in sorted(names)]
+        return Hardware([_still_failing(each, request.known) or each for each in unknown], request.known)
     pool = ThreadPoolExecutor(AT_ONCE)
     asked: dict[str, Future[_Answer]] = {
         each.label: pool.submit(_read_drive, each, request, now_ms)
@@ -68,6 +66,16 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
         if future in done
         else _Answer(Device("drive", name, "unknown", "no answer in time", at_ms=now_ms))
         for name, future in asked.items()
+    ]
+    judged = [
+        reports.earlier_of(a.drive, request.known) for a in answers if a.drive and a.drive.passed is not None
+    ]
+    unjudged = [drive for drive in request.known if drive not in judged]
+    answers = [
+        answer._replace(device=failing, drive=None)
+        if answer.device and (failing := _still_failing(answer.device, unjudged))
+        else answer
+        for answer in answers
     ]
     new = [answer.drive for answer in answers if answer.drive is not None]
     replaced = [reports.earlier_of(drive, request.known) for drive in new]
@@ -84,6 +92,15 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
         ),
         [answer.waits_for for answer in answers if answer.waits_for],
     )
+
+
+def _still_failing(device: Device, known: Sequence[Drive]) -> Device | None:
+    """Returns the last verdict on a drive that was failing and gives none now: that is no recovery."""
+    last = next((drive for drive in known if drive.name == device.name), None)
+    if last is None or device.state != "unknown" or device.serial not in (None, last.serial):
+        return None
+    before = reports.device_of(last, last.at_ms, f"now: {device.reason}")
+    return before if before.state == "failing" else None
 
 
 def _scan() -> list[Found]:

@@ -43,6 +43,15 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full, after 75 s")]
 
 
+def test_end_names_the_state_once() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2, "/a", "hanging"), disk(2, "/b", "read_only")]
+    assert len(mesh.titles(70)) == 2
+    mesh.disks = []
+    ends = sorted(text.partition(",")[0] for _, _, text in mesh.messages(400))
+    assert ends == ["/a on n2 no longer hangs", "/b on n2 is no longer read-only"]
+
+
 def test_network_share_is_one_message_until_the_last_host_sees_it_well() -> None:
     mesh = watched()
     for node, device in ((2, "ops@nas:/all"), (3, "root@nas:/all/"), (4, "nas:/all")):

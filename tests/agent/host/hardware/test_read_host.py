@@ -95,6 +95,23 @@ def test_counts_follow_a_drive_through_sleep_and_to_another_name(host: FakeHost)
     assert [device.state for device in read(host, found).devices] == ["ok", "failing", "ok"]
 
 
+def test_failing_drive_that_stops_answering_has_not_recovered(host: FakeHost) -> None:
+    host.drives(sda=ata(passed=False))
+    found = read(host)
+    dead = {"smartctl": {"messages": [{"string": "No such device", "severity": "error"}]}}
+    for report in ([1], {}, ata(passed=None), dead):
+        host.drives(sda=report)
+        found = read(host, found)
+        assert [device.state for device in found.devices] == ["failing"]
+    assert found.devices[0].reason == "the drive itself reports a failure; now: No such device"
+    host.write({"bin/scan": "?"})
+    assert verdicts(read(host, found))["/dev/sda"][0] == "failing"
+    host.drives(sda=ata(passed=None, serial="new"))
+    assert verdicts(read(host, found))["/dev/sda"][0] == "unknown"
+    host.drives(sda=dead, sdb=ata(passed=False))
+    assert [device.state for device in read(host, found).devices] == ["unknown", "failing"]
+
+
 def test_disk_without_traffic_is_left_to_fall_asleep(host: FakeHost) -> None:
     host.drives(sda=ata())
     host.write({"sys/block/sda/queue/rotational": "1", "sys/block/sda/stat": "1 0 8 0 1 0 8 0"})
