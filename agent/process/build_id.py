@@ -35,6 +35,8 @@ DEPENDENCIES = (
     "cronsim",
     "cryptography",
     "dbus-fast",
+    "h11",
+    "idna",
     "msgspec",
     "packaging",
     "platformdirs",

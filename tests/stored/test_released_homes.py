@@ -130,7 +130,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             "top": ("top",),
             "status": ("status",),
             "init": ("init", "--mesh", "other"),
-            "run": ("run", "--json", "--rolling", "n1", "--", "true"),
+            "run": ("run", "--json", "--rolling", "--settle", "0", "n1", "--", "true"),
             "copy": (
                 "copy",
                 str(folder / "motd"),

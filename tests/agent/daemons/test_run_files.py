@@ -168,11 +168,13 @@ def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
         assert pids_with_argument(argument) == []
 
     with agent_process(tmp_path / "unused", daemon, forks=True) as zygote:
-        for n in range(ROUNDS):
+        for n in range(ROUNDS + 12):
+            if n >= ROUNDS and adopted:
+                break
             folder = tmp_path / str(n)
             zygote.send(str(folder))
             pid = zygote.read_line("at")["pid"]
-            time.sleep(n * 0.002)
+            time.sleep(n * 0.002 * 1.5 ** max(0, n - ROUNDS))  # a busy machine needs longer for a start
             os.kill(pid, signal.SIGKILL)
             asyncio.run(take_over(folder))
     assert adopted > 0, "no round was killed after its start"

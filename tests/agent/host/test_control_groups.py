@@ -24,9 +24,13 @@ def tree(base: Path, own: str, files: Mapping[str, object]) -> tuple[Path, Path]
     return base / "groups", base / "own"
 
 
+def memory_permille(groups: Path, own: Path) -> int | None:
+    return vitals._memory_permille(vitals.LimitReader(memory_limits, groups, own))[0]
+
+
 def test_memory_of_a_container_is_what_it_uses_of_its_limit(tmp_path: Path) -> None:
     files = {"memory.max": 512 * MIB, "memory.current": 500 * MIB}
-    assert vitals._memory_permille(vitals.LimitReader(memory_limits, *tree(tmp_path, "0::/\n", files))) == 977
+    assert memory_permille(*tree(tmp_path, "0::/\n", files)) == 977
 
 
 def test_memory_that_is_cache_is_not_in_use(tmp_path: Path) -> None:
@@ -44,17 +48,15 @@ def test_memory_of_the_fullest_surrounding_group_counts(tmp_path: Path) -> None:
         "a/memory.current": 990 * MIB,
         "memory.max": "max",
     }
-    assert (
-        vitals._memory_permille(vitals.LimitReader(memory_limits, *tree(tmp_path, "0::/a/b\n", files))) == 990
-    )
+    assert memory_permille(*tree(tmp_path, "0::/a/b\n", files)) == 990
 
 
 def test_memory_of_a_host_that_is_fuller_than_its_group_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(vitals.host_load, "used_memory", lambda: 91.0)
+    monkeypatch.setattr(vitals.host_load, "memory_use", lambda: vitals.host_load.MemoryUse(91.0, None))
     files = {"memory.max": 512 * MIB, "memory.current": 5 * MIB}
-    assert vitals._memory_permille(vitals.LimitReader(memory_limits, *tree(tmp_path, "0::/\n", files))) == 910
+    assert memory_permille(*tree(tmp_path, "0::/\n", files)) == 910
 
 
 def test_version_1_is_read_even_with_the_path_of_the_host(tmp_path: Path) -> None:
@@ -93,7 +95,15 @@ def test_cpu_of_a_container_is_what_it_uses_of_its_quota(
     assert reading.permille() == 900, "4.5 s of the 5 s that half a core gives in 10 s"
 
 
-def test_cpu_of_the_processors_that_a_node_may_use_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_of_the_processors_that_a_node_may_use_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(vitals.os, "sched_getaffinity", lambda _: {1})
-    monkeypatch.setattr(vitals.host_load.ProcessorTimes, "loads", lambda _: [0.0, 98.0, 0.0, 0.0])
-    assert ProcessorLoad().permille() == 980
+    monkeypatch.setattr(vitals.host_load, "PROCESSORS", str(tmp_path / "stat"))
+    load = ProcessorLoad(*tree(tmp_path, "0::/\n", {}))
+    for busy, total in ((0, 0), (98, 100)):
+        used = (busy if number == 1 else 0 for number in range(4))
+        lines = (f"cpu{number} {each} 0 0 {total - each} 0 0 0 0 0 0\n" for number, each in enumerate(used))
+        (tmp_path / "stat").write_text("cpu all\n" + "".join(lines))
+        found = load.permille()
+    assert found == 980

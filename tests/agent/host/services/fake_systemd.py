@@ -58,7 +58,7 @@ class FakeSystemd:
             "ExecMainStatus": 0, "ExecMainCode": 0, "TriggeredBy": [], "ExecCondition": [],
             "WantedBy": [], "RequiredBy": [], "ExecMainStartTimestamp": 0, "ActiveEnterTimestamp": 0,
             "ExecMainStartTimestampMonotonic": 1, "RandomizedDelayUSec": 0, "Type": "simple", "Job": [0, "/"],
-            "StandardOutput": "journal", "LogNamespace": "", "ActiveExitTimestamp": 0,
+            "StandardOutput": "journal", "LogNamespace": "", "BusName": "", "ActiveExitTimestamp": 0,
             **{f"{kind}{key}": value for kind in ("Condition", "Assert")
                for key, value in {"TimestampMonotonic": 1, "Result": True, "s": []}.items()},
             **more,
