@@ -87,7 +87,7 @@ def healthy_on(operator: Operator) -> list[str]:
 def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operator: Operator) -> None:
     user.types("qd deploy root@web-1 root@web-2 root@db-1 --mesh lab")
     table = user.types("qd nodes")
-    assert "3 hosts: " in operator.qd("status").stdout
+    wait_for(lambda: "3 hosts: all is well" in user.types("qd status", "|| true"), "a status without trouble")
     assert set(operator.states()) == set(HOSTS) and operator.left_running() == ""
     for name in HOSTS:
         assert name in table and operator.python_of(name)["bundled"]
