@@ -6,7 +6,7 @@ import msgspec
 
 from agent.alerts.alert_record import Alert, Match
 from agent.alerts.causes import same_row
-from agent.core.lists.checks import CHECKS, DOWN, LINE_DOWN, LineDown
+from agent.core.lists.checks import CHECKS, DOWN, LINE_DOWN, PARTIAL, LineDown
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.views.checks import CheckRow
@@ -94,6 +94,8 @@ def end_of_check(alert: Alert, row: object, after: str) -> str:
         return f"{row.name}: over {after}" + f"; {row.expiry}" * (
             row.figure("cert_expires_at_ms") is not None
         )
+    if alert.state == DOWN and row.state == PARTIAL:  # mostly, a host just hasn't probed again yet
+        return f"{row.name} works again {after}; the last probes failed {row.reason}"
     return f"{row.name} is {row.state} {after}" + f": {row.reason}" * bool(row.reason)
 
 

@@ -51,6 +51,16 @@ def test_check_that_is_down_is_one_message_that_only_a_verdict_ends() -> None:
     assert mesh.messages() == [("a", "over", "shop is up after 62 s")]
 
 
+def test_end_says_that_a_check_works_again_before_the_last_host_has_probed() -> None:
+    mesh = watched()
+    mesh.checks = [check("down")]
+    assert mesh.titles(2) == ["a: check failed: shop"]
+    mesh.checks = [check("partial", reason="only from n2: 502")]
+    assert mesh.messages() == [
+        ("a", "over", "shop works again after 2 s; the last probes failed only from n2: 502")
+    ]
+
+
 def test_check_of_a_host_that_dies_and_returns_is_part_of_its_messages() -> None:
     mesh = watched()
     mesh.checks = [check("down", hosts=on(2, absent=True))]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import zlib
 from collections.abc import Iterable
 from http import HTTPStatus
 
@@ -21,6 +23,11 @@ _NEEDED_HEADER = re.compile(
     rb"(?im)^(?:location:|content-length:|transfer-encoding:(?=[ \t]*chunked\s*$))[^\n]*\n"
 )
 """The headers that h11 gets. It refuses an answer for any odd header, and curl and browsers don't."""
+_GZIP = re.compile(rb"(?im)^content-encoding:[ \t]*(?:x-)?gzip\s*$")
+_CHARSET = re.compile(
+    rb'(?im)^content-type:[^\n]*?charset="?'
+    rb"(iso-8859-\d\d?|windows-125\d|koi8-[ru]|shift_jis|euc-jp|euc-kr|gbk|gb2312|gb18030|big5)\b"
+)
 
 
 class Exchange:
@@ -30,6 +37,7 @@ class Exchange:
         self._connection = connection
         self._parser = h11.Connection(h11.CLIENT)
         self._unread = b""
+        self._head = b""
         self._received = 0
 
     async def ask(
@@ -42,7 +50,7 @@ class Exchange:
         except OSError:
             pass  # a server may answer and close before it has read the request
         while True:
-            head = await self._next_head()
+            head = self._head = await self._next_head()
             status_line = head[: head.index(b"\n") + 1]
             self._parser.receive_data(b"".join([status_line, *_NEEDED_HEADER.findall(head), b"\r\n"]))
             try:
@@ -52,20 +60,23 @@ class Exchange:
             if isinstance(event, h11.Response):
                 return event.status_code, dict(event.headers).get(b"location")
 
-    async def body_contains(self, wanted: bytes) -> bool:
-        """Returns True as soon as the first MiB of the body has shown these bytes."""
-        left, tail = BODY_MAX, b""
+    async def body_contains(self, text: str) -> bool:
+        """Returns True as soon as the first MiB of the body has shown this text. Some servers compress unasked."""
+        left, tail, wanted = BODY_MAX, b"", _encodings(text, self._head)
+        unzip = zlib.decompressobj(16 + zlib.MAX_WBITS) if _GZIP.search(self._head) else None
         if self._unread:
             self._parser.receive_data(self._unread)
         while left > 0:
             try:
                 event = self._parser.next_event()
-            except h11.RemoteProtocolError as why:
+                if unzip and isinstance(event, h11.Data):
+                    event = h11.Data(data=unzip.decompress(event.data, left))
+            except (h11.RemoteProtocolError, zlib.error) as why:
                 raise ProbeFailed("http", "the answer is cut off or damaged") from why
             if isinstance(event, h11.Data):
-                tail = tail[-len(wanted) :] + event.data[:left]
+                tail = tail[-max(map(len, wanted)) :] + event.data[:left]
                 left -= len(event.data)
-                if wanted in tail:
+                if any(each in tail for each in wanted):
                     return True
             elif event is h11.NEED_DATA and self._received < BODY_MAX + HEAD_MAX:
                 self._parser.receive_data(await self._receive())
@@ -121,6 +132,15 @@ class Exchange:
             return b""
         self._received += len(data)
         return data
+
+
+def _encodings(text: str, head: bytes) -> set[bytes]:
+    """Returns a text in UTF-8, and in the character set that the headers of an answer name."""
+    found = {text.encode()}
+    if named := _CHARSET.search(head):
+        with contextlib.suppress(LookupError, UnicodeError):
+            found.add(text.encode(named[1].decode()))
+    return found
 
 
 def status_text(status: int) -> str:

@@ -122,7 +122,7 @@ class _Probe:
             wanted = " or ".join(map(str, expected.statuses))
             raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
         self._if_late = "timeout", f"{text}, but the expected text didn't come in time"
-        if expected.contains and not await exchange.body_contains(expected.contains.encode()):
+        if expected.contains and not await exchange.body_contains(expected.contains):
             raise ProbeFailed("content", f"{text}, but without the expected text")
         return text
 

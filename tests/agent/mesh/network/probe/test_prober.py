@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import itertools
 import socket
 import subprocess
@@ -24,6 +25,7 @@ NO_HTTP = "answers, but not in HTTP"
 HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 OPEN_END = b"HTTP/1.1 200 OK\r\n\r\n"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+ZIPPED = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n"
 MIB = 2**20
 
 
@@ -84,11 +86,29 @@ def test_first_answer_gives_the_result(answer: Any, result: str, detail: str) ->
         ),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe", "http"),
         (CHUNKED + b"zz\r\n", "http"),
+        (ZIPPED + gzip.compress(b"x" * (MIB - 4) + b"well"), "open"),
+        (ZIPPED + gzip.compress(b"x" * (MIB - 3) + b"well"), "content"),
+        (ZIPPED + b"no gzip at all", "http"),
     ],
     ids=itertools.count(),
 )
 def test_text_counts_in_the_first_mib_of_the_body(answer: Any, result: str) -> None:
     assert probed(HTTP, answer, contains="well").result == result
+
+
+@pytest.mark.parametrize(
+    ("named", "used", "result"),
+    [
+        ("ISO-8859-1", "latin-1", "open"),
+        ('"windows-1252"', "cp1252", "open"),
+        ("iso-8859-1", "utf-8", "open"),
+        ("iso-8859-99", "utf-8", "open"),
+        ("koi8-r", "latin-1", "content"),
+    ],
+)
+def test_text_is_found_in_the_character_set_of_the_answer(named: str, used: str, result: str) -> None:
+    answer = f"HTTP/1.1 200 OK\r\nContent-Type: text/html; charset={named}\r\n\r\nViele Grüße".encode(used)
+    assert probed(HTTP, answer, contains="Grüße").result == result
 
 
 def test_named_statuses_replace_the_default() -> None:
