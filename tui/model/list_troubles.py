@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from agent.core.lists import disks
-from agent.core.lists.checks import CHECKS, DOWN, PARTIAL
+from agent.core.lists.checks import CHECKS, DOWN, PARTIAL, UNKNOWN
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
@@ -86,12 +86,15 @@ _CHECKS = {
     PARTIAL: TroubleKind(overview.WAITING, "degraded", "partly down"),
 }
 _EXPIRING = TroubleKind(overview.WAITING, "degraded", "expiring")
+_UNKNOWN = TroubleKind(overview.NOTED, "degraded", "unknown")
 
 
 def _of_check(check: CheckRow) -> Finding | None:
     if kind := _CHECKS.get(check.state):
         return Finding(kind, check.name, "", check.reason)
-    return Finding(_EXPIRING, check.name, "", check.expiry) if check.is_expiring else None
+    if check.is_expiring:
+        return Finding(_EXPIRING, check.name, "", check.expiry)
+    return Finding(_UNKNOWN, check.name, "", check.reason) if check.state == UNKNOWN else None
 
 
 def _of_job(job: JobRow) -> Finding | None:

@@ -43,6 +43,13 @@ def test_each_trouble_is_named_with_its_place_and_reason() -> None:
     assert sentences("jobs", *jobs) == ["job patch failed: nas: exit 100"]
 
 
+def test_check_that_nobody_probes_is_noted() -> None:
+    unknown = {"name": "api", "mesh": "alpha", "state": "unknown", "reason": "secret tok is missing"}
+    [checks] = [each for each in WATCHED if each.noun == "checks"]
+    [found] = checks.troubles(LIST_VIEWS["checks"].items([unknown], 0.0), 0.0)
+    assert found.is_note and sentence(found) == "api unknown: secret tok is missing"
+
+
 def test_many_rows_with_one_trouble_share_a_line() -> None:
     assert sentences("disks", *(disk(f"/{name}", "hanging") for name in "abc")) == [
         "3 disks hanging: /a on nas, /b on nas, /c on nas"
