@@ -139,6 +139,7 @@ async def run_rolling(
         names = {target.id: target.name for target in targets}
         if "patch" in fields:
             _refuse_old(targets)
+            await _name_failed_patch(targets[0])
         settling = _settle_fields(verb, options.settle_ms, targets)
         if options.reboot != "never":
             await _name_started_by_hand(targets)
@@ -181,6 +182,22 @@ def _refuse_old(targets: Sequence[Target]) -> None:
     old = [target.name for target in targets if not supports(target.row or client.hello, PATCHING)]
     if old := old if supports(client.hello, PATCHING) else [client.name]:
         raise Refused("old_build", f"patch: {too_old(*old, to='patch')}")
+
+
+async def _name_failed_patch(target: Target) -> None:
+    """Names the last job that patched, if it has failed: a new one may bring its packages to further hosts."""
+    from agent.core.lists.jobs import JOBS
+    from agent.core.views.safe_text import clean
+
+    try:
+        rows = (await target.client.fetch(JOBS)).rows
+    except QuarterdeckError as why:
+        say(f"can't tell how the last patch ended: {why}")
+        return
+    patches = (row for row in rows if row["op"] == "patch")
+    last = max(patches, key=lambda row: row["started_at_ms"], default=None)
+    if last is not None and last["state"] == "failed" and any(host["upgraded"] for host in last["hosts"]):
+        say(f"the last patch has failed, and this one may harm further hosts: {clean(last['reason'])}")
 
 
 def _settle_fields(verb: str, settle_ms: int | None, targets: Sequence[Target]) -> dict[str, int]:

@@ -25,6 +25,7 @@ from agent.engine.node_chains import NodeChains
 from agent.exec.jobs.job_state import Progress, sight_of, state_of
 from agent.exec.jobs.window_plan import (
     KnownHost,
+    holds_windows,
     open_since,
     plan_window,
     sees_majority,
@@ -138,7 +139,7 @@ class PatchWindows:
                 return f"job {job_id} runs"
             if (
                 state == "failed"
-                and job.window is not None
+                and holds_windows(job, progress, nodes)
                 and not self._only_lacked_rights(job, progress, spec)
             ):
                 return f"job {job_id} has failed; resume or cancel it"
@@ -147,7 +148,8 @@ class PatchWindows:
     def _only_lacked_rights(self, job: Job, progress: Progress, spec: Spec) -> bool:
         """Returns True for a window that changed no host for lack of an admin's key, once the spec has another one."""
         is_unchanged = all(progress.steps[host].status is None for host in progress.failed)
-        return is_unchanged and job.signer != spec.signer and not self._is_admin(job.signer)
+        is_replaced = job.window is not None and job.signer != spec.signer
+        return is_unchanged and is_replaced and not self._is_admin(job.signer)
 
     def _is_admin(self, key: bytes) -> bool:
         try:

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from agent.core.chain.admin.admin_state import Job
 from agent.core.ops.job_args import HOSTS_MAX, JobArgs, PatchArgs, Window
 from agent.core.ops.job_batches import batch_size, plan_batches, tag_key
 from agent.core.spec.patch_entries import selects, settle_ms, window_ms
 from agent.core.spec.schedule import last_time
 from agent.core.spec.spec_file import PatchSpec
+from agent.exec.jobs.job_state import Progress, stopped_by
 from discovery import levels
 from discovery.identity import id_text
 from discovery.lifecycle import State
@@ -21,6 +23,7 @@ from discovery.member import Record
 
 CLOCK_SKEW_MS = 120_000
 """Time by which a host's clock may be behind that of the host which began the window."""
+OUT_OF_SERVICE = ("away", "in maintenance", "drained")
 
 
 class KnownHost(NamedTuple):
@@ -42,6 +45,15 @@ def sees_majority(nodes: Iterable[KnownHost]) -> bool:
     """Returns True if no other part of the mesh can believe the same, and plan the window differently."""
     hosts = [node for node in nodes if node.record.is_host and not node.has_left]
     return 2 * sum(host.is_present for host in hosts) > len(hosts)
+
+
+def holds_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> bool:
+    """Returns True if no window may begin behind this failed job. One of `qd patch` counts while a host with which it
+    stopped is out of service: a window would leave that host out, and install the same packages on the next."""
+    if job.window is not None:
+        return True
+    out = {id_text(node.record.id) for node in nodes if why_left_out(node) in OUT_OF_SERVICE}
+    return job.args.patch is not None and not out.isdisjoint(stopped_by(job, progress))
 
 
 def why_left_out(host: KnownHost) -> str | None:

@@ -14,9 +14,16 @@ from agent.core.spec.parser import read_spec
 from agent.core.spec.patch_entries import preview
 from agent.core.views.jobs import JobRow
 from agent.exec.jobs.job_rows import MeshView, job_rows
-from agent.exec.jobs.job_state import KnownJobs, next_hosts
+from agent.exec.jobs.job_state import KnownJobs, Progress, next_hosts
 from agent.exec.jobs.patch_round import packages_text
-from agent.exec.jobs.window_plan import KnownHost, open_since, plan_window, sees_majority, why_not_wanted
+from agent.exec.jobs.window_plan import (
+    KnownHost,
+    holds_windows,
+    open_since,
+    plan_window,
+    sees_majority,
+    why_not_wanted,
+)
 from discovery.errors import LocalError
 from discovery.identity import id_text
 from discovery.lifecycle import State
@@ -178,6 +185,18 @@ def test_window_that_changed_nothing_has_no_report():
 def test_failure_behind_an_upgraded_host_names_its_packages():
     _, row = run_window(START, UPGRADED, (B, B, {"stage": "failed", "reason": "a is worse"}))
     assert row.reason == "b: a is worse; the upgrade of a: web 1 → 2"
+
+
+def test_failed_patch_by_hand_holds_windows_while_its_host_is_out_of_service():
+    window, args = plan_window(entry(), START, HERE)
+    by_hand, failed = Job(args, "ann", START, b""), Progress(failed={id_text(A.id): "web not running"})
+    drained = [KnownHost(record("a", state=State.DRAINING), True), *HERE[:2]]
+    assert holds_windows(by_hand, failed, drained)
+    assert holds_windows(by_hand, failed, [KnownHost(A, False), *HERE[:2]])
+    assert not holds_windows(by_hand, failed, [KnownHost(A, True), KnownHost(B, False)])
+    assert holds_windows(Job(args, "ann", START, b"", window=window), failed, HERE)
+    command = msgspec.structs.replace(args, patch=None, argv=["true"])
+    assert not holds_windows(Job(command, "ann", START, b""), failed, drained)
 
 
 def test_packages_of_the_service_that_fails_are_named_first():
