@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 Row = Mapping[str, Any]
 KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
+QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
+SHELL_OPERATOR = re.compile(r"&&|[;|<>]+")
 
 
 def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
@@ -54,6 +57,10 @@ def command_words(ctx: click.Context, param: click.Parameter, value: str | None)
         raise Fail(USAGE, f"--{param.name} {value}: {str(why).lower()}; check the quotes") from why
     if words == []:
         raise Fail(USAGE, f"--{param.name}: no command given")
+    if value is not None and (found := SHELL_OPERATOR.search(QUOTED.sub("", value))):
+        say(
+            f"--{param.name}: no shell reads it, so `{found[0]}` is only an argument; write \"sh -c '…'\" for that"
+        )
     return words
 
 
@@ -150,7 +157,7 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
         say(
             f"none of your changes waits to be confirmed; those of others: {others}"
             if others
-            else "nothing waits to be confirmed"
+            else "nothing waits to be confirmed; `qd events` shows what was undone"
         )
     return chosen
 

@@ -66,7 +66,8 @@ class PatchRow(ListRow):
 
     @property
     def note(self) -> str:
-        return "; ".join(filter(None, (*self.remarks, some_names(self.names, NAMES_MAX))))
+        names, remarks = some_names(self.names, NAMES_MAX), self.remarks
+        return "; ".join([*remarks, f"pending: {names}"] if names and remarks else remarks or [names])
 
     @property
     def headline(self) -> str:

@@ -39,3 +39,19 @@ def test_error_in_an_option_shows_its_byte(qd: Qd, option: str) -> None:
 def test_error_of_the_command_line_itself_shows_its_byte(qd: Qd) -> None:
     assert qd("events", "--limit", ODD) == 2
     assert "caf\\xe9" in one_line(qd.err)
+
+
+@pytest.mark.parametrize(
+    ("undo", "operator"),
+    [
+        ("rm a; rm b", ";"),
+        ("nft flush ruleset && true", "&&"),
+        ("iptables-restore </root/rules", "<"),
+        ("sh -c 'rm a; rm b'", None),
+        ('sh -c "echo \\" >a"', None),
+        (r"find . -exec rm {} \;", None),
+    ],
+)
+def test_undo_that_is_written_for_a_shell_gets_a_warning(qd: Qd, undo: str, operator: str | None) -> None:
+    assert qd("run", "n1", "--undo", undo, "--", "true") == 2
+    assert (f"`{operator}` is only an argument" in qd.err) if operator else ("no shell" not in qd.err)
