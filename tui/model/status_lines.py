@@ -38,6 +38,8 @@ REJECT_TEXTS = {
 }
 """Texts for an agent's counters, by their codes: only those about which a person can do something."""
 TEXTS_MAX = 2
+LOGINS_MIN = 3
+"""Number of refused logins that is worth a notice. A host that joins may knock before the others have heard of it."""
 NODES_MAX = 3
 """Number of nodes of an unconfirmed change that are named."""
 
@@ -193,8 +195,9 @@ def silence_text(fleet: Fleet, now: float) -> str:
 def reject_text(counters: Mapping[str, int]) -> list[tuple[str, str]]:
     """Returns `9 packets under another key dropped` and an explanation, for the highest counters."""
     found = [
-        (sum(counters.get(code, 0) for code in codes), description)
+        (count, description)
         for codes, description in REJECT_TEXTS.items()
+        if (count := sum(counters.get(code, 0) for code in codes)) >= (LOGINS_MIN if "login" in codes else 1)
     ]
-    counted = sorted((item for item in found if item[0] > 0), key=lambda item: -item[0])
+    counted = sorted(found, key=lambda item: -item[0])
     return [(f"{count} {what}", why) for count, (what, why) in counted[:TEXTS_MAX]]
