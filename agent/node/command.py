@@ -97,13 +97,22 @@ def check_self(settings: Settings, home: Home) -> int:
 
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)
-    # An agent that had to compile these itself would keep 5 MB more for life. It runs without them, too.
-    for library in LATE_LIBRARIES:
+    write_code_archive()
+    click.echo(build_id.fingerprint())
+    return 0
+
+
+def write_code_archive() -> None:
+    """Writes the archive of modules ahead of a start. Else each agent that starts without one compiles it, and keeps
+    5 MB more for life."""
+    from agent.process import build_id
+
+    build_id.running_build()
+    importlib.import_module("agent.node.node")
+    for library in LATE_LIBRARIES:  # an agent runs without them, too
         with contextlib.suppress(Exception):
             importlib.import_module(library)
     build_id.keep_code()
-    click.echo(build_id.fingerprint())
-    return 0
 
 
 def main() -> None:
