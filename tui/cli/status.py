@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 import msgspec
 
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.views.alerts import Alerts
 from agent.core.views.chains import Chains
@@ -26,13 +28,16 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
-from tui.cli.mesh_client import known_meshes
+from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.exit_codes import FAILED, OK
 from tui.model.list_troubles import WATCHED
 from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
 
 SENTENCE_CELLS = 500
 """Width of the sentence about a trouble; the terminal breaks the line."""
@@ -42,6 +47,12 @@ LINES_MAX = 12
 class Status(NamedTuple):
     fleet: Fleet
     troubles: list[Trouble]
+
+
+class MeshLists(NamedTuple):
+    lists: dict[str, Listing]
+    unknown: list[Trouble]
+    """A notice for each list that could not be read."""
 
 
 class Entry(msgspec.Struct):
@@ -84,46 +95,67 @@ def status(scope: Scope) -> int:
 
 async def read_status(scope: Scope) -> Status:
     """Returns the fleet and its troubles. A list or a running node that gives no answer is a trouble, too."""
-    fleet, query, unknown = Fleet(), Query(mesh=scope.mesh), list[Trouble]()
-
-    async def read(name: str, answer: Awaitable[Listing]) -> Listing:
-        try:
-            return await answer
-        except QuarterdeckError as why:
-            rank = NOTED if isinstance(why, Refused) else WAITING  # an older agent, or a key that may not ask
-            unknown.append(notice(rank, "", f"{name} are unknown: {why}", name))
-            return Listing()
-
+    fleet = Fleet()
     async with await scope.attach() as client:
         if scope.mesh is not None:
             await known_meshes(client, scope.mesh)
         async with contextlib.aclosing(watch(client, scope.mesh)) as frames:
             first = await anext(frames)
         fleet.fold({**first, "rows": (await all_nodes(client, scope.mesh))["rows"]}, 0.0)
-        daemons, chains, *lists = await asyncio.gather(
-            read("services", daemons_and_trouble(client, scope.mesh)),
-            read("copies", client.fetch(CHAINS, query)),
-            *(read(each.noun, client.fetch(each.spec, query)) for each in WATCHED),
+        running = {row.name: row.mesh for row in fleet.rows.values() if row.is_host and row.present}
+        meshes = await asyncio.gather(
+            *(_read_mesh(scope, client, mesh) for mesh in sorted(set(running.values())))
         )
-        alerts = await read("alerts", client.fetch(ALERTS, query)) if fleet.firing else Listing()
-    running = {row.name for row in fleet.rows.values() if row.is_host and row.present}
-    if silent := sorted(daemons.missing.silent & running):
-        unknown.append(Trouble(WAITING, "degraded", tuple(silent), "did not answer", "nodes"))
-    listed = [
-        trouble
-        for each, found in zip(WATCHED, lists, strict=True)
-        for trouble in each.troubles(LIST_VIEWS[each.spec.name].items(found.rows, 0.0), 0.0)
-    ]
+
+    def rows(name: str) -> list[Row]:
+        return [row for mesh in meshes for row in mesh.lists.get(name, Listing()).rows]
+
+    found = [trouble for mesh in meshes for trouble in mesh.unknown]
+    silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
+    if names := sorted(silent & running.keys()):
+        found.append(Trouble(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
+    for each in WATCHED:
+        found += each.troubles(LIST_VIEWS[each.spec.name].items(rows(each.spec.name), 0.0), 0.0)
     troubles = overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
         meshes=fleet.directory.rows,
-        daemons=Daemons.read(daemons.rows),
-        chains=Chains.read(chains.rows),
-        alerts=Alerts.read(alerts.rows),
-        notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *listed, *unknown],
+        daemons=Daemons.read(rows(DAEMONS.name)),
+        chains=Chains.read(rows(CHAINS.name)),
+        alerts=Alerts.read(rows(ALERTS.name)),
+        notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
     )
     return Status(fleet, troubles)
+
+
+async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
+    """Returns the lists of one mesh, from one of its own nodes if possible: other meshes may get less of them."""
+    found = MeshLists({}, [])
+
+    async def read(spec: ListSpec[Any], client: Client) -> None:
+        try:
+            found.lists[spec.name] = await (
+                daemons_and_trouble(client, mesh) if spec is DAEMONS else client.fetch(spec, Query(mesh=mesh))
+            )
+        except QuarterdeckError as why:
+            rank = NOTED if isinstance(why, Refused) else WAITING  # an older agent, or a key that may not ask
+            found.unknown.append(
+                notice(rank, "", f"{spec.name} of mesh {mesh} are unknown: {why}", spec.name)
+            )
+
+    specs: list[ListSpec[Any]] = [DAEMONS, CHAINS, ALERTS, *(each.spec for each in WATCHED)]
+    async with contextlib.AsyncExitStack() as stack:
+        client = attached
+        try:
+            if mesh != attached.mesh:
+                client = await stack.enter_async_context(await connect_to_mesh(scope, mesh))
+        except QuarterdeckError as why:
+            specs = [spec for spec in specs if spec.other_meshes == "observe"]
+            found.unknown.append(
+                notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {why}", mesh)
+            )
+        await asyncio.gather(*(read(spec, client) for spec in specs))
+    return found
 
 
 def sentence(trouble: Trouble) -> str:

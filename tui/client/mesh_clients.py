@@ -70,7 +70,7 @@ async def ask_list(app: QuarterdeckApp, client: Any, spec: ListSpec[Any], query:
     asked itself; one that doesn't answer counts as silent."""
     from agent.core.views.chains import mesh_source
 
-    if spec.other_meshes is None or (spec.asks == "hosts" and app.options.elsewhere is not None):
+    if spec.other_meshes is None or (spec.asks != "nodes" and app.options.elsewhere is not None):
         answers, quiet = await ask_meshes(
             app,
             client,
