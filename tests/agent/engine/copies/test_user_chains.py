@@ -473,6 +473,7 @@ def test_expired_records_are_deleted_except_the_newest(
     run(go)
 
 
+@pytest.mark.slow
 def test_returning_holder_does_not_wait_for_deleted_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
