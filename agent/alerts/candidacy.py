@@ -50,7 +50,7 @@ class Candidacy:
         if is_behind == self._is_behind:
             return False
         self._is_behind = is_behind
-        if self._since_ms != STOPPED:  # whoever took over goes on afterwards
+        if self._since_ms != STOPPED:  # the node that took over stays the sender
             self._since_ms = wall_ms()
         self._read_all_members()
         self._publish()

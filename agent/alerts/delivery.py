@@ -150,8 +150,8 @@ class Delivery:
             if len(message.notices) > 1 and notice.word == FIRING and not notice.alert.is_firing:
                 words.append(OVER)  # its line says that, too
             names = [each for each in receivers if each.target == notice.receiver.target] or [notice.receiver]
-            for told in (Notice(notice.alert, word, each) for word in words for each in names):
-                alert = after_delivery(alert, told, receivers, self._name, now.ms)
+            for sent in (Notice(notice.alert, word, each) for word in words for each in names):
+                alert = after_delivery(alert, sent, receivers, self._name, now.ms)
             changed.append(alert)
         return self._put(changed)
 

@@ -67,7 +67,7 @@ class Seat(NamedTuple):
     is_host: bool = True
     """False for a console or workstation."""
     settled_at: float = 0.0
-    """As in `MeshSight`."""
+    """Time from which nodes that were not seen since this node's start may be reported."""
 
 
 class Evaluator:

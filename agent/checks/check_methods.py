@@ -104,7 +104,7 @@ class CheckMethods:
         return {"rows": list(filter(None, await asyncio.gather(*map(probe, mine))))}
 
     async def probe_again(self, names: Collection[str]) -> dict[str, str]:
-        """As in `CheckManager`. The hosts are those whose results count now."""
+        """Has the hosts whose results count probe these checks at once. Returns the cause of each failure, by name."""
         loop, targets = self.loop, self._targets(names)
         wanted = {target.check.name for target in targets}
         rows = [row for row in CHECKS.parse((await self.listing(Query())).rows) if row.name in wanted]

@@ -64,7 +64,7 @@ class History(msgspec.Struct, omit_defaults=True):
     """All that is kept of one check."""
 
     stamp: int
-    """Checksum of its target. With another one, `known_ms` and `certificate` begin anew."""
+    """Checksum of its target. With another one, `known_ms` and `certificate` start again."""
     known_ms: UnixMs
     """Time since which the mesh has the check."""
     certificate: Certificate | None = None

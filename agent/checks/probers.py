@@ -67,7 +67,7 @@ class Target(NamedTuple):
     is_name: bool
     every_s: float
     stamp: int
-    """As in `Probed`."""
+    """Checksum of the keys of the check that decide about its result."""
 
     @classmethod
     def of(cls, check: CheckSpec) -> Target:

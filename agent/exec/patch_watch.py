@@ -152,12 +152,12 @@ class PatchWatch:
 
     async def _refresh_and_read(self) -> None:
         while True:
-            if anew := self._wants_refresh:
+            if forced := self._wants_refresh:
                 try:
                     self._refresh_error = await self._refresh()
                 finally:
                     self._wants_refresh = False
-            await self._read(anew=anew)
+            await self._read(forced=forced)
             await self._read()  # a question that came meanwhile expects the changes before it
             if not self._wants_refresh:
                 return
@@ -183,12 +183,12 @@ class PatchWatch:
         command.delete()
         return f"its lists were not fetched within {REFRESH_LIMIT_S:g} s" if ending.timed_out else None
 
-    async def _read(self, *, anew: bool = False) -> None:
-        """Reads the packages if their files have changed, or `anew` in any case."""
+    async def _read(self, *, forced: bool = False) -> None:
+        """Reads the packages if their files have changed, and in any case if `forced`."""
         from agent.process.reader import Reader, ReaderFailed
 
         stamp = await self._stamp()
-        if anew:
+        if forced:
             with contextlib.suppress(OSError):
                 (self._folder / STATE_FILE).unlink()
         elif self._is_current(stamp) or self._take_stored(stamp):

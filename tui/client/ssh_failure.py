@@ -71,10 +71,10 @@ def ssh_failure(printed: str, by_proxy: str = "", jump: str = "") -> SshFailure:
         return own
     proxy = _known(by_proxy, at_jump=True)
     if not jump:
-        said = f" ({last_line(by_proxy)})" if last_line(by_proxy) else ""
+        detail = f" ({last_line(by_proxy)})" if last_line(by_proxy) else ""
         return SshFailure(
             "dropped" if proxy and proxy.cause == "dropped" else "unreachable",
-            f"its ProxyCommand made no connection{said}; --ssh-option ProxyCommand=none skips it",
+            f"its ProxyCommand made no connection{detail}; --ssh-option ProxyCommand=none skips it",
         )
     if proxy is not None:
         return SshFailure(proxy.cause, f"jump host {jump}: {proxy.text}")

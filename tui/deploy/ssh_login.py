@@ -306,12 +306,12 @@ class Ssh:
                 async with asyncio.timeout(BEGIN_S):
                     if (printed := await _printed_before(process.stdout)) is not None:
                         await process.wait()
-                        said = await stderr_task
+                        errors = await stderr_task
                         if dialog.refused:
                             raise PasswordRefused(
                                 "sudo refused the password; run the command again", login=True
                             )
-                        raise _not_begun(process.returncode or 0, said.strip() or printed, sudo)
+                        raise _not_begun(process.returncode or 0, errors.strip() or printed, sudo)
             except TimeoutError:
                 raise HostError(OTHER_PROGRAM) from None
             dialog.ended = True
@@ -439,8 +439,8 @@ def _not_begun(status: int, stderr: str, sudo: bool) -> HostError:
     cure = next(
         (cure for sign, cure in CLOSED_LOGINS if sign in stderr), SUDO_FAILED if sudo else OTHER_PROGRAM
     )
-    said = last_line(re.sub(r"'/.*'", "'…'", stderr))  # sudo repeats our command
-    return HostError(f"{said}; {cure}" if said else cure)
+    cause = last_line(re.sub(r"'/.*'", "'…'", stderr))  # sudo repeats our command
+    return HostError(f"{cause}; {cure}" if cause else cure)
 
 
 def _answer(line: str) -> dict[str, object] | None:

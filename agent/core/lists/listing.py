@@ -37,7 +37,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     brief: bool = False
     """Only what a node knows at little cost, for callers that ask all day: no use of processor and memory, no causes."""
     refresh: bool = False
-    """Has each host read anew what it otherwise reads now and then. Needs the role `operate`."""
+    """Has each host read at once what it otherwise reads now and then. Needs the role `operate`."""
     since_ms: Count | None = None
     at_ms: Count | None = None
     """A moment of the past. With `since_ms`: the busiest one between the two."""

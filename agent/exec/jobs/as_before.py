@@ -18,7 +18,7 @@ class SeenService(NamedTuple):
     kind: str
     name: str
     state: str = "running"
-    """As in `qd services`, but a unit without a process is `stopped`."""
+    """Its state in `qd services`, but `stopped` for a unit without a process."""
     enabled: bool = True
     since_ms: int | None = None
     health: str | None = None

@@ -30,16 +30,16 @@ def read_zfs_pools(root: Path) -> list[Device]:
                 return []
             raise Unreadable("zpool is not on the agent's PATH")
         output = output_of("zpool", "status")
-        said = host_text(output.errors or output.text).strip()
+        complaint = host_text(output.errors or output.text).strip()
         if (pools := list(parse_zpool_status(host_text(output.text)))) or not (
-            in_kernel or output.status or said
+            in_kernel or output.status or complaint
         ):
             return pools
-        if not in_kernel and _NO_ZFS.search(said):
+        if not in_kernel and _NO_ZFS.search(complaint):
             return []
         raise Unreadable(
-            f"zpool: {said.splitlines()[0][:TEXT_CHARS]}"
-            if output.status and said
+            f"zpool: {complaint.splitlines()[0][:TEXT_CHARS]}"
+            if output.status and complaint
             else "zpool's output can't be read"
         )
     except Unreadable as why:

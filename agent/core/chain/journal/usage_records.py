@@ -47,7 +47,7 @@ class _Stored(msgspec.Struct, array_like=True):
     ago_s: _Figure
     """Time from its end to its record."""
     known: _Figure
-    """Count of the names that earlier records have brought; with 0 they begin anew."""
+    """Count of the names that earlier records have brought; with 0 they start again."""
     services: list[tuple[str | _Figure, _Figure, _Figure]]
 
 
