@@ -32,7 +32,7 @@ def test_status_is_well_until_a_daemon_crashes_and_hosts_die(fleet: Fleet, tmp_p
         return {each["subject"]: each for each in status["trouble"]}
 
     wait_for(lambda: not trouble(), "a status without trouble")
-    assert fleet.qd("status").stdout.splitlines()[0] == "3 hosts: all is well"
+    wait_for(lambda: fleet.qd("status").stdout.splitlines()[0] == "3 hosts: all is well", "the same in words")
 
     (tmp_path / "spec.toml").write_text(CRASHING)
     assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0

@@ -8,6 +8,7 @@ supervises there, writes `{"at": "start", "pid": PID}` and starts every daemon."
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import sys
 from pathlib import Path
@@ -52,6 +53,10 @@ def main() -> None:
     if "--forks" not in sys.argv:
         asyncio.run(supervise(folder, specs, commands=True))
         return
+    for module in ("daemon_process", "exec_errors", "launch", "notify_socket"):
+        importlib.import_module(
+            f"agent.daemons.{module}"
+        )  # else the kills would hit these imports, and not the start
     while line := sys.stdin.readline():
         pid = os.fork()
         if pid == 0:

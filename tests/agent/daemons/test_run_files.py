@@ -8,8 +8,9 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -150,6 +151,12 @@ def test_daemons_of_agent_that_executes_itself_anew_stay_its_children(tmp_path: 
             assert not Path(f"/proc/{number}").exists()
 
 
+def kill_delays(rounds: int, step_s: float, was_late_enough: Callable[[], bool]) -> Iterator[float]:
+    """Yields evenly growing delays. A busy machine needs longer for a start, so longer ones follow if needed."""
+    yield from (n * step_s for n in range(rounds))
+    yield from takewhile(lambda _: not was_late_enough(), (rounds * step_s * 2**n for n in range(1, 9)))
+
+
 def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
     tmp_path: Path,
 ) -> None:
@@ -168,13 +175,11 @@ def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
         assert pids_with_argument(argument) == []
 
     with agent_process(tmp_path / "unused", daemon, forks=True) as zygote:
-        for n in range(ROUNDS + 12):
-            if n >= ROUNDS and adopted:
-                break
+        for n, delay_s in enumerate(kill_delays(ROUNDS, 0.002, lambda: adopted > 0)):
             folder = tmp_path / str(n)
             zygote.send(str(folder))
             pid = zygote.read_line("at")["pid"]
-            time.sleep(n * 0.002 * 1.5 ** max(0, n - ROUNDS))  # a busy machine needs longer for a start
+            time.sleep(delay_s)
             os.kill(pid, signal.SIGKILL)
             asyncio.run(take_over(folder))
     assert adopted > 0, "no round was killed after its start"
@@ -182,17 +187,17 @@ def test_agent_killed_at_any_moment_of_a_start_leaves_no_daemon_twice_or_lost(
 
 def test_orphans_of_agent_killed_at_any_moment_of_a_start_are_killed(tmp_path: Path) -> None:
     argument = f"1000.{os.getpid()}9"
-    ended = 0
+    ended: list[bool] = []
     with agent_process(tmp_path / "unused", spec("sleep", argument), forks=True) as zygote:
-        for n in range(ROUNDS // 2):
+        for n, delay_s in enumerate(kill_delays(ROUNDS // 2, 0.003, lambda: any(ended))):
             folder = tmp_path / str(n)
             zygote.send(str(folder))
             pid = zygote.read_line("at")["pid"]
-            time.sleep(n * 0.003)
+            time.sleep(delay_s)
             os.kill(pid, signal.SIGKILL)
-            ended += end_daemons([folder]) == ["d"]
+            ended.append(end_daemons([folder]) == ["d"])
             assert pids_with_argument(argument) == []
-    assert ended > 0, "no round was killed after its start"
+    assert any(ended), "no round was killed after its start"
 
 
 def test_daemons_of_running_agent_are_no_orphans(tmp_path: Path) -> None:
