@@ -85,11 +85,12 @@ SYSTEM_UNITS = (
     "quarterdeck",
 )
 """Units that Debian, Ubuntu and RHEL bring along, as patterns for `matches_any`."""
+WELL = ("starting", "running", "stopping", "stopped")
 
 
 def is_plumbing(service: DaemonRow) -> bool:
     """Returns True for a unit without trouble that belongs to the system, or that neither runs nor starts with its host."""
-    if service.kind != "unit" or service.state not in ("running", "stopped") or service.is_unhealthy:
+    if service.kind != "unit" or service.state not in WELL or service.is_unhealthy:
         return False
     return _is_system_unit(service.name) or (service.state == "stopped" and not service.data.get("enabled"))
 
