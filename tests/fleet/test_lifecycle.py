@@ -177,5 +177,7 @@ def test_agent_whose_loop_dies_of_a_defect_says_goodbye_and_ends_with_status_one
     fleet.converged([a.start(), b.start()])
     begun.touch()
     assert b.wait_exit() == 1
-    assert b.wait("node.defect")["reason"] == "ZeroDivisionError: no snapshot"
+    b.wait(
+        "node.defect", reason="ZeroDivisionError: no snapshot"
+    )  # a part that takes a snapshot may fail before
     assert a.wait("node.evicted", node="b")["source"] == "left"
