@@ -41,7 +41,7 @@ def lean(code: CodeType, *, annotations: bool) -> CodeType:
 
 @functools.cache
 def _is_format_known() -> bool:
-    """Returns True if this Python reads our table of locations as it is meant. Those from 3.11 to 3.13 do."""
+    """Returns True if this Python reads our table of locations correctly, as 3.11 to 3.13 do."""
     sample = _uses.__code__
     return _lines(sample.replace(co_linetable=_line_table(sample))) == _lines(sample)
 

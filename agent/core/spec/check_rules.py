@@ -123,4 +123,4 @@ def check_warnings(checks: Iterable[CheckSpec]) -> Iterator[str]:
         if not parse_check_url(check.url).uses_tls:
             yield f"check {check.name}: its `secrets` are sent unencrypted over http://; use https://"
         elif not check.verify:
-            yield f"check {check.name}: with `verify = false` its `secrets` go to whoever answers at that address"
+            yield f"check {check.name}: with `verify = false` its `secrets` go to any server that answers at that address"

@@ -1,7 +1,7 @@
 """Turns a `[[patch]]` entry into a job, and checks such a job against its entry. Pure.
 
 No operator signs the job of a window: a host writes it on the admin chain. Its id follows from the entry's name and the
-scheduled time, so that it counts once, whoever writes it. Each host checks it against the signed spec before its turn.
+scheduled time, so that it counts once if two hosts write it. Each host checks it against the signed spec before its turn.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Changes that an upgrade is about to make, or the reason why it can't."""
 
     packages: list[Package] = []
-    """Those with the most weight first: security fixes, then other upgrades, then new packages."""
+    """Security fixes first, then other upgrades, then new packages."""
     removed: list[str] = []
     unfinished: list[str] = []
     """Packages that an earlier run has left half installed."""

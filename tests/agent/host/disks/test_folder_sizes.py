@@ -1,4 +1,4 @@
-"""What fills a folder."""
+"""Tests of adding up the sizes in a folder."""
 
 from __future__ import annotations
 
