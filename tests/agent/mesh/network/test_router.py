@@ -239,6 +239,9 @@ def test_relayed_link_is_replaced_once_direct_route_works(
 
 def test_blackhole_address_delays_only_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reach, "DIRECT_TIMEOUT_S", 0.6)
+    monkeypatch.setattr(
+        reach, "ROUTE_HEAD_START_S", 60.0
+    )  # else a slow relay lets the direct route be tried, too
 
     async def run() -> None:
         async with network("alpha-node", "alpha-gateway", "alpha-far", "beta-far") as (
