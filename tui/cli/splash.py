@@ -26,7 +26,7 @@ class Splash:
         Splash._there = True
         cells = shutil.get_terminal_size().columns
         views = [(key, name, title) for name, (key, title) in TABS.items() if name not in ON_DEMAND]
-        names, _ = view_tabs(views, "fleet", cells)
+        names, _ = view_tabs(views, "fleet", cells, ":")
         self._write(f"{OPEN}\x1b[1m QUARTERDECK\x1b[0m\r\n{line_text(names)}\r\n ! {JOINING}")
 
     def __exit__(self, kind: type[BaseException] | None, why: object, where: TracebackType | None) -> None:

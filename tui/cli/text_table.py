@@ -287,7 +287,7 @@ def node_page(page: Row) -> str:
     if row is None:
         return "no node"
     lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS)
-    return "\n".join(line_text(line).removeprefix(" ").rstrip() for line in lines)
+    return "\n".join([row.name, *(line_text(line).removeprefix(" ").rstrip() for line in lines)])
 
 
 def result_line(row: Row) -> str:

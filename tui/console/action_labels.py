@@ -23,8 +23,18 @@ def of_service(action: Action, daemon: DaemonRow) -> str:
     return "" if action.verb == "stop" and daemon.state in ("stopped", "failed") else action.label
 
 
+def _idle_verbs(row: NodeRow) -> tuple[str, str]:
+    return (
+        "maintenance_enter" if row.maintenance else "maintenance_exit",
+        "cordon" if row.flag("cordoned") else "uncordon",
+    )
+
+
 def of_node(action: Action, row: NodeRow | None) -> str:
-    """Returns the label for a node: only a dead one can be started, and it takes no op."""
+    """Returns the label for a node: only a dead one can be started, and it takes no op. Of two ops that undo each other, the
+    one that applies has a label."""
+    if row is not None and action.verb in _idle_verbs(row):
+        return ""
     gone = row is not None and not row.present and row.state != UNSEEN
     useless = bool(action.verb) if gone else action.id == "revive"
     return "" if useless else action.label

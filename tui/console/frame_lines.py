@@ -80,15 +80,13 @@ class FrameLines:
         return line
 
     def viewbar(self, cells: int) -> list[Line]:
-        """Returns the keys and names of all views, and the open node."""
+        """Returns the keys and names of the views."""
         app = self._app
-        row = app.fleet.rows.get(app.node_id)
-        node: Line = [("> ", "soft"), (row.name if row else app.node_id, "title")] if app.node_id else []
         empty = ON_DEMAND - app.filled_views - {app.view_name}
         if len(app.fleet.meshes()) > 1:
             empty -= {"map", "meshes"}
         views = [view for view in app.switches if view[1] not in empty]
-        line, self._tabs = view_tabs(views, app.view_name, cells, node)
+        line, self._tabs = view_tabs(views, app.view_name, cells, app.key_of("command"))
         return [fit(line, cells)]
 
     def view_at(self, x: int) -> str | None:

@@ -192,15 +192,15 @@ ACTIONS: tuple[Action, ...] = (
         "open", ("enter",), "open",
         "Open the node's page; in Meshes its nodes, in Services the log, in Chains the nodes with a copy, in Jobs the "
         "job's hosts, in Disks what fills it; on an apply in Audit and Events what it changed",
-        "Move", VIEWS | PAGE, None, 40,
+        "Move", VIEWS | PAGE, None, 29,
     ),
     Action(
         "everything", ("a",), "all",
-        "Show what is hidden: the system's own units, routine events; on a node's page all services",
+        "Show what is hidden: the system's own units and routine events",
         "Look", PAGE | {"daemons", "events"}, None, 23,
     ),
     Action(
-        "engine", ("e",), "engine",
+        "engine", ("e",), "agent",
         "Show the agent's own state: its build, copies, links to other nodes and counters; or the host again",
         "Look", PAGE, None, 24,
     ),

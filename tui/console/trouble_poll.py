@@ -71,6 +71,10 @@ class ServicePoll(Poll):
         self.every = False
         """Load all units and containers, not only those in trouble."""
 
+    @property
+    def has_answer(self) -> bool:
+        return self._rows is not None
+
     async def ask(self, client: Any, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         self.run(every_s, lambda: self._ask(client, mesh))
@@ -153,6 +157,14 @@ class TroublePoll:
                 (row for row in model.rows.values() if mesh in (None, row.mesh)), now
             )
         ]
+
+    @property
+    def is_complete(self) -> bool:
+        """True if every node has answered for its services, disks, hardware, checks and jobs."""
+        models = (self.daemons, *self._watched.values())
+        return self.services.has_answer and all(
+            model.answered_at is not None and not model.error and not model.silent for model in models
+        )
 
     def filled_views(self) -> set[str]:
         """Returns the views that have something to show."""

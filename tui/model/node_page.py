@@ -14,12 +14,14 @@ from agent.core.views.fleet_columns import load_role, node_detail
 from agent.core.views.formatting import mappings, number
 from agent.core.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.core.views.graph import load_graph, load_graphs, read_shares
+from agent.core.views.registry import LIST_VIEWS
 from agent.core.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
-from agent.core.views.spans import Line
+from agent.core.views.spans import Line, line_width
 from tui.model import disk_section, engine_sections, hardware_section, node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.check_page import checks_of_node
 from tui.model.last_seen import last_seen, section_title
+from tui.model.list_troubles import WATCHED
 from tui.model.page_parts import LABEL_CELLS, fact, section
 from tui.model.page_rows import RowLine
 from tui.model.patch_section import patch_lines
@@ -36,15 +38,13 @@ _ELSEWHERE = ("lease.", "mesh.")
 
 
 def node_head(row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns name, state with its age, and the line that explains the state."""
+    """Returns the state with its age, and the line that explains it."""
     state = f"{row.word or 'unknown'} {formatting.age(row.since_ms(now))}"
-    lines: list[Line] = [
-        [(" ", "text"), (elide(row.name, cells - 2, glyphs.ellipsis), "title")],
-        [(f" {glyphs.state(row.state)} {state}", row.state), (f"   {row.kind} of {row.mesh}", "text")],
-    ]
+    where = f"in mesh {row.mesh}" if row.kind == "compute" else f"{row.kind} of {row.mesh}"
+    lines: list[Line] = [[(f" {glyphs.state(row.state)} {state}", row.state), (f"   {where}", "soft")]]
     why = node_detail(row, now, fleet.mesh_of(row))
     lines += [[(f"   {part}", "text")] for part in wrap(why, cells - 4)] if why else []
-    for word, role, advice in node_marks(row, fleet.my_id, fleet.directory.holders, glyphs.lease):
+    for word, role, advice in node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease):
         rest = wrap(advice, cells - len(word) - 4)
         lines.append([(f" {word}", role), (f"  {rest[0]}", "text")])
         lines += [[(" " * (len(word) + 3), "text"), (part, "text")] for part in rest[1:]]
@@ -60,11 +60,12 @@ def gauge(label: str, value: float | None, room: int, glyphs: Glyphs) -> Line:
 
 
 def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the loads as bars and the other figures as text, dimmed if they are old."""
-    gone = row.state in ("dead", UNSEEN) or row.away
+    """Returns the loads as bars and the other figures as text, dimmed if they are old; nothing for a node that is gone."""
+    if row.state in ("dead", UNSEEN) or row.away:
+        return []
     room = max(6, min(30, cells - LABEL_CELLS - 9))
     lines = [
-        gauge(label, None if gone else row.figure(key), room, glyphs)
+        gauge(label, row.figure(key), room, glyphs)
         for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
     ]
     for label, text in disk_section.figure_facts(row):
@@ -74,8 +75,9 @@ def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
 
 def load_lines(
     row: NodeRow, document: Mapping[str, Any], now: float, cells: int, glyphs: Glyphs, wall_ms: float | None
-) -> list[Line]:
-    """Returns the present loads, and graphs over time: recorded ones if there are any, else those seen from here."""
+) -> tuple[list[Line], list[Line]]:
+    """Returns the present loads with the graphs of CPU and memory, and then the other graphs. Without recorded loads the
+    graph has those seen from here."""
     lines = gauges(row, now, cells, glyphs)
     course = document.get("course")
     if (
@@ -83,20 +85,20 @@ def load_lines(
         and sum(value is not None for value in read_shares(course.get("cpu"))) >= GRAPH_SAMPLES_MIN
     ):
         graphs = load_graphs(course, cells, GRAPH_LINES, glyphs=glyphs, role="spark")
-        if isinstance(point := document.get("point"), PlotPoint):  # below the plots of CPU and memory
+        usage = list[Line]()
+        if isinstance(point := document.get("point"), PlotPoint):
             graphs = with_pointer(graphs, point, course, cells, glyphs)
-            graphs[2 * GRAPH_LINES : 2 * GRAPH_LINES] = usage_lines(point, wall_ms, cells, glyphs)
-        return [*lines, *graphs]
+            usage = usage_lines(point, wall_ms, cells, glyphs)
+        return [*lines, *graphs[: 2 * GRAPH_LINES], *usage], graphs[2 * GRAPH_LINES :]
     if isinstance(point := document.get("point"), PlotPoint):
         lines += usage_lines(point, wall_ms, cells, glyphs)
     seen = [None if value is None else value / 1000 for value in row.history]
     if wall_ms is None or not row.present or not any(value is not None for value in seen):
-        return lines
+        return lines, []
     from_ms = wall_ms - len(seen) * row.period_ms
     drawn = load_graph(seen, from_ms, wall_ms, cells, GRAPH_LINES - 1, glyphs=glyphs, role="spark")
-    return (
-        [*lines, [(" CPU", "title"), ("  as recorded by this console", "soft")], *drawn] if drawn else lines
-    )
+    title: Line = [(" CPU", "title"), ("  as recorded by this console", "soft")]
+    return [*lines, title, *drawn] if drawn else lines, []
 
 
 def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
@@ -111,23 +113,20 @@ def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
     return lines + fact("last report", heard, cells, "hot" if is_late else "text")
 
 
+def _explains(event: EventRow) -> bool:
+    return not event.is_routine and not event.kind.startswith(_ELSEWHERE)
+
+
 def event_lines(events: Iterable[EventRow], cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns events as lines, in their order. Those from days before the newest one have a date."""
     lines: list[Line] = []
     events = list(events)
     now_ms = max((event.at_ms for event in events if event.at_ms is not None), default=None)
     for event in events:
-        old, new = event.state_change
         line: Line = [(f" {formatting.moment(event.at_ms, now_ms)} ", "soft")]
-        if new:
-            line += [(f"{glyphs.state(new)} {new}", new)]
-            line += [(f" from {old}", "text")] if old else []
-        else:
-            line += [(f"{event_sign(event, glyphs)} {event.kind}", event.role)]
-        room = cells - sum(width(text) for text, _ in line) - 3
-        if event.details and room > 10:
-            line.append((f"  {shorten_reason(event.details, room, glyphs.ellipsis)}", "text"))
-        lines.append(line)
+        line.append((f"{event_sign(event, glyphs)} ", event.role))
+        room = max(1, cells - line_width(line) - 1)
+        lines.append([*line, (shorten_reason(event.sentence, room, glyphs.ellipsis), "text")])
     return lines
 
 
@@ -137,7 +136,10 @@ def node_pane(
 ) -> list[Line]:  # fmt: skip
     """Returns the pane beside the fleet: the node's services, its latest log lines, and its events. `log`:
     source and lines."""
-    lines = [*node_head(row, fleet, now, cells, glyphs), [], *gauges(row, now, cells, glyphs)]
+    lines: list[Line] = [[(" ", "text"), (elide(row.name, cells - 2, glyphs.ellipsis), "title")]]
+    lines += node_head(row, fleet, now, cells, glyphs)
+    if loads := gauges(row, now, cells, glyphs):
+        lines += [[], *loads]
     found = sorted(services, key=daemon_key)
     if found:
         lines += [[], section("what runs there", cells, glyphs)]
@@ -155,10 +157,16 @@ def node_pane(
         what = "last report" if row.state == "dead" else "log"
         source = elide(log[0], cells - width(what) - 9, glyphs.ellipsis)
         lines += [[], section(f"{what} of {source}", cells, glyphs)]
-        lines += [[(f" {shorten(text, cells - 2, glyphs.ellipsis)}", "text")] for text in log[1]]
-    about = [e for e in fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)][-PANE_EVENTS:]
-    lines += [[], section("what led here, newest first", cells, glyphs)]
-    lines += event_lines(reversed(about), cells, glyphs) or [[(" no event about it is held here", "soft")]]
+        for text in log[1]:
+            first, *more = wrap(shorten(text, 2 * (cells - 6), glyphs.ellipsis), cells - 4) or [""]
+            lines += [[(f" {first}", "text")], *([(f"   {part}", "text")] for part in more)]
+    about = [event for event in fleet.events.of_node(row.id, 12) if _explains(event)][-PANE_EVENTS:]
+    if about:
+        lines += [
+            [],
+            section("events, newest first", cells, glyphs),
+            *event_lines(reversed(about), cells, glyphs),
+        ]
     return [*lines, [], *_where(row, now, cells)]
 
 
@@ -167,7 +175,7 @@ PANE_SERVICES, PANE_EVENTS = 8, 6
 
 def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
     """Returns host, address and tags, for somebody who goes there."""
-    up_ms = row.figure("uptime_ms")
+    up_ms = row.figure("uptime_ms") if row.present else None
     up = "" if up_ms is None else f"up {formatting.age(up_ms + (now - row.received) * 1000)}"
     lines = fact("host", ", ".join(filter(None, (row.host, row.text("os"), up))), cells)
     lines += fact("address", row.text("addr"), cells)
@@ -200,20 +208,23 @@ def node_page(
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
-    first, left, rest = list[Line](), list[Line](), list[Line]()
+    first, vitals, rest, facts, engine = (list[Line]() for _ in range(5))
     if HOST in parts:
         first, rest = _host_sections(row, document, passed_ms, fleet, right_cells, glyphs)
-        over = clean(document.get("span"))
-        left += [[], section(f"vitals{f', the last {over}' if over else ''}", left_cells, glyphs)]
-        left += load_lines(row, document, now, left_cells, glyphs, wall_ms)
-        left += [[], section("facts", left_cells, glyphs), *host_facts(row, now, left_cells)]
-        left += _source(row, document, passed_ms, left_cells) if doc is not None else []
+        over = f", the last {span}" if (span := clean(document.get("span"))) else ""
+        loads, plots = load_lines(row, document, now, left_cells, glyphs, wall_ms)
+        vitals = [[], section(f"vitals{over}", left_cells, glyphs), *loads] if loads else []
+        facts += [[], section("facts", left_cells, glyphs), *host_facts(row, now, left_cells)]
+        facts += _source(row, document, passed_ms, left_cells) if doc is not None else []
+        facts += [[], section(f"more plots{over}", left_cells, glyphs), *plots] if plots else []
     if ENGINE in parts:
-        left += [[], section("agent", left_cells, glyphs)]
-        left += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
+        facts += [[], section("agent", left_cells, glyphs)]
+        facts += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
         found = engine_sections.sections(document, passed_ms, right_cells, glyphs)
-        rest += _titled(found, document, passed_ms, right_cells, glyphs)
-    return top + (side_by_side(left, first + rest, left_cells) if beside else first + left + rest)
+        engine = _titled(found, document, passed_ms, right_cells, glyphs)
+    if beside:
+        return top + side_by_side(vitals + facts, first + rest + engine, left_cells)
+    return top + first + vitals + rest + facts + engine
 
 
 TWO_COLUMN_CELLS, LEFT_COLUMN_CELLS = 130, 58
@@ -262,20 +273,25 @@ def _host_sections(
 ) -> tuple[list[Line], list[Line]]:
     """Returns the sections about the host that have content: trouble and work under way, then the rest."""
     is_well, busiest = row.state == "alive", service_sections.processes(document, cells, glyphs)
+    parts = (
+        ("disks", "disks", disk_section.disks(document, cells, glyphs)),
+        ("hardware", "hardware", hardware_section.hardware(document, cells, glyphs)),
+        ("services", "units and containers", service_sections.services(document, cells, glyphs)),
+        ("checks", "checks", checks_of_node(document, row.id, row.name, cells, glyphs)),
+    )
+    troubled = _lists_in_trouble(document)
     first = (
         ("changed shortly before, perhaps the cause", changes_before(document, cells)),
         ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
         ("what it will do next", node_sections.wants(document, passed_ms, cells)),
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
-        ("units and containers", service_sections.services(document, cells, glyphs)),
+        *((title, lines) for name, title, lines in parts if name in troubled),
         ("busiest processes", [] if is_well else busiest),
     )
     deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
     then = (
-        ("disks", disk_section.disks(document, cells, glyphs)),
-        ("hardware", hardware_section.hardware(document, cells, glyphs)),
-        ("checks", checks_of_node(document, row.id, row.name, cells, glyphs)),
+        *((title, lines) for name, title, lines in parts if name not in troubled),
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_well else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
@@ -285,10 +301,22 @@ def _host_sections(
     if last := last_seen(document, cells, glyphs):
         trouble = [[], section(section_title(document, passed_ms), cells, glyphs), *last, *trouble]
     why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
-    about = [e for e in why or fleet.events.of_node(row.id, 12) if not e.kind.startswith(_ELSEWHERE)]
-    led = [[], section("why it is in this state, newest first", cells, glyphs)]
-    led += event_lines(reversed(about), cells, glyphs) or [[(" no events", "soft")]]
+    about = [event for event in why or fleet.events.of_node(row.id, 12) if _explains(event)]
+    title = f"{'events' if is_well else 'why it is in this state'}, newest first"
+    led = [[], section(title, cells, glyphs), *event_lines(reversed(about), cells, glyphs)] if about else []
     return (trouble, rest + led) if is_well else (trouble + led, rest)
+
+
+def _lists_in_trouble(document: Mapping[str, Any]) -> set[str]:
+    """Returns the names of the lists in which the page has a row with trouble."""
+    found = {
+        each.spec.name
+        for each in WATCHED
+        if any(map(each.find, LIST_VIEWS[each.spec.name].items(mappings(document.get(each.spec.name)), 0.0)))
+    }
+    return found | (
+        {"services"} if any(one.has_trouble for one in service_sections.host_services(document)) else set()
+    )
 
 
 def _titled(

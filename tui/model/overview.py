@@ -313,7 +313,7 @@ def recovered(
     if not found:
         return None
     names = tuple(
-        f"{name} ({word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
+        f"{name} (was {word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
     )
     return Trouble(RECOVERED, "alive", names, "healthy again", "nodes", view="events")
 

@@ -12,6 +12,7 @@ from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.core.views.fleet_columns import load_role
 from agent.core.views.formatting import mappings, number
 from agent.core.views.glyphs import Glyphs
+from agent.core.views.plumbing import is_plumbing
 from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.core.views.services import with_services
 from agent.core.views.spans import Line
@@ -31,11 +32,12 @@ def host_services(doc: Doc) -> list[DaemonRow]:
 
 
 def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a row for each unit or container, with its reason below."""
-    every = host_services(doc)
-    name_cells = min(max((width(one.name) for one in every[:ROWS_MAX]), default=0), max(10, cells // 2))
+    """Returns a row for each unit or container, with its reason below. The system's own units need `unfolded`."""
+    every = [one for one in host_services(doc) if doc.get("unfolded") or not is_plumbing(one)]
+    most = len(every) if doc.get("unfolded") else ROWS_MAX
+    name_cells = min(max((width(one.name) for one in every[:most]), default=0), max(10, cells // 2))
     lines: list[Line] = []
-    for one in every[:ROWS_MAX]:
+    for one in every[:most]:
         line: Line = [(" ", "text"), *daemon_columns.daemon_lead(one, glyphs), (" ", "text")]
         line += [(pad(elide(one.name, name_cells, glyphs.ellipsis), name_cells), "name")]
         line += [(f"  {pad(one.word, 10)}", one.role), (f"{formatting.age(one.age_ms(0.0)):>4}", "text")]
@@ -50,7 +52,7 @@ def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
             [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
         )
         lines += page_rows.row_lines([line, *more], one.id)
-    return lines + ([[(f"   and {len(every) - ROWS_MAX} more", "soft")]] if len(every) > ROWS_MAX else [])
+    return lines + ([[(f"   and {len(every) - most} more", "soft")]] if len(every) > most else [])
 
 
 def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
@@ -60,6 +62,7 @@ def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
         for row in mappings(doc.get("processes"))[:ROWS_MAX]
     ]
     whose = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
+    whose = max(whose, len("OWNER"))
     lines: list[Line] = []
     for row, of in facts:
         cpu, memory, pid = (number(row.get(key)) for key in ("cpu", "mem_bytes", "pid"))
@@ -74,7 +77,7 @@ def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
     if not lines:
         return []
     return [
-        [("  CPU    MEM     PID  FOR  ", "head"), (pad("OF", whose), "head"), ("  COMMAND", "head")],
+        [("  CPU    MEM     PID  FOR  ", "head"), (pad("OWNER", whose), "head"), ("  COMMAND", "head")],
         *lines,
     ]
 

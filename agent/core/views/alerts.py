@@ -135,7 +135,7 @@ VIEW = list_view(
     field.mesh(),
     text_column(
         "operator", "TAKEN BY", (8, 40), 1, AlertRow.operator_text, "who has acked or silenced it, until when, and why",
-        cut=shorten, needs="taken", grows=(2,),
+        cut=shorten, needs="taken", grows=(4,),
     ),
     field("id", "", (8,), 5, value=lambda alert, now: alert.id),
     text_column(
@@ -152,6 +152,6 @@ VIEW = list_view(
     every_s=2,
     empty=(
         "no alerts now or in the last day",
-        "`[[alert]]` in a spec defines an alert and its contacts;   `qd apply` applies it",
+        "a dead host, a full disk or a failed service would show up here",
     ),
 )  # fmt: skip

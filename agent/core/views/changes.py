@@ -10,6 +10,7 @@ from agent.core.views.fleet_answers import FleetAnswers
 from agent.core.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import shorten
+from agent.core.views.table import time_column
 from discovery.wording import some_names
 
 RUN_PAUSE_MS = 60_000
@@ -76,7 +77,14 @@ BY = field("by", "", (8, 24), 4, needs="by", grows=(2,))
 
 VIEW = list_view(
     CHANGES,
-    *(field("at_ms", priority=1), NODE, field.mesh(), KIND, TEXT, BY),
+    *(
+        time_column(lambda row: row.at_ms, 1, CHANGES.fields["at_ms"].about),
+        NODE,
+        field.mesh(),
+        KIND,
+        TEXT,
+        BY,
+    ),
     printed=(field("at_ms", "AT"), NODE, KIND, TEXT, or_blank(BY)),
     model=lambda: FleetAnswers(lambda data, now: ChangeRow(CHANGES, data, now)),
     order=lambda row: (-(row.at_ms or 0.0), row.node, row.text("kind"), row.name),

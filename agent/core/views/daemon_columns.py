@@ -14,7 +14,7 @@ from agent.core.views.glyphs import Glyphs
 from agent.core.views.list_view import Fields, list_view
 from agent.core.views.safe_text import elide, shorten_reason
 from agent.core.views.spans import Line
-from agent.core.views.table import CellContext, hidden, text_column
+from agent.core.views.table import CellContext, Column, hidden, text_column
 
 
 def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
@@ -79,11 +79,18 @@ def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
     tests: dict[str, Callable[[DaemonRow], object]] = {
         "next": lambda daemon: daemon.left_ms(daemon.received) is not None,
         "saturation": lambda daemon: saturation(daemon) is not None,
+        "health": lambda daemon: daemon.health,
         "status": _note,
         "errors": lambda daemon: daemon.figure("errors_per_min"),
         "usage": lambda daemon: daemon.figure("cpu") is not None,
     }
     return frozenset(facts | {fact for fact, test in tests.items() if any(map(test, rows))})
+
+
+def _text_columns(rows: list[DaemonRow], me: str) -> list[Column[DaemonRow]]:
+    """Returns the columns of `qd view`. HEALTH is always among them, because scripts count them."""
+    facts = _facts(rows, me) | {"health"}
+    return [column for column in VIEW.columns if not column.needs or column.needs in facts]
 
 
 field, of_service = Fields(DAEMONS), Fields(SERVICES)
@@ -96,7 +103,7 @@ VIEW = list_view(
         "restarting; `0 of 1` if no node can run it; sorts the worst first",
     ),
     field("age_ms", "FOR", priority=3),
-    field("health", "", (9,), cell=_health),
+    field("health", "", (9,), cell=_health, needs="health"),
     field("until_ms", "RETRY IN", (8,), 1, key="next", cell=_next, value=DaemonRow.left_ms, needs="next", right=False),
     field("restarts", priority=4, cell=_restarts),
     field("errors_per_min", "ERR/MIN", priority=3, key="errors", cell=_errors, needs="errors"),
@@ -113,13 +120,14 @@ VIEW = list_view(
     hidden=(
         of_service.hidden("name", "daemon"),
         hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
-        hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.rank <= 3),
+        hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.has_trouble),
         hidden("failing", "flag", "whether the alert `service failed` is about it", lambda d, now: d.is_failing),
     ),
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
     model=Daemons,
     order=daemon_key,
     facts=_facts,
+    text_columns=_text_columns,
     detail=DaemonRow.detail,
     lead=lambda daemon, context: daemon_lead(daemon, context.glyphs),
     noun=("service", "services"),

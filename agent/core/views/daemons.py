@@ -119,6 +119,10 @@ class DaemonRow(ReportedRow):
         return self.state in ("starting", "stopping")
 
     @property
+    def has_trouble(self) -> bool:
+        return self.rank <= 3
+
+    @property
     def is_unhealthy(self) -> bool:
         """True if it runs but reports that it is degraded or unhealthy."""
         return self.state == "running" and self.health in ("degraded", "unhealthy")
@@ -314,13 +318,13 @@ class Daemons(FleetAnswers[DaemonRow]):
             n: names for n, (at, names) in self._pages.items() if now - at <= FORECAST_FRESH_S
         } | names_by_node
 
-    def by_state(self, mesh: str | None = None) -> list[list[DaemonRow]]:
-        """Groups the daemons of one mesh or of all by state and health, healthy ones first."""
-        found: dict[tuple[str, str, bool], list[DaemonRow]] = {}
-        for daemon in self.rows.values():
-            if mesh in (None, daemon.mesh):
-                found.setdefault((daemon.state, daemon.health, daemon.wanted is None), []).append(daemon)
-        return sorted(found.values(), key=lambda group: _standing(group[0]))
+
+def by_state(daemons: Iterable[DaemonRow]) -> list[list[DaemonRow]]:
+    """Groups daemons by state and health, healthy ones first."""
+    found: dict[tuple[str, str, bool], list[DaemonRow]] = {}
+    for daemon in daemons:
+        found.setdefault((daemon.state, daemon.health, daemon.wanted is None), []).append(daemon)
+    return sorted(found.values(), key=lambda group: _standing(group[0]))
 
 
 def _standing(daemon: DaemonRow) -> tuple[int, bool, bool]:

@@ -62,9 +62,9 @@ def _share(name: str, title: str, priority: int) -> Column[ReportedRow]:
 field = Fields(DISKS)
 VIEW = list_view(
     DISKS,
-    field("node", "", (8, 40), 0, role="name", grows=(3,)),
+    field("node", "", (8, 20, 40), 0, role="name", grows=(1, 3)),
     field.mesh(),
-    field("mount", "", (12, 60), 0, grows=(2,)),
+    field("mount", "", (12, 24, 60), 0, grows=(2, 4)),
     field("state", "", (9,), 0, cell=SIGNS.cell, weight=lambda row: disk_key(row)[0]),
     _share("used", "USED", 0),
     field("free_bytes", priority=1),

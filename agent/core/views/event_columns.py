@@ -39,8 +39,8 @@ def _kind(event: EventRow, context: CellContext, cells: int) -> Line:
 EVENTS: tuple[Column[EventRow], ...] = (
     time_column(lambda e: e.at_ms, 2, "when, by the reporting node's clock"),
     Column(
-        "node", "NODE", "text", (14, 32), 1, _event_node, lambda e, now: e.node or None, "the node",
-        ideal=lambda e, s: width(e.node), grows=(3,),
+        "node", "NODE", "text", (8, 20, 32), 1, _event_node, lambda e, now: e.node or None, "the node",
+        ideal=lambda e, s: width(e.node), grows=(1, 3),
     ),
     Column(
         "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _event_cell, lambda e, now: e.sentence or None,

@@ -35,11 +35,12 @@ def _column(
     return Column(key, title, kind, (cells,), priority, cell, value, about, right=True, needs=key)
 
 
-def _of(figure: Figure, title: str, priority: int) -> Column[NodeRow]:
+def _of(figure: Figure, title: str, priority: int, group: str = "") -> Column[NodeRow]:
     key = figure.key.removesuffix("_bytes_s")
-    return _column(
+    column = _column(
         key, title, priority, figure.unit, figure.about, lambda row, now: number(figure.of(row.data))
     )
+    return replace(column, group=group)
 
 
 def _pressure(row: NodeRow, now: float) -> float | None:
@@ -53,10 +54,10 @@ SHOWN = (
     _of(_BY_KEY["swap"], "SWAP", 7),
     _column("pressure", "PRESSURE", 8, "share", "the highest of its three pressures", _pressure),
     _of(_BY_KEY["temperature"], "TEMP", 5),
-    _of(_BY_KEY["net_in_bytes_s"], "IN", 6),
-    _of(_BY_KEY["net_out_bytes_s"], "OUT", 6),
-    _of(_BY_KEY["read_bytes_s"], "READ", 12),
-    _of(_BY_KEY["write_bytes_s"], "WRITE", 12),
+    _of(_BY_KEY["net_in_bytes_s"], "IN", 6, "network"),
+    _of(_BY_KEY["net_out_bytes_s"], "OUT", 6, "network"),
+    _of(_BY_KEY["read_bytes_s"], "READ", 12, "drives"),
+    _of(_BY_KEY["write_bytes_s"], "WRITE", 12, "drives"),
 )
 HIDDEN = tuple(
     replace(_of(figure, "", 99), key=figure.key, needs=HIDDEN_FACT)

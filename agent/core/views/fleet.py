@@ -450,6 +450,11 @@ class Fleet:
         """Mesh of the attached node."""
         return clean(self.me.get("mesh"))
 
+    @property
+    def publishers(self) -> Collection[str]:
+        """Ids of the nodes that publish a mesh; none while there is no other mesh to publish to."""
+        return self.directory.holders if len(self.directory.rows) > 1 else ()
+
     def learn_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
         """Takes from events, oldest first, since when nodes are in their state. Returns the ids of changed
         rows.

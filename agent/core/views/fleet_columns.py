@@ -197,8 +197,8 @@ def _load(key: str, title: str, priority: int, about: str, urgent: str = "") -> 
 
 FLEET: tuple[Column[NodeRow], ...] = (
     Column(
-        "name", "NODE", "text", (14, 40), 0, _name, lambda r, now: r.name, "the node's name",
-        ideal=lambda r, s: width(r.name), grows=(3,),
+        "name", "NODE", "text", (6, 14, 40), 0, _name, lambda r, now: r.name, "the node's name",
+        ideal=lambda r, s: width(r.name), grows=(0, 3),
     ),
     _plain("kind", "KIND", "word", (8,), 7, "gateway, broker, compute, registry, console, …", "kinds"),
     _plain("mesh", "MESH", "word", (5, 16), 6, "the mesh it is in", "meshes", True, "namesakes"),
@@ -246,9 +246,9 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "time since the last report", right=True,
     ),
     Column(
-        "notes", "", "text", (5, 30), 2, _notes, lambda r, now: " ".join(w for w, _, _ in node_marks(r)) or None,
+        "notes", "", "text", (5, 30), 6, _notes, lambda r, now: " ".join(w for w, _, _ in node_marks(r)) or None,
         "notes: STALE, no answer, cordoned, INCOMPATIBLE, CLOCK, publisher, you",
-        ideal=_notes_ideal, needs="notes", grows=(6,),
+        ideal=_notes_ideal, needs="notes", grows=(6,), urgent="marks",
     ),
 )  # fmt: skip
 
@@ -297,6 +297,7 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
         "far": lambda row: row.is_host and (row.figure("rtt_ms") or 0.0) >= FAR_MS,
         "maintenance": lambda row: row.data.get("maintenance") not in (None, "", "active"),
         "notes": lambda row: node_marks(row, me, holders),
+        "marks": lambda row: node_marks(row, "" if row.text("connection") else me, holders),
         "hosts": lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
         "full": lambda row: row.state != "dead" and (row.figure("disk") or 0.0) >= HOT_LOAD,
     }

@@ -9,7 +9,7 @@ from agent.core.lists.jobs import JOBS
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import mappings, number
-from agent.core.views.list_view import Fields, States, list_view
+from agent.core.views.list_view import Fields, States, list_view, or_blank
 from agent.core.views.locator import Locator, Term
 from agent.core.views.safe_text import clean, shorten, width
 from agent.core.views.spans import Line
@@ -166,10 +166,10 @@ VIEW = list_view(
         role="name", cut=shorten, grows=(1,),
     ),
     field("id", "", (26,), 4),
-    text_column(
+    or_blank(text_column(
         "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
         cut=shorten, grows=(2,),
-    ),
+    )),
     hidden=(
         hidden("trouble", "flag", "whether it has failed, or waits for a majority", lambda j, now: j.has_trouble),
         hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
@@ -181,7 +181,7 @@ VIEW = list_view(
     every_s=1,
     empty=(
         "no job was started in this mesh",
-        "`qd reboot HOST…` reboots hosts one after the other; `qd run --rolling` also runs a command on each",
+        "`qd patch`, `qd reboot` and `qd run --rolling` take one host after the other",
     ),
 )  # fmt: skip
 

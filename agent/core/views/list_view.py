@@ -29,6 +29,8 @@ AGES = ("age_ms", "since_ms")
 """Fields that count on by the viewer's clock."""
 NAMES = ("name", "subject", "comment", "id")
 """Fields that name a row; the first that it has is used."""
+IDS = ("node_id", "boot", "machine")
+"""Fields that mean nothing to a reader."""
 
 
 class ListRow(ReportedRow):
@@ -46,7 +48,7 @@ class ListRow(ReportedRow):
     def paragraph(self, now: float) -> str:
         """Returns all fields that are known, as one paragraph."""
         fields = (
-            field for field in self.spec.fields.values() if field.kind != "nested" and field.key != "node_id"
+            field for field in self.spec.fields.values() if field.kind != "nested" and field.key not in IDS
         )
         known = (field for field in fields if value_of(field, self, now) not in (None, False))
         return "; ".join(

@@ -9,16 +9,16 @@ from agent.core.views.patches import count_line, reboot_line
 from agent.core.views.table import Column
 
 
-def _count(key: str, title: str, role: str, about: str) -> Column[NodeRow]:
+def _count(key: str, title: str, priority: int, role: str, about: str) -> Column[NodeRow]:
     return Column(
-        key, title, "number", (len(title),), 5, lambda row, context, cells: count_line(row.figure(key), role),
+        key, title, "number", (len(title),), priority, lambda row, context, cells: count_line(row.figure(key), role),
         lambda row, now: row.figure(key), about, right=True, needs=key,
     )  # fmt: skip
 
 
 SHOWN: tuple[Column[NodeRow], ...] = (
-    _count("patches", "PATCHES", "text", "pending upgrades of its host"),
-    _count("security_patches", "SEC", "degraded", "pending upgrades that fix security faults"),
+    _count("patches", "PATCHES", 5, "text", "pending upgrades of its host"),
+    _count("security_patches", "SEC", 6, "degraded", "pending upgrades that fix security faults"),
     Column(
         "reboot_needed", "REBOOT", "flag", (6,), 5, lambda row, context, cells: reboot_line(row.data.get("reboot_needed")),
         lambda row, now: row.flag("reboot_needed"), "whether its host needs a reboot", right=True, needs="reboot_needed",

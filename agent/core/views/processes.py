@@ -17,7 +17,7 @@ FIGURES = (
         field("node", priority=1, role="name"),
     ),
 )
-SERVICE = field("service", "", (8, 32), 2, grows=(6,))
+SERVICE = field("service", "", (8, 16, 32), 2, grows=(2, 6))
 
 VIEW = list_view(
     PROCESSES,

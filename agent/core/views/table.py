@@ -76,6 +76,8 @@ class Column(Generic[T]):
     """Fact without which the column is left out, because it would be empty."""
     urgent: str = ""
     """Fact with which the column is dropped last of all that can be dropped."""
+    group: str = ""
+    """Name of columns of one priority that are shown together or not at all."""
     grows: tuple[int, ...] = ()
     """For each further width, the priority after whose columns it is used; by default after all."""
     weight: Callable[[T], float] | None = None
@@ -130,6 +132,7 @@ def select_columns(columns: Iterable[Column[T]], keys: Iterable[str]) -> list[Co
             grows=(),
             needs="",
             urgent="",
+            group="",
         )
         for at, column in enumerate(chosen)
     ]
@@ -209,7 +212,8 @@ def layout(
     """Returns the columns that fit into `cells`: by priority at their minimum width, then each wider at its
     turn.
 
-    No column displaces one with a lower priority number. The order on screen is that of `columns`.
+    No column displaces one with a lower priority number. The order on screen is that of `columns`. Room that is
+    left over widens a gap of one cell.
     """
     wanted = [column for column in columns if not column.needs or column.needs in context.facts]
     items = list(sample)
@@ -219,11 +223,14 @@ def layout(
     levels = sorted({_LAST, *turns.values()} | {turn for column in wanted for turn in column.grows})
     for level in levels:
         for column in wanted:
-            if turns[column.key] != level:
+            if turns[column.key] != level or column.key in chosen:
                 continue
-            need = column.widths[0] + (gap if chosen else 0)
+            together = (
+                [other for other in wanted if other.group == column.group] if column.group else [column]
+            )
+            need = sum(each.widths[0] + gap for each in together) - (0 if chosen else gap)
             if need <= room:
-                chosen[column.key] = column.widths[0]
+                chosen |= {each.key: each.widths[0] for each in together}
                 room -= need
             elif level == 0 and room > 4:
                 chosen[column.key] = room - gap
@@ -241,7 +248,7 @@ def layout(
                     room -= target - have
                     chosen[column.key] = target
     placed = []
-    x = left
+    x, gap = left, 2 if gap == 1 and room >= len(chosen) else gap
     for column in wanted:
         if column.key in chosen:
             placed.append(PlacedColumn(column, x, chosen[column.key]))

@@ -331,7 +331,7 @@ def test_node_json_has_every_promised_key(agent: CannedAgent, qd: Qd) -> None:
 def test_node_for_people_is_the_page_of_the_console(agent: CannedAgent, qd: Qd) -> None:
     assert qd("node", "alpha.compute") == 0
     lines = qd.out.splitlines()
-    assert lines[0] == "alpha.compute.c1" and "compute of alpha" in lines[1]
+    assert lines[0] == "alpha.compute.c1" and "in mesh alpha" in lines[1]
     assert any(line.startswith("facts ──") for line in lines) and '{"' not in qd.out
 
 

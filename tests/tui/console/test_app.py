@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from agent.core.views.registry import VIEWS
+from agent.core.lists import LISTS
+from agent.core.views.spans import line_text
 from agent.core.views.tabs import ON_DEMAND
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console, screen_text
@@ -95,7 +96,7 @@ def test_first_paint_comes_before_any_connection() -> None:
 def test_wide_terminal_has_a_live_pane_of_the_row_under_the_cursor() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:
-            await here.shows("what led here")
+            await here.shows("events, newest first")
             await here.press("down")
             await here.shows("degraded 3m", "memory")
             assert "000000000077b1e9" not in here.text, "ids help nobody there"
@@ -195,7 +196,7 @@ def test_node_page_whose_document_is_refused_says_so_and_keeps_the_row() -> None
         async with console(size=(100, 50)) as here:
             here.client.doc = Refused("gone", "left 12 s ago")
             await here.press("enter")
-            await here.shows("left 12 s ago", "alpha.compute.9e02f1", "vitals")
+            await here.shows("left 12 s ago", "alpha.compute.9e02f1", "facts")
 
     asyncio.run(main())
 
@@ -329,7 +330,7 @@ def test_help_lists_every_key_of_this_view_and_every_view() -> None:
                 "Go to Logs",
             )
             await here.press("escape")
-            await here.shows("1 Fleet  ", "7 Events  8 Audit  9 Logs")
+            await here.shows("1 Fleet  ", "7 Events  ")
 
     asyncio.run(main())
 
@@ -512,6 +513,23 @@ def test_events_of_other_nodes_are_sorted_in_and_the_title_names_their_source() 
     asyncio.run(main())
 
 
+def test_fleet_says_that_all_is_well_only_while_every_list_is_known_and_has_no_trouble() -> None:
+    async def main() -> None:
+        client = FakeClient(first_frame([row("web-1", 1)], counters={}))
+        client.lists = {name: [] for name in LISTS}
+        async with console(clients=[client], lookout=True) as here:
+            await here.shows("all is well")
+            daemons = here.app.view_shown().lookout.daemons
+            daemons.failed("no answer")
+            assert "all is well" not in line_text(here.app.view_shown().title(80))
+            daemons.error = ""
+            client.put(delta([row("web-1", 1, state="dead")]))
+            await here.shows("web-1 dead")
+            await here.hides("all is well")
+
+    asyncio.run(main())
+
+
 def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
     async def main() -> None:
         async with console(first_frame([row("web-1", 1)]), size=WIDE) as here:
@@ -523,22 +541,22 @@ def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("cells", [40, 80, 160])
-def test_keys_of_all_views_are_shown_at_any_width(cells: int) -> None:
+@pytest.mark.parametrize(
+    ("cells", "bar"),
+    [
+        (40, "1 Fleet  4 Services  8 Audit  : 13 more"),
+        (80, "1 Fleet  2 Map  3 Meshes  4 Services  8 Audit  0 Alerts  K Checks  : 9 more"),
+    ],
+)
+def test_narrow_terminal_has_the_open_view_and_the_main_ones_and_counts_the_rest(
+    cells: int, bar: str
+) -> None:
     async def main() -> None:
         async with console(size=(cells, 24)) as here:
             here.app.filled_views |= ON_DEMAND
-            await here.press("7")
-            numbered = [
-                view for view in VIEWS.values() if view.key.isdigit()
-            ]  # others only where there is room
-            for at, view in enumerate(numbered):
-                bar = here.text.splitlines()[1]
-                if cells >= 80:
-                    assert all(other.title[:4] in bar for other in numbered), bar
-                x = bar.index(view.key)
-                await here.pilot.click("#viewbar", offset=(x, 0))
-                await here.until(lambda view=view: here.app.view_name == view.name, f"view {at}: {view.name}")
-                assert view.title in here.text.splitlines()[1]
+            await here.press("8")
+            await here.shows(bar)
+            await here.pilot.click("#viewbar", offset=(bar.index("Services"), 0))
+            await here.until(lambda: here.app.view_name == "daemons", "Services")
 
     asyncio.run(main())

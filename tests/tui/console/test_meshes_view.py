@@ -247,7 +247,7 @@ def test_meshes_are_readable_without_colour_and_in_ascii(monkeypatch: pytest.Mon
 
 def test_palette_help_and_locators_know_the_meshes() -> None:
     async def main() -> None:
-        async with console(wide_frame(), size=(100, 120)) as here:
+        async with console(wide_frame(), size=(100, 130)) as here:
             await here.press("3", "?")
             await here.shows("Help · meshes", "time until the publisher must renew")
             await here.press("escape", ":", "=meshes sort:-nodes nodes>3", "enter")

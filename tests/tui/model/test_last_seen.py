@@ -73,7 +73,8 @@ def test_pane_of_a_dead_node_shows_its_last_report_without_a_key() -> None:
             await here.shows(
                 "last report of alpha.compute",
                 "largest process: 8",
-                "kernel: Out of memory: Killed process 812",
+                "kernel: Out of memory: Killed process",
+                "812",
             )
             await here.press("enter")
             await here.shows(

@@ -78,6 +78,20 @@ def test_page_lists_waiting_work_before_facts() -> None:
     assert found == sorted(found)
 
 
+def test_page_has_what_is_in_trouble_before_the_plots_and_what_is_well_after_them() -> None:
+    def order(disk: str, service: str) -> list[str]:
+        course = {"from_ms": 0, "to_ms": 60_000, **dict.fromkeys(("cpu", "mem", "disk"), [500] * 10)}
+        units = [unit("nginx.service", service), unit("systemd-journald.service", "running")]
+        lines = page({"disks": [{"mount": "/srv", "state": disk}], "services": units, "course": course})
+        assert not any("journald" in line for line in lines)
+        titles = ("disks", "units and containers", "vitals", "more plots")
+        return [title for _, title in sorted(zip(places(lines, *titles), titles, strict=True))]
+
+    assert order("ok", "running") == ["vitals", "disks", "units and containers", "more plots"]
+    assert order("full", "running") == ["disks", "vitals", "units and containers", "more plots"]
+    assert order("ok", "failed") == ["units and containers", "vitals", "disks", "more plots"]
+
+
 def test_page_begins_with_what_changed_before_the_trouble() -> None:
     change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
     printed = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
@@ -179,7 +193,7 @@ def test_lease_event_has_no_state() -> None:
         {"kind": "lease.changed", "to": "alpha.gateway.4f1a77", "at_ms": 0, "source": "heard"}, 0
     )
     assert (moved.role, moved.state_change, moved.to_state) == ("text", ("", ""), "")
-    assert "lease.changed  to alpha.gateway.4f1a77" in line_text(event_lines([moved], 90, UNICODE)[0])
+    assert "alpha.gateway.4f1a77 publishes mesh" in line_text(event_lines([moved], 90, UNICODE)[0])
 
 
 def test_event_from_days_before_the_others_has_a_date() -> None:

@@ -203,8 +203,8 @@ def test_recovered_nodes_are_listed_last() -> None:
         event("node.changed", f"web-{n}", at, id=f"{n:016x}", to=to) for n, to, at in reported
     )
     over = recovered(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
-    assert over is not None and over.names == ("web-1 (dead)", "web-2 (degraded)")
-    assert "2 nodes healthy again: web-1 (dead), web-2 (degraded)" in line_text(
+    assert over is not None and over.names == ("web-1 (was dead)", "web-2 (was degraded)")
+    assert "2 nodes healthy again: web-1 (was dead), web-2 (was degraded)" in line_text(
         trouble_lines([over], 100)[0][0]
     )
     assert recovered(fleet.events.items, fleet.rows, WALL_MS, 1_000) is None

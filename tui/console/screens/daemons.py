@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from agent.core.views import daemon_columns
-from agent.core.views.daemons import DaemonRow, Daemons
+from agent.core.views.daemons import DaemonRow, Daemons, by_state
 from agent.core.views.locator import Locator
 from agent.core.views.logs import sources_locator
 from agent.core.views.plumbing import is_plumbing
@@ -62,10 +62,17 @@ class DaemonsView(ListView):
         super().on_unmount()
         self.services.stop()
 
+    def count_text(self, noun: tuple[str, str]) -> Line:
+        """Says so where only the units and containers in trouble were asked for."""
+        line = super().count_text(noun)
+        if self.services.every:
+            return line
+        return [line[0], (f"  {self.app.key_of('everything')}", "key"), (" adds those that are well", "soft")]
+
     def summary(self) -> Line:
-        """Returns how many rows begin with each sign: `●30 ◐1 ✕1`."""
+        """Returns how many of the rows shown begin with each sign: `●30 ◐1 ✕1`."""
         found: dict[str, tuple[int, str]] = {}
-        for group in self.app.daemons.by_state(self._mesh()):
+        for group in by_state(self.table.items[row] for row in self.table.order):
             [(sign, role)] = daemon_columns.daemon_lead(group[0], self.app.glyphs)
             found[sign] = found.get(sign, (0, role))[0] + len(group), role
         out: Line = []

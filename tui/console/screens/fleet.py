@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +22,7 @@ from tui.console.widgets.table_view import TableView
 from tui.model import node_page
 from tui.model.overview import Trouble, overview, recovered
 from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
-from tui.model.trouble_text import LINES_MAX, trouble_lines
+from tui.model.trouble_text import trouble_lines
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -33,6 +32,8 @@ MANY, SOON_S = 500, 0.25
 """Of so many nodes some always come and go: they are looked at no more often than that."""
 LEAST_LINES = 14
 """Height of a terminal that has room for the list of trouble."""
+FRAME_LINES = 10
+"""Lines that are kept for header, title, messages and footer when that list grows."""
 
 
 class FleetView(PanedTable):
@@ -40,6 +41,7 @@ class FleetView(PanedTable):
 
     view = "fleet"
     sort_columns = ("state", "name", "cpu", "mem", "rtt", "age")
+    table_cells = 125
 
     def __init__(self, app: QuarterdeckApp) -> None:
         super().__init__(app)
@@ -49,14 +51,15 @@ class FleetView(PanedTable):
             self.table,
             lead=lambda row, context: [(context.glyphs.state(row.state), row.state)],
             detail=lambda row, context: fleet_columns.node_detail(row, context.now, app.fleet.mesh_of(row)),
-            facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, self._holders()),
+            facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, app.fleet.publishers),
             old=lambda row, now: row.expired or row.is_stale(now) or app.blind(),
             empty=self._empty,
         )
         self.grid.clock = app.now
         self.grid.me = lambda: app.fleet.my_id
-        self.grid.holders = self._holders
+        self.grid.holders = lambda: app.fleet.publishers
         self.grid.glyphs = app.glyphs
+        self.grid.roomy_cells = 150
         self.troubles: list[Trouble] = []
         self._trouble_of_line: list[Trouble] = []
         self._looked_at = float("-inf")
@@ -108,8 +111,10 @@ class FleetView(PanedTable):
         app = self.app
         if app.fleet.received is None or app.size.height < LEAST_LINES:
             return []
+        height = app.size.height
+        unused = height - FRAME_LINES - 2 * len(self.table.items)  # a node may have a reason below it
         found = trouble_lines(
-            self.troubles, cells, min(LINES_MAX, app.size.height // 5), looked_ms=app.looks.ago_ms,
+            self.troubles, cells, max(height // 5, min(height // 3, unused)), looked_ms=app.looks.ago_ms,
             key_of=partial(self._key_of, cells >= WIDE), glyphs=app.glyphs,
         )  # fmt: skip
         self._trouble_of_line = [trouble for _, trouble in found]
@@ -165,11 +170,6 @@ class FleetView(PanedTable):
 
     def do_view_jobs(self) -> None:
         self._lead("jobs")
-
-    def _holders(self) -> Collection[str]:
-        """Returns the publishers of the meshes; none while there is no other mesh to publish to."""
-        fleet = self.app.fleet
-        return fleet.directory.holders if len(fleet.directory.rows) > 1 else ()
 
     def _items(self) -> dict[str, NodeRow]:
         """Returns all nodes in view and the missing ones."""
@@ -261,6 +261,8 @@ class FleetView(PanedTable):
         left += state_counts(fleet.by_state(mesh), self.app.glyphs)
         if missed := sum(row.is_host and mesh in (None, row.mesh) for row in fleet.away.values()):
             left.append((f"  {missed} away", "dead"))
+        if self.lookout.is_complete and not self.app.blind() and all(each.is_note for each in self.troubles):
+            left.append(("  all is well", "ok"))
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))
         lease = lease_text(fleet.directory.rows.get(mesh or ""), self.app.now(), self.app.glyphs)

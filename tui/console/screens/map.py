@@ -132,7 +132,9 @@ class MapView(ConsoleView):
             return []
         cut = self.cuts.get(row.id, ())
         warning = [(f"disconnected from {', '.join(cut)}", "hot")] if cut else []
-        warning.append((f"depends on {row.name}: {'; '.join(self._hangs(row)) or 'nothing known'}", "text"))
+        warning.append(
+            (f"what depends on {row.name}: {'; '.join(self._hangs(row)) or 'nothing known'}", "text")
+        )
         return [[(f" {part}", role)] for text, role in warning for part in wrap(text, cells - 2)][:BELOW]
 
     def moved(self) -> None:

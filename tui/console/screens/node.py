@@ -58,7 +58,7 @@ class NodeView(ConsoleView):
         self.sheet = RowsView(self._lines)
         self.span = 0
         self.everything = False
-        """Show all units and containers, not only those in trouble."""
+        """Show the system's own units, too."""
         self.shows_engine = False
         self._course: dict[str, Any] = {}
         self._tracing: asyncio.Task[None] | None = None
@@ -212,7 +212,7 @@ class NodeView(ConsoleView):
             with contextlib.suppress(QuarterdeckError):
                 client = await client_for(self.app, client, row.mesh)
         found = await asyncio.gather(
-            client.fetch(SERVICES, Query(nodes=(node,), all=self.everything)),
+            client.fetch(SERVICES, Query(nodes=(node,), all=True)),
             client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
             client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
             client.fetch(DISKS, Query(nodes=(node,))),
@@ -299,13 +299,10 @@ class NodeView(ConsoleView):
             self._show_point()
 
     def do_everything(self) -> None:
-        """Switches between all units and containers, and those in trouble."""
+        """Shows the system's own units, or folds them away again."""
         self.everything = not self.everything
-        self._looked_at = float("-inf")
-        self._ask()
-        self.app.say(
-            "loading everything that runs…" if self.everything else "units and containers in trouble"
-        )
+        self.sheet.remake()
+        self.app.say(f"{'with' if self.everything else 'without'} the system's own units")
 
     def _lines(self, cells: int) -> list[Line]:
         app = self.app
@@ -314,7 +311,13 @@ class NodeView(ConsoleView):
         doc = (
             None
             if self._doc is None
-            else {**self._doc, **self._host_rows, **self._course, "point": self._point}
+            else {
+                **self._doc,
+                **self._host_rows,
+                **self._course,
+                "point": self._point,
+                "unfolded": self.everything,
+            }
         )
         return node_page.node_page(
             self.row(),
@@ -339,7 +342,7 @@ class NodeView(ConsoleView):
         self.sheet.step(key)
 
     def copy_text(self) -> str:
-        return "\n".join(line_text(line).rstrip() for line in self.sheet.lines)
+        return "\n".join([self.name_text(), *(line_text(line).rstrip() for line in self.sheet.lines)])
 
     def title(self, cells: int) -> Line:
         row = self.row()

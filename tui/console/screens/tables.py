@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 WIDE = 140
 """Terminal width from which the pane is shown."""
-PANE = 52
+PANE, PANE_MIN = 52, 42
 NAMES = ("name", "comment", "line", "node", "target", "id", "mesh")
 """Columns that name a row; the first that the view has is used."""
 
@@ -212,6 +212,9 @@ class TableBased(ConsoleView):
 class PanedTable(TableBased):
     """A table with a pane beside it that shows the selected row in detail, if there is room."""
 
+    table_cells = 0
+    """Width of the table for which the pane gets narrower."""
+
     def __init__(self, app: QuarterdeckApp) -> None:
         super().__init__(app)
         self.pane = PageView(self.pane_lines, ground="panel")
@@ -226,7 +229,6 @@ class PanedTable(TableBased):
             yield self.pane
 
     def on_mount(self) -> None:
-        self.pane.styles.width = PANE
         self._fit()
         self.table.rebuild(self.app.now())
 
@@ -234,6 +236,7 @@ class PanedTable(TableBased):
         self._fit()
 
     def _fit(self) -> None:
+        self.pane.styles.width = max(PANE_MIN, min(PANE, self.app.size.width - self.table_cells))
         self.pane.display = self.app.size.width >= WIDE
 
     def tick(self) -> None:

@@ -12,7 +12,7 @@ from agent.core.views import formatting
 from agent.core.views.daemons import STATE_ROLES as DAEMON_ROLES
 from agent.core.views.glyphs import GLYPH_SETS
 from agent.core.views.safe_text import elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line, line_text
+from agent.core.views.spans import Line, line_text, line_width
 from tui.console.keymap import GROUPS, Action, key_sign
 from tui.console.widgets.panel import Dialog, highlight
 from tui.model.blast import Forecast, age_text
@@ -206,7 +206,7 @@ class Help(Dialog):
         """The words that are searched; None while nobody searches."""
 
     def body(self, cells: int) -> list[Line]:
-        lines: list[Line] = []
+        lines = [] if self.typed else self._first_keys(cells)
         for group in GROUPS:
             found: list[Line] = []
             for action in self._actions:
@@ -230,6 +230,20 @@ class Help(Dialog):
                 lines.append([("  ", "text"), (pad(name, 13), "name"), (" ", "text"), (parts[0], "text")])
                 lines += [[(" " * 16, "text"), (part, "text")] for part in parts[1:]]
         return lines or [[("nothing in this help has that text", "soft")]]
+
+    def _first_keys(self, cells: int) -> list[Line]:
+        """Returns the keys that lead somewhere, side by side."""
+        lines: list[Line] = [[("Go", "title")], []]
+        for action in self._actions:
+            if action.keys and (action.id in ("open", "back") or action.id.startswith("view_")):
+                piece: Line = [
+                    (f"  {key_sign(action.keys[0], self._ascii)}", "key"),
+                    (f" {action.label}", "text"),
+                ]
+                if line_width(lines[-1] + piece) > cells:
+                    lines.append([])
+                lines[-1] += piece
+        return [*lines, []]
 
     def _has(self, *texts: str) -> bool:
         """Returns True if one of these texts has all words that are searched."""

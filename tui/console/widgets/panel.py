@@ -12,6 +12,8 @@ from agent.core.views.safe_text import head, width
 from agent.core.views.spans import Line, fit
 from tui.console.widgets.lines import Themed
 
+MARGIN_MIN = 4
+
 
 class Dialog:
     """The content of a panel. `body` scrolls, `foot` stays. `key` handles every key and returns True while the panel
@@ -69,7 +71,10 @@ class Panel(Themed, can_focus=False, inherit_bindings=False):
         if self.dialog is None:
             return
         screen = self.app.size
-        cells = max(10, min(self.dialog.wish, screen.width - (4 if screen.width >= 60 else 0)))
+        # A narrow margin would show only the first and last signs of the lines behind the box.
+        cells = (
+            self.dialog.wish if screen.width - self.dialog.wish > 2 * MARGIN_MIN else max(10, screen.width)
+        )
         inner = cells - 4
         self._body = self.dialog.body(inner)
         self._foot = self.dialog.foot(inner)

@@ -19,8 +19,8 @@ from tui.console.widgets.lines import Sheet, paint
 
 HOUR_MS = 3_600_000
 """Columns are placed again after this time, because older rows need a date."""
-SAMPLE = 150
-"""Rows that decide the column widths: the first ones in order, so that scrolling changes no width."""
+SAMPLE = 75
+"""Rows at each end of the table that decide the column widths, so that scrolling changes no width."""
 
 
 class TableView(Sheet, can_focus=False, inherit_bindings=False):
@@ -71,6 +71,8 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         self.placed_anew: Callable[[], None] = lambda: None
         """Called when column widths have changed, for items whose height depends on them."""
         self.glyphs: Glyphs = UNICODE
+        self.roomy_cells = 110
+        """Width from which columns are two cells apart, even if fewer fit then."""
         self._painted: dict[int, tuple[Line, str]] = {}
         self._drawn_width = 0
         self._revision, self._hour = -1, 0.0
@@ -84,14 +86,17 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
 
     def relayout(self) -> None:
         """Places the columns again after a change of the size, the rows or their content."""
-        rows = [self.table.items[node] for node in self.table.order[:SAMPLE]]
+        order = self.table.order
+        rows = [self.table.items[node] for node in order[:SAMPLE] + order[max(SAMPLE, len(order) - SAMPLE) :]]
         self.context = CellContext(
             self.clock(), self.me(), self.table.locator.mesh, self.glyphs, self.facts(rows), self.here(), self.holders(),
             self.find(), self.wall_ms(),
         )  # fmt: skip
         width, columns = self.cells, self.table.chosen_columns or self.table.columns
         for _ in range(2):  # items as high as their text needs may bring a scrollbar, which takes a cell
-            self.placed = layout(columns, width, self.context, rows, gap=2 if width >= 110 else 1)
+            self.placed = layout(
+                columns, width, self.context, rows, gap=2 if width >= self.roomy_cells else 1
+            )
             self.placed_anew()
             before, width = width, self.cells
             if before == width:

@@ -563,6 +563,21 @@ def test_disk_that_fills_up_has_its_figure_in_a_narrow_terminal() -> None:
     assert "DISK" not in titles(0.5) and "DISK" in titles(0.97)
 
 
+def test_fleet_shows_both_directions_of_the_network_or_none_and_short_names_leave_room() -> None:
+    figures = {
+        "net_in_bytes_s": 900,
+        "net_out_bytes_s": 80,
+        "temperature": 41.0,
+        "patches": 3,
+        "uptime_ms": 9e6,
+    }
+    rows = node_rows([row("nas", 1, **figures), row("web-1", 2, **figures)])
+    scenario = CellContext(facts=fleet_facts(rows))
+    at = {cells: {p.column.title for p in layout(FLEET, cells, scenario, rows)} for cells in range(60, 110)}
+    assert all(("IN" in titles) == ("OUT" in titles) for titles in at.values())
+    assert {"TEMP", "PATCHES", "UP"} <= at[80] and "IN" in at[100]
+
+
 def test_page_tells_what_the_node_did_and_why() -> None:
     deed = event(
         "placement.moved", "alpha.broker.1", -5, target="orders", reason="moved off web1: it scores 0.31"
@@ -571,12 +586,7 @@ def test_page_tells_what_the_node_did_and_why() -> None:
     view.fold(first_frame([row("alpha.broker.1", 1)]), 0.0)
     lines = node_page(next(iter(view.rows.values())), {"did": [deed]}, 0.0, "", view, 0.0, 100)
     reported = "\n".join(line_text(line) for line in lines)
-    assert (
-        "what it did" in reported
-        and "placement.moved" in reported
-        and "orders" in reported
-        and "it scores 0.31" in reported
-    )
+    assert "what it did" in reported and "orders" in reported and "it scores 0.31" in reported
 
 
 @pytest.mark.parametrize(
