@@ -29,6 +29,8 @@ NEW_CONNECTIONS = COPY_THEN = 4
 SETTLING = 4
 """Jobs have `--settle` and `--retry`."""
 CHECKS = 4
+ANNOUNCING = 4
+"""A node publishes its record again when something changes that the built-in alerts look at."""
 RELAYING = 4
 """A node of any kind relays; before it, only gateways and consoles."""
 

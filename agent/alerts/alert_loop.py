@@ -8,20 +8,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from functools import partial
 from typing import Any
 
 from agent.alerts.alert_manager import UNSETTLED_S, AlertManager
 from agent.alerts.alert_record import DEAD, Alert
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.dispatch import dispatch
-from agent.alerts.evaluation import NEVER, Now
+from agent.alerts.evaluation import Now
 from agent.alerts.evaluator import FIGURES_EVERY_S, GREET_BEFORE_S, Evaluator, Seat
 from agent.alerts.gossip_peers import GossipPeers
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import with_daemons
 from agent.alerts.messages import make_digest
+from agent.alerts.poll_schedule import PollSchedule
 from agent.alerts.receivers import ReceiverProblem
-from agent.alerts.remote_rows import POLL_EVERY_S, RemoteRows
+from agent.alerts.remote_rows import RemoteRows
 from agent.core.chain.admin.admin_state import AdminState
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -33,8 +35,6 @@ DEBOUNCE_S = 0.02
 STALL_S = 3.0
 """Delay from which on this process counts as stopped meanwhile. Another node may have notified in its place."""
 CLOSE_TIMEOUT_S = 1.0
-STANDBY_POLL_S = 30.0
-"""Seconds between two fetches of a view on the node that stands by. Each fetch wakes every host."""
 
 
 def _now() -> Now:
@@ -55,10 +55,7 @@ class AlertLoop:
         self.evaluator = Evaluator(seat, alerts.known_alerts, peers, alerts.start_timeouts_s)
         self.evaluator.set_admin_state(alerts.admin_state)
         self.delivery = Delivery(self.evaluator, alerts.contacts.receivers_for, seat.name)
-        self._poll_due_s: dict[str, float] = {}
-        """Time at which the rows of each view other than the fleet are fetched again."""
-        self._old_views: set[str] = set()
-        """Views that are fetched rarely while this node stands by. Their rules wait for a new fetch when it takes over."""
+        self._polls = PollSchedule(partial(due, soonest=0.5))
         self._leading: set[str] = set()
         """Rules for which this node was the notifier in the last turn."""
         self._next_s = 0.0
@@ -77,11 +74,13 @@ class AlertLoop:
         """Takes the rules that are now in force."""
         for name, why in self.evaluator.set_rules(self._alerts.spec.values(), _now()).items():
             self._alerts.report_failure(name, why)
-        self._poll_due_s = dict.fromkeys(self.evaluator.views.keys() - {"fleet"}, 0.0)
+        self._polls.set_views(self.evaluator.views.keys() - {"fleet"}, time.monotonic())
         self.wake()
 
     def admin_changed(self, state: AdminState) -> None:
         """Takes new silences, acks and forgotten nodes."""
+        if state != self.evaluator.state:
+            self._polls.note_news(time.monotonic())
         self.evaluator.set_admin_state(state)
         self.wake()
 
@@ -89,7 +88,7 @@ class AlertLoop:
         """Evaluates on every change until `close` is called."""
         while not self._closing:
             slept_s = time.monotonic()
-            wait_s = max(0.0, min([self._next_s, *self._poll_due_s.values()]) - slept_s)
+            wait_s = max(0.0, min(self._next_s, self._polls.next_s) - slept_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._wake.wait()
@@ -146,7 +145,7 @@ class AlertLoop:
 
     def _leads(self) -> set[str]:
         views = self.evaluator.views
-        waiting = {rule.name for view in self._old_views & views.keys() for rule in views[view].alerts}
+        waiting = {rule.name for view in self._polls.old_views & views.keys() for rule in views[view].alerts}
         return {name for name in self._alerts.spec if self._alerts.is_notifier(name)} - waiting
 
     def _notifies_of(self, view: str) -> bool:
@@ -156,35 +155,33 @@ class AlertLoop:
 
     def _read_rows(self, now: Now) -> None:
         evaluator = self.evaluator
+        if self._rows.has_news():
+            self._polls.note_news(now.s)
         rows, gone = self._rows.changes(
             every_row=evaluator.wants_every_row, figures=evaluator.wants_figures(now)
         )
         evaluator.muting.set_turns(self._rows.hosts_at_work(), now)
         if evaluator.put_fleet(rows, gone, self._rows.planned, now):
             self._leading.clear()
-        for view, due_s in self._poll_due_s.items():
-            takes_over = view in self._old_views and due_s != NEVER and self._notifies_of(view)
-            if due_s <= now.s or takes_over:
-                self._poll_due_s[view] = NEVER
-                self._tasks.spawn(self._poll(view))
+        for view in self._polls.take_due(now.s, self._notifies_of):
+            self._tasks.spawn(self._poll(view))
 
     async def _poll(self, name: str) -> None:
         """Fetches and evaluates the rows of a view other than the fleet."""
-        view = self.evaluator.views.get(name)
+        view, awaits_news = self.evaluator.views.get(name), False
         try:
             rows, silent = await self._remote_rows.rows(name)
             if view is not None and view is self.evaluator.views.get(name):
                 self.evaluator.put_rows(view, rows, silent, _now())
+                rules = {rule.name for rule in view.alerts}
+                is_pending = any(key[0] in rules for key in self.evaluator.evaluation.pending)
+                is_announced = self._remote_rows.is_announced(name) and self._rows.do_all_announce()
+                awaits_news = is_announced and not silent and not is_pending
         except QuarterdeckError:
             pass  # the next poll tries again
         finally:
-            if self._notifies_of(name):
-                self._old_views.discard(name)
-            else:
-                self._old_views.add(name)
-            if name in self._poll_due_s:
-                every_s = STANDBY_POLL_S if name in self._old_views else POLL_EVERY_S[name]
-                self._poll_due_s[name] = due(time.monotonic(), every_s, soonest=0.5)
+            notifies = self._notifies_of(name)
+            self._polls.fetched(name, time.monotonic(), notifies=notifies, awaits_news=awaits_news)
             self.wake()
 
     async def _described(self, alert: Alert) -> Alert:

@@ -38,6 +38,7 @@ from agent.engine.engine import Engine
 from agent.engine.node_chains import NodeChains
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
+from agent.process.ticker import tick
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
 from discovery.wording import counted
@@ -235,7 +236,7 @@ class AlertManager:
     async def _check_contacts(self) -> None:
         """Looks again and again if contact files or programs have come or gone."""
         while self.spec or self._pinged:
-            await asyncio.sleep(CONTACTS_CHECK_S)
+            await tick(CONTACTS_CHECK_S)
             await self._check_programs()
 
     async def _check_programs(self) -> None:

@@ -12,6 +12,7 @@ from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
 from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows
 from discovery.identity import id_text
+from discovery.levels import ANNOUNCING, supports
 from discovery.lifecycle import State
 from discovery.member import Record
 from discovery.swim import Swim
@@ -35,8 +36,17 @@ class LocalRows:
         self._changed_members = swim.watch_changes()
         self._away: dict[int, object] = {}
         self._version = -1
+        self._own_record = swim.local.record
         self.planned: set[str] = set()
         """Ids of the nodes in planned work."""
+
+    def has_news(self) -> bool:
+        """Returns True if a member or this node's record has changed since the last call of `changes`."""
+        return bool(self._changed_members) or self._own_record is not self._swim.local.record
+
+    def do_all_announce(self) -> bool:
+        """Returns True if no present member runs a version that doesn't announce its trouble."""
+        return all(supports(member.record, ANNOUNCING) for member in self._swim.present.values())
 
     def changes(
         self, *, every_row: bool = False, figures: bool = False
@@ -59,6 +69,7 @@ class LocalRows:
         if every_row:
             self._version = -1
         self._changed_members.clear()
+        self._own_record = swim.local.record
         now, rows, gone = time.monotonic(), dict[int, dict[str, Any]](), set[int]()
         others = len(swim.present)
         for node in news:

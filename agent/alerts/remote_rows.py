@@ -25,8 +25,8 @@ from agent.core.views.registry import VIEWS
 from agent.core.views.services import with_services
 from agent.mesh.federation.federation import Federation
 
-POLL_EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0) | {"disks": 10.0, "hardware": 20.0}
-"""Seconds between two fetches of each view, while an alert uses it."""
+ANNOUNCED = frozenset({"failures", "daemons", "disks", "hardware", "checks"})
+"""Views for which hosts announce what the built-in conditions look at."""
 
 
 class RemoteRows:
@@ -48,6 +48,10 @@ class RemoteRows:
     async def with_details(self, alert: Alert) -> Alert:
         """Returns an alert that begins, with what other nodes know of its cause. Takes a few seconds at most."""
         return await with_details(alert, self._sources)
+
+    def is_announced(self, view: str) -> bool:
+        """Returns True if hosts announce every change that the rules about a view look at."""
+        return view in ANNOUNCED and self._is_brief(view)
 
     def _is_brief(self, view: str) -> bool:
         """Returns True if only built-in conditions use a view. They are in force all day, and need no costly columns."""

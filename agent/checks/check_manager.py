@@ -129,6 +129,10 @@ class CheckManager:
         found.rows = [{**row, "mesh": self._context.mesh} for row in found.rows]
         return found
 
+    def verdicts(self) -> object:
+        """Returns what alerts look at in the checks that this node keeps."""
+        return None if self._running is None else self._running.verdicts()
+
     async def rows(self) -> list[ListedCheck]:
         return CHECKS.parse((await self.of_mesh(Query())).rows)
 

@@ -67,6 +67,18 @@ class CheckMethods:
             found.notes += [Note(host.node, text, LINE_DOWN) for host in line.hosts]
         return found
 
+    def verdicts(self) -> object:
+        """Returns the verdicts of a keeper, the certificates that expire, and if a line is down; None on other hosts."""
+        keeper, now_ms = self.loop.node.keeper, now().ms
+        if not self.loop.node.is_keeper:
+            return None
+        certificates = {name: each.history.certificate for name, each in keeper.standings.items()}
+        return (
+            [(each.verdict.state, each.verdict.hosts) for each in keeper.standings.values()],
+            [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
+            line_down(keeper) is None,
+        )
+
     async def listing(self, query: Query) -> Listing:
         """Returns the rows of the first keeper that answers. This node comes first, unless it has only just become one."""
         node = self.loop.node

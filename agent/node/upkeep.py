@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from agent.node.announcements import Announcements
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.node.retention import CLEAN_S, delete_expired
@@ -38,6 +39,7 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
         network.nat.keep_links,
         lambda: workload.snapshots.check(workload.engine.daemons.names()),
         partial(_look_after_disk, parts),
+        Announcements(parts).check,
     )
     return [
         partial(_greet_new_nodes, parts),

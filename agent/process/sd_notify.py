@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import time
 from collections.abc import Callable, Mapping
 
 from agent.process.event_log import plain
+from agent.process.ticker import due
 
 STATUS_EVERY_S = 5.0
 WATCHDOG_DIVISOR = 3
@@ -62,4 +64,5 @@ class ServiceManager:
                 self._status = now
                 lines.append(f"STATUS={now}")
             self.send(*lines)
-            await asyncio.sleep(every_s)
+            now_s = time.monotonic()
+            await asyncio.sleep(due(now_s, every_s, soonest=0.1) - now_s)

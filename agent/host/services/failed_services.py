@@ -17,6 +17,7 @@ from agent.host.services.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service
 from agent.host.services.systemd_dbus import runtime_folder
+from agent.host.services.unit_crashes import units_changed_ns
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
@@ -25,6 +26,8 @@ from discovery.errors import Unreachable
 CHECK_EVERY_S = 10.0
 CONTAINERS_EVERY_S = 30.0
 """Each container costs a question to its engine."""
+UNITS_EVERY_S = 60.0
+"""Interval for asking systemd while no unit has failed, started or ended. A timer or socket can fail without these."""
 FRESH_S = 2.0
 """Age of a result that is returned again."""
 ANSWER_TIMEOUT_S = 0.5
@@ -53,6 +56,9 @@ class FailedServices:
         self._containers_changed_ns: int | None = -1
         self._containers_at = float("-inf")
         self._containers: list[Service] = []
+        self._units_changed_ns: int | None = None
+        self._units_at = float("-inf")
+        self._units: list[Service] = []
         self._services: Sequence[Service] | None = None
         self._failed: dict[tuple[str, str], dict[str, Any]] = {}
 
@@ -68,6 +74,10 @@ class FailedServices:
             await self.check(asked=False)
         return self._services or ()
 
+    def states(self) -> list[object]:
+        """Returns what alerts look at in the failed services, as of the last check."""
+        return [(row.kind, row.name, row.state, row.health, row.restarts) for row in self._services or ()]
+
     async def rows(self, *, brief: bool = False) -> list[dict[str, Any]]:
         """Returns a row of `qd failures` for each failed service, the oldest first. `brief`: as of the last check."""
         if not brief or self._services is None:
@@ -79,16 +89,18 @@ class FailedServices:
         return sorted(rows, key=lambda row: row["at_ms"])
 
     async def check(self, *, asked: bool) -> None:
-        """Looks for failed services, unless that was just done. `asked`: lists the containers before they are due."""
+        """Looks for failed services, unless that was just done. `asked`: lists units and containers before they are due."""
         async with self._lock:
             if time.monotonic() - self._checked_at > FRESH_S:
                 self._update(await self._find(asked) if self.is_reporter() else [])
                 self._checked_at = time.monotonic()
 
     async def _find(self, asked: bool) -> list[Service]:
-        changed_ns, now = None, time.monotonic()
+        changed_ns, units_ns, now = None, None, time.monotonic()
         with contextlib.suppress(OSError):
-            changed_ns = await call_on_path(FOLDERS, _containers_changed_ns)
+            changed_ns, units_ns = await call_on_path(
+                FOLDERS, lambda: (_containers_changed_ns(), units_changed_ns())
+            )
         must_ask = changed_ns is None or self._host_services.needs_polling
         is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
         if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
@@ -96,7 +108,11 @@ class FailedServices:
             with contextlib.suppress(Unreachable):  # then those that had failed before are still shown
                 self._containers = await self._host_services.failed_containers()
                 self._containers_changed_ns = changed_ns
-        found = [*await self._host_services.failed_units(), *self._containers]
+        is_unchanged = units_ns is not None and units_ns == self._units_changed_ns
+        if asked or self._units or not is_unchanged or now - self._units_at >= UNITS_EVERY_S:
+            self._units = await self._host_services.failed_units()
+            self._units_changed_ns, self._units_at = units_ns, now
+        found = [*self._units, *self._containers]
         return [
             row for row in found if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
         ]

@@ -55,10 +55,22 @@ class UnitCrashes:
         return {name: reason for (name, _), reason in found.items() if reason is not None}
 
 
+def _units_folder(*, own: bool) -> Path:
+    """Returns the folder in which a manager has a link for each unit that runs. Blocks."""
+    return (runtime_folder() if own else SYSTEM_RUNTIME_FOLDER) / "systemd/units"
+
+
+def units_changed_ns() -> int | None:
+    """Returns when a unit last started or ended; None if a manager doesn't show that in its folder. Blocks."""
+    with contextlib.suppress(OSError):
+        return max(_units_folder(own=own).stat().st_mtime_ns for own in {False, os.geteuid() != 0})
+    return None
+
+
 def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
     at each start; reading these links is much cheaper than a D-Bus call for every service. Blocks."""
-    folder = (runtime_folder() if bus.own else SYSTEM_RUNTIME_FOLDER) / "systemd/units"
+    folder = _units_folder(own=bus.own)
     now_ms, found = wall_ms(), []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
         for link in links:

@@ -54,6 +54,8 @@ class Fanout:
 
     async def live_nodes(self, mesh: str | None = None) -> list[Member]:
         """Returns every other live node in view, or those of one mesh. Raises Refused `unknown_mesh`."""
+        if mesh == self._swim.local.record.mesh:
+            return self.live_members()
         meshes = self._federation
         with meshes.directory_client.reading():
             await meshes.directory_client.ready()

@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from discovery.backbone.nats_login import NatsLogin
 
 POLL_S = 1.0
+LONE_POLL_S = 5.0
+"""Interval while no other mesh is known. One that starts in this home greets this node by itself."""
 GREET_EVERY_S = 20.0
 OLD_PEERS_KEY = "backbone_remembered"
 INTRODUCED_KEY = "backbone_introduced"
@@ -258,7 +260,7 @@ class NodeBackbone:
             self.greet([a for a in addrs if a not in member_addrs])
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
-                await tick(POLL_S)
+                await tick(POLL_S if addrs else LONE_POLL_S)
                 if not any(m.present for m in self._pool.members.values()) or self._has_new_candidate():
                     break
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from pathlib import Path
 
 import pytest
 
-from agent.host.services import failed_services
+from agent.host.services import failed_services, unit_crashes
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
+from agent.host.services.service import Service
 from tests.agent.host.services.fake_engine import container_engine
 
 
@@ -43,3 +45,36 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
 
     asyncio.run(main())
     assert changes == [[("container", "box")], []]
+
+
+def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_is_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (units := tmp_path / "systemd/units").mkdir(parents=True)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
+    monkeypatch.setattr(failed_services, "FRESH_S", -1.0)
+    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: -1)
+    in_systemd: list[Service] = []
+
+    class Host(HostServices):
+        async def failed_units(self) -> list[Service]:
+            return [*in_systemd]
+
+    host = Host({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    failed = FailedServices(host, is_reporter=lambda: True, on_change=lambda names: None)
+
+    async def names() -> list[str]:
+        await failed.check(asked=False)
+        return [row.name for row in await failed.services()]
+
+    async def main() -> None:
+        assert await names() == []
+        in_systemd.append(Service(name="web.service", kind="unit", state="failed"))
+        assert await names() == []
+        os.utime(units, ns=(1, 1))
+        assert await names() == ["web.service"]
+        in_systemd.clear()  # `systemctl reset-failed` doesn't touch the folder
+        assert await names() == []
+
+    asyncio.run(main())

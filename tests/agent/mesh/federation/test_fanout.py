@@ -21,6 +21,7 @@ from agent.rpc.reach_methods import ReachMethods
 from discovery.errors import Refused, Unreachable
 from tests.agent.mesh.federation.fanouts import FanoutOver
 
+LOCAL = SimpleNamespace(record=SimpleNamespace(mesh="lab"))
 ANSWERS: dict[str, Any] = {
     "well": {"rows": [{"name": "web"}, "no row"]},
     "none": {"rows": []},
@@ -60,7 +61,7 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     meshes = SimpleNamespace(directory_client=following, mesh_names=lambda mesh: None, remote_nodes=list)
 
     async def run() -> Any:
-        swim, reach = SimpleNamespace(members=members), SimpleNamespace(call=call)
+        swim, reach = SimpleNamespace(members=members, local=LOCAL), SimpleNamespace(call=call)
         asking = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
         return await asking.ask(await asking.live_nodes(), "own_daemons", {})
 
@@ -121,7 +122,7 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
         return []
 
     async def run() -> list[Any]:
-        swim, reach = SimpleNamespace(members=members), SimpleNamespace(call=call)
+        swim, reach = SimpleNamespace(members=members, local=LOCAL), SimpleNamespace(call=call)
         me: Any = SimpleNamespace(mesh="lab", name="me", id=9, settings=SimpleNamespace(kind="compute"))
         fanout = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
         lists = Lists(me, fanout)
