@@ -125,7 +125,14 @@ class NodeChains:
         self._genesis = _roster_hash(genesis)
         self._other_genesis: set[int] = set()
         """Members whose mesh began with other operators than this node's."""
-        self.admin = AdminChain(self.store, self.replicas, me.identity, me.mesh, genesis)
+        self.admin = AdminChain(
+            self.store,
+            self.replicas,
+            me.identity,
+            me.mesh,
+            genesis,
+            limit_bytes=me.settings.admin_chain_limit,
+        )
         self.authority = Authority(Operators(me.home.operators_file), self.admin.state)
         """Judges keys by this host's operators file and the mesh's roster."""
         self.audit = AuditReader(self.admin, self.store, me.journal, own=node_chain(me.id), me=me.id)
@@ -385,8 +392,8 @@ class NodeChains:
         return rows
 
     def problems(self) -> list[str]:
-        """Returns damage and disagreements that were found, one line each."""
-        found = [*self._damage(), *self.duplicates.problems()]
+        """Returns damage, disagreements and lack of room, one line each."""
+        found = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
         if others := sorted(self._name_of(node) for node in self._other_genesis):
             names = some_names(others, MAX_NAMED)
             path = self._context.home.mesh_genesis_file(self._context.mesh)

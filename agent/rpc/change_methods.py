@@ -169,7 +169,9 @@ class ChangeMethods:
         rows: list[Row] = []
         before = in_force = None
         since_ms, selected = _since_ms(query), query.nodes
-        for spec in self._chains.admin.state().specs:
+        specs, compared = self._chains.admin.state().specs, self._with_other_daemons
+        self._with_other_daemons = {s.op_id: compared[s.op_id] for s in specs if s.op_id in compared}
+        for spec in specs:
             if spec.at_ms >= since_ms and (not query.brief or self._changes_daemons(in_force, spec)):
                 change = Change(spec.at_ms, "spec", spec.op_id, before, spec.op_id, spec.by)
                 for node in (

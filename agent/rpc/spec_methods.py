@@ -74,6 +74,8 @@ class SpecMethods:
     async def _compare(self, specs: Sequence[Spec]) -> dict[str, str]:
         """Returns what each spec changed, by id, for as many as can be compared in time, newest first."""
         found: dict[str, str] = {}
+        listed = {spec.sha256 for spec in specs}
+        self._changes = {key: text for key, text in self._changes.items() if key[1] in listed}
         read = lru_cache(maxsize=2)(
             partial(stored_spec, self._chains)
         )  # each spec is compared with both its neighbours

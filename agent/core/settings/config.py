@@ -47,6 +47,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     cpu_budget: float
     mem_budget: float
     disk_budget: float = 95.0
+    admin_chain_limit: int = 256 << 20
+    """Bytes."""
     rtt_limit: int = 250
     """Milliseconds."""
     ssh_port: int = 22

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from agent.core.quantities import YEAR_MS, duration_ms, duration_text
+from agent.core.quantities import YEAR_MS, duration_ms, duration_text, parse_keep_bytes, size_text
 from agent.core.reconciler.maintenance_state import MaintenanceState
 from agent.core.rights import ADMIN
 from agent.core.settings import option_parsers as parse
@@ -169,6 +169,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "copies of chains and files either. 100 switches both off.",
         95.0,
         metavar="PCT",
+    ),
+    Option(
+        "admin_chain_limit",
+        parse_keep_bytes,
+        "Size that the mesh's signed commands and specs may reach. This node refuses specs beyond 90 % of it, and other "
+        "commands beyond all of it.",
+        256 << 20,
+        metavar="SIZE",
     ),
     Option(
         "rtt_limit",
@@ -444,6 +452,8 @@ def default_text(option: Option) -> str:
         return ""
     if option.read in (duration_ms, parse.back_within):
         return duration_text(option.default)
+    if option.read is parse_keep_bytes:
+        return size_text(option.default)
     return f"{option.default:g}" if isinstance(option.default, float) else str(option.default)
 
 

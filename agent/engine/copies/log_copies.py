@@ -73,6 +73,8 @@ class LogCopies:
         programs = list(self._waiting)[:PROGRAMS_AT_ONCE]
         for program in programs:
             del self._waiting[program]
+        # The log of a daemon that has left holds up to a megabyte.
+        self._sent = {key: sent for key, sent in self._sent.items() if self._log_of(key[1]) is sent[0]}
         try:
             await asyncio.gather(*(self._send_to(keeper, programs) for keeper in self._copies.keepers()))
         finally:

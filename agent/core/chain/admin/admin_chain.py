@@ -34,11 +34,14 @@ from agent.core.chain.admin.admin_record import ADMIN, OP, OWN, RESULT, AdminEve
 from agent.core.chain.admin.admin_rules import VoidReason
 from agent.core.chain.admin.admin_state import AdminState, Cut, Spec
 from agent.core.chain.admin.checkpoints import CheckpointStore, StoredCheckpoint
+from agent.core.chain.admin.size_limit import check_room, size_warning
+from agent.core.chain.admin.windows import WINDOW
 from agent.core.chain.hlc import HybridClock, Position, next_stamp, parse_stamp, stamp_after
 from agent.core.chain.record import DISPATCHED, Record, record_hash
 from agent.core.chain.replication.feed_reader import StoredRecord
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.ops.message import decode_op
+from agent.core.quantities import KEEP_BYTES_MAX
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity
@@ -77,7 +80,9 @@ class AdminChain:
         *,
         now_ms: Callable[[], int] = wall_ms,
         hold: int = HELD_EVENTS_MIN,
+        limit_bytes: int = KEEP_BYTES_MAX,
     ) -> None:
+        self._limit_bytes = limit_bytes
         self._genesis = genesis
         self._held_min, self._checkpoint_after = hold, CHECKPOINT_FACTOR * hold
         self.reader = AdminReader(store, mesh)
@@ -270,6 +275,13 @@ class AdminChain:
                 return found if whole and stored.record.id == spec.position.number else None
         return None
 
+    def size_warning(self) -> str | None:
+        """Returns a line for people if the chain is nearly full."""
+        return size_warning(self._size(), self._limit_bytes)
+
+    def _size(self) -> int:
+        return sum(feed.bytes for feed in self._store.feeds_by_writer(ADMIN).values())
+
     def last_position(self, fingerprint: str) -> Position | None:
         """Returns the position of the newest valid record of a key, which a revocation should name."""
         self.state()
@@ -281,7 +293,7 @@ class AdminChain:
         """Commits an operator's op whose signature this node has verified; `by` is the name of the signer.
 
         Returns the result of `Replicator.commit`. Refused with the reason for which the fold would call the op
-        void, or as by `decode_op` or the store.
+        void, or as by `decode_op`, `check_room` or the store.
         """
         await self.catch_up()
         op = decode_op(message)
@@ -289,10 +301,14 @@ class AdminChain:
         refusal = self._refusal(body)
         if refusal is not None:
             raise refusal
+        check_room(op.verb, self._size() + len(message) + len(content or b""), self._limit_bytes)
         return await self._commits.commit(ADMIN, OP, self._with_order_stamp(body), timeout_s=timeout_s)
 
     async def commit_own_state(self, verb: str, **fields: Any) -> Any:
-        """Commits a statement of this node about itself: the verb `maintenance` with `state` and `reason`."""
+        """Commits a statement of this node about itself: the verb `maintenance` with `state` and `reason`. Only a
+        window needs room: all other statements follow from a command."""
+        if verb == WINDOW:
+            check_room(verb, self._size(), self._limit_bytes)
         return await self._commits.commit(
             ADMIN, OWN, self._with_order_stamp(admin_record.own_body(verb, **fields))
         )

@@ -38,6 +38,7 @@ HEADS_PER_FRAME = 5000
 REQUESTS_PER_FRAME = 1000
 TRACE_RECORDS = 1024
 POSTMORTEM_RECORDS = 4096
+CACHED_POSTMORTEMS_MAX = 64
 
 
 class Peer(Protocol):
@@ -285,6 +286,8 @@ class FeedServer:
         if cached is None or cached[0] != head:
             records = self.store.tail(chain, feeds[0].writer, POSTMORTEM_RECORDS)
             cached = self._postmortems[node] = (head, fold_postmortem(stored.record for stored in records))
+            if len(self._postmortems) > CACHED_POSTMORTEMS_MAX:
+                del self._postmortems[next(iter(self._postmortems))]
         return cached[1]
 
     def _on_runs_taken(self, chain: str, parcels: Sequence[RecordRun]) -> None:

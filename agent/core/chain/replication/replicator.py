@@ -115,7 +115,7 @@ class Replicator(FeedServer):
         self._mended_at = time.monotonic()
         self._mend_turn = 0
         self._puller = FeedPuller(store, call, self.holders, self._on_runs_taken)
-        self._upkeep = StoreUpkeep(store)
+        self.upkeep = StoreUpkeep(store, members, now_ms)
         self._slots = asyncio.Semaphore(PARALLEL_CALLS)
 
     # -- committing
@@ -269,6 +269,9 @@ class Replicator(FeedServer):
             [chain, self._source(chain).checksum(chain)] for chain in self._kept_chains()[:STATE_CHAINS_MAX]
         ]
 
+    def _kept_chains(self) -> list[str]:
+        return [chain for chain in super()._kept_chains() if chain not in self.upkeep.expired]
+
     def heard(self, node: int, note: Any, *, act: bool = False) -> None:
         """Handles the checksums of a member. With `act`, this node pulls the chains that differ and that it
         keeps."""
@@ -421,7 +424,7 @@ class Replicator(FeedServer):
         if (now := time.monotonic()) - self._mended_at >= MEND_EVERY_S:
             self._mended_at = now
             self._repair()
-        await self._upkeep.run_due()
+        await self.upkeep.run_due()
 
     def _on_members_changed(self, present: set[int]) -> None:
         """Compares chains with members that came, and forgets what members that left had confirmed."""

@@ -35,7 +35,7 @@ class Peer:
 class Node:
     """One node of a mesh in memory: its chains are real files, its links are calls."""
 
-    def __init__(self, net: Net, identity: Identity, place: Path, clock_ms: int = 0) -> None:
+    def __init__(self, net: Net, identity: Identity, place: Path, clock_ms: int = 0, **admin: Any) -> None:
         self.net, self.identity, self.place, self.skew_ms = net, identity, place, clock_ms
         self.store = FeedStore(place / "chains.db", identity, MESH, now_ms=self.now_ms)
         self.journal = Journal(place / "journal.db", identity, now_ms=self.now_ms)
@@ -48,7 +48,9 @@ class Node:
             journal=JournalFeed(self.journal, identity.pub, self.chain),
             now_ms=self.now_ms,
         )
-        self.admin = AdminChain(self.store, self.replicas, identity, MESH, GENESIS, now_ms=self.now_ms)
+        self.admin = AdminChain(
+            self.store, self.replicas, identity, MESH, GENESIS, now_ms=self.now_ms, **admin
+        )
 
     def now_ms(self) -> int:
         return self.net.now_ms + self.skew_ms

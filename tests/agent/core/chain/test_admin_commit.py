@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from agent.core.chain.admin.windows import WINDOW
 from agent.core.chain.replication.replicator import ADMIN
 from agent.core.ops.message import NAMESPACE
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import id_text
-from tests.agent.core.chain.chain_nodes import alike, mesh, until
+from tests.agent.core.chain.chain_nodes import Node, alike, mesh, until
 from tests.agent.core.chain.chain_records import (
     NODES,
     NOW_MS,
@@ -129,5 +130,38 @@ def test_spec_that_is_in_force_is_read_from_its_record_on_every_node(tmp_path: P
             with pytest.raises(Refused) as refused:
                 await one.admin.commit_op(message, signature, "ops1", b"x" * 200_000)
             assert refused.value.code == "too_large"
+
+    asyncio.run(scenario())
+
+
+def test_full_chain_refuses_specs_then_commands_but_takes_revocations_and_records_of_others(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with mesh(tmp_path, 1) as (net, [roomy]):
+            one = net.add(NODES[1], limit_bytes=100_000)
+
+            async def apply(node: Node, number: int, size: int) -> None:
+                args = {"sha256": hashlib.sha256(b"#" * size).hexdigest()}
+                message = mesh_op("apply", args, number, node.identity)
+                await node.admin.commit_op(
+                    message, sshsig.sign(message, OPS1, NAMESPACE), "ops1", b"#" * size
+                )
+
+            await apply(one, 1, 70_000)
+            assert one.admin.size_warning() is None
+            with pytest.raises(Refused, match="no room for more specs; raise the setting admin_chain_limit"):
+                await apply(one, 2, 20_000)
+            assert one.store.head_of(ADMIN, one.identity.pub).id == 1
+            await apply(roomy, 3, 20_000)
+            assert "the admin chain has 89K of 97K" in str(one.admin.size_warning())
+            await one.commit(node_op("cordon", 4, one.identity))
+            await apply(roomy, 5, 20_000)
+            with pytest.raises(Refused, match="no room for more commands"):
+                await one.commit(node_op("uncordon", 6, one.identity))
+            with pytest.raises(Refused, match="no room for more commands"):
+                await one.admin.commit_own_state(WINDOW)
+            await one.commit(mesh_op("revoke_operator", {"fingerprint": fingerprint(OPS2)}, 7, one.identity))
+            assert alike([one, roomy]) and fingerprint(OPS2) in roomy.admin.state().cuts
 
     asyncio.run(scenario())
