@@ -25,6 +25,8 @@ PAGE_PRAGMA = "PRAGMA page_size=1024"
 idle agent commits four times a minute. A file that exists keeps its size of pages."""
 CHECKPOINT_BYTES = 2 * 1024 * 1024
 """Size of the WAL above which its pages should be moved into the file."""
+WAL_SIZE_PRAGMA = f"PRAGMA journal_size_limit={2 * CHECKPOINT_BYTES}"
+"""Has SQLite shorten the WAL after a burst of writes. Otherwise it keeps its largest size until the process ends."""
 WAL_PAGES_MAX = 20_000
 """Number of WAL pages at which SQLite itself moves them into the file, inside a commit. This happens only if
 the checkpoints beside the commits never got their turn."""
@@ -89,6 +91,7 @@ class ChainFile:
         with contextlib.suppress(sqlite3.Error):  # the first reader reports the problem
             self.db.execute(PAGE_PRAGMA)
             self.db.execute(CACHE_PRAGMA)
+            self.db.execute(WAL_SIZE_PRAGMA)
         self.synchronous = ""
         return self.db
 

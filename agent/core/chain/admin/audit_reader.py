@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -40,6 +40,10 @@ from discovery.identity import node_id
 PAGE_BYTES = 200_000
 FORGET_AFTER_S = 60.0
 JOURNAL_ROWS = 512
+SEARCHED_PER_STEP = 2_000
+"""Number of journal records that are searched before other tasks get their turn."""
+CONTROL = b"control."
+"""Beginning of the kinds of all journal records that the audit lists. Nearly all others are records of the load."""
 OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_admin_chain) | {REACH}
 """Verbs whose ops a node accepts without a record on the admin chain."""
 
@@ -102,10 +106,7 @@ class AuditReader:
                 )
             async for _, event in self._admin.reader.in_order(places, self._mark):
                 self._index.add_event(event, self._authority_check.void_reason(event))
-            for count, (chain, node, record) in enumerate(self._new_journal_records(), 1):
-                self._index.add_record(chain, node, record)
-                if count % RECORDS_PER_STEP == 0:
-                    await asyncio.sleep(0)
+            await self._index_journals()
             return self._index.entries()
 
     async def local_rows(
@@ -118,11 +119,9 @@ class AuditReader:
             self._journal.flush()
             last = self._journal.committed.id
             after = max(self._journal.base.id, self._local_read)
-            for count, record in enumerate(self._journal_records(self._own, self._me, after + 1, last), 1):
+            async for record in self._search(self._own, self._me, after, last):
                 if record.kind != ACCEPTED_KIND or (record.body or {}).get("op") in OFF_ADMIN_CHAIN:
                     self._local_index.add_record(self._own, self._me, record)
-                if count % RECORDS_PER_STEP == 0:
-                    await asyncio.sleep(0)
             self._local_read = max(after, last)
             listed = self._local_index.entries()[-most:]
         answer = await self.page(listed, 0, shown, outcomes=self._local_index.outcome, with_bytes=with_bytes)
@@ -194,8 +193,8 @@ class AuditReader:
             return True
         return bool(places) and position_of(places[0]) <= judge.end
 
-    def _new_journal_records(self) -> Iterator[tuple[str, int, Record]]:
-        """Yields the new records of each journal that is kept here."""
+    async def _index_journals(self) -> None:
+        """Adds the new records of each journal that is kept here to the index."""
         self._journal.flush()
         feeds = [(self._own, self._me, self._journal.base.id, self._journal.committed.id)]
         for chain in self._store.chains():
@@ -203,19 +202,31 @@ class AuditReader:
                 feeds += [(chain, f.node, f.base.id, f.head.id) for f in self._store.feeds(chain)]
         for chain, node, base, head in feeds:
             after = max(base, self._read.get((chain, node), 0))
-            for record in self._journal_records(chain, node, after + 1, head):
-                yield chain, node, record
+            async for record in self._search(chain, node, after, head):
+                self._index.add_record(chain, node, record)
             self._read[chain, node] = max(after, head)
+
+    async def _search(self, chain: str, node: int, after: int, last: int) -> AsyncIterator[Record]:
+        """Yields the records of a journal that the audit lists, in short steps. Numbers jump by millions where a file was
+        lost, and a peer can claim any, so the number of steps is limited."""
+        step = max(SEARCHED_PER_STEP, (last - after) // 1_000)
+        for first in range(after + 1, last + 1, step):
+            records = self._journal_records(chain, node, first, min(last, first + step - 1))
+            for count, record in enumerate(records, 1):
+                yield record
+                if count % RECORDS_PER_STEP == 0:
+                    await asyncio.sleep(0)
+            await asyncio.sleep(0)
 
     def _journal_records(self, chain: str, node: int, first: int, last: int) -> Iterator[Record]:
         if chain != self._own:
             for feed in self._store.feeds(chain):
                 if feed.node == node:
-                    for stored in self._store.records(chain, feed.writer, first - 1, last):
+                    for stored in self._store.records(chain, feed.writer, first - 1, last, CONTROL):
                         yield stored.record
             return
         while first <= last:
-            rows = self._journal.rows(first, last, JOURNAL_ROWS)
+            rows = self._journal.rows(first, last, JOURNAL_ROWS, CONTROL)
             for _, blob, _ in rows:
                 with contextlib.suppress(RemoteError):
                     yield decode(blob)

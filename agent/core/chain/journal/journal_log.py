@@ -186,11 +186,14 @@ class JournalLog:
         """Returns number and hash of the last deleted record at the old end."""
         return self._base
 
-    def rows(self, first: int, last: int, most: int) -> list[tuple[int, bytes, bytes]]:
-        """Returns number, bytes and signature of the committed records `first`…`last`, at most `most` of them."""
-        sql = "SELECT id, blob, sig FROM records WHERE id BETWEEN ? AND ? ORDER BY id LIMIT ?"
+    def rows(
+        self, first: int, last: int, most: int, containing: bytes = b""
+    ) -> list[tuple[int, bytes, bytes]]:
+        """Returns number, bytes and signature of the committed records `first`…`last`, at most `most` of them. With
+        `containing` only records with these bytes."""
+        sql = "SELECT id, blob, sig FROM records WHERE id BETWEEN ? AND ? AND instr(blob, ?) ORDER BY id LIMIT ?"
         with contextlib.suppress(sqlite3.Error):
-            found = self._db.execute(sql, (first, last, most)).fetchall()
+            found = self._db.execute(sql, (first, last, containing, most)).fetchall()
             return [row for row in found if isinstance(row[1], bytes) and isinstance(row[2], bytes)]
         return []
 

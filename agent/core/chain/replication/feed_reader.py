@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from agent.core.chain.record import Record, decode, is_readable, record_hash
 from agent.core.chain.replication import feed_tables
-from agent.core.chain.replication.feed_tables import SELECT_RECORDS, record_number, row_key
+from agent.core.chain.replication.feed_tables import SELECT_CONTAINING, SELECT_RECORDS, record_number, row_key
 from agent.core.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
 from agent.core.chain.verify import Feed, Head, Link, RecordRun, Row, Span, feed_genesis_hash
 from discovery.errors import RemoteError
@@ -185,16 +185,22 @@ class FeedReader:
         return [Link(n, record_hash(blob)) for n, blob, _ in self._rows(feed, first, last)] if feed else []
 
     def records(
-        self, chain: str, writer: bytes | None = None, after: int = 0, upto: int | None = None
+        self,
+        chain: str,
+        writer: bytes | None = None,
+        after: int = 0,
+        upto: int | None = None,
+        containing: bytes = b"",
     ) -> Iterator[StoredRecord]:
         """Yields the records of a chain, feed by feed, in the order of each feed. A damaged record is left out
-        and reported. The records are read in steps, so any number of them takes little memory."""
+        and reported. The records are read in steps, so any number of them takes little memory. With `containing`
+        only records with these bytes are read."""
         found = [self._feeds.get((chain, writer))] if writer is not None else self.feeds(chain)
         for feed in found:
             if feed is None:
                 return
             last = feed.head.id if upto is None else min(upto, feed.head.id)
-            for _, blob, _ in self._rows(feed, max(after, feed.base.id) + 1, last):
+            for _, blob, _ in self._rows(feed, max(after, feed.base.id) + 1, last, containing):
                 try:
                     yield StoredRecord(feed.writer, decode(blob), record_hash(blob))
                 except RemoteError:
@@ -234,15 +240,18 @@ class FeedReader:
         found = self.hashes(feed.chain, feed.writer, link.id, link.id)
         return not found or found[0].hash == link.hash
 
-    def _rows(self, feed: Feed, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
+    def _rows(
+        self, feed: Feed, first: int, last: int, containing: bytes = b""
+    ) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields only rows with a valid checksum and reports the others."""
+        sql, wanted = (SELECT_CONTAINING, [containing]) if containing else (SELECT_RECORDS, [])
         while first <= last:
             try:
                 if self._reader_outdated:
                     self._reader.close()
                     self._reader, self._reader_outdated = self._read_connection(), False
                 found = self._reader.execute(
-                    SELECT_RECORDS, (row_key(feed.id, first), row_key(feed.id, last), READ_ROWS)
+                    sql, (row_key(feed.id, first), row_key(feed.id, last), *wanted, READ_ROWS)
                 ).fetchall()
             except sqlite3.Error as why:
                 self.counters["read_failed"] += 1

@@ -35,6 +35,7 @@ CREATE TABLE IF NOT EXISTS quarantine
 PUT_FEED = "INSERT OR REPLACE INTO feeds VALUES (?, ?, ?, ?, ?)"
 PUT_RECORD = "INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)"
 SELECT_RECORDS = "SELECT id, blob, sig, sum FROM records WHERE id BETWEEN ? AND ? ORDER BY id LIMIT ?"
+SELECT_CONTAINING = SELECT_RECORDS.replace("ORDER BY", "AND instr(blob, ?) ORDER BY")
 
 
 class _Ends(msgspec.Struct, array_like=True):

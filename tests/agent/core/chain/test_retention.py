@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from agent.core.chain.replication.feed_reader import FetchRequest
-from agent.core.chain.replication.feed_store import Draft, FeedStore
+from agent.core.chain.replication.feed_store import CHECKPOINT_COMMITS, Draft, FeedStore
 from agent.core.chain.replication.group_commit import Job
+from agent.core.chain.sqlite_file import CHECKPOINT_BYTES
 from agent.core.chain.verify import Link, RecordRun
 from discovery.errors import Refused
 from tests.agent.core.chain.feed_stores import ME, OTHER, copied, filled, numbers, opened
@@ -138,5 +139,18 @@ def test_chain_dropped_and_taken_again_together_is_what_was_taken_last(path: Pat
                 assert numbers(store, "notes") == ([1, 2, 3, 4, 5] if drops == 1 else [])
         async with opened(path) as store:
             assert numbers(store, "notes") == [] and store.problems == []
+
+    asyncio.run(scenario())
+
+
+def test_wal_is_short_again_after_a_burst(path: Path) -> None:
+    async def scenario() -> None:
+        async with opened(path) as store:
+            await store.append_all("notes", [Draft("note", {"text": bytes(100_000)})] * 60, durable=False)
+            wal = Path(f"{path}-wal")
+            assert wal.stat().st_size > 2 * CHECKPOINT_BYTES
+            for _ in range(CHECKPOINT_COMMITS + 1):
+                await store.append("notes", "note", durable=False)
+            assert wal.stat().st_size <= 2 * CHECKPOINT_BYTES
 
     asyncio.run(scenario())
