@@ -27,6 +27,7 @@ SUBJECTS = (
     "swim",
     "pool",
     "crowd",
+    "growth",
     "table",
     "artifacts",
     "meshes",

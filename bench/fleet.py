@@ -95,6 +95,7 @@ class Fleet:
         self.home = Home.open(tempfile.mkdtemp(prefix="qd-bench-"))
         create_mesh(self.home, MESH)
         self.agents: dict[str, Agent] = {}
+        self.env = environment(self.home)
         self._changed = threading.Condition()
         self._selector = selectors.DefaultSelector()
         self._decode = msgspec.json.Decoder(Line).decode
@@ -134,7 +135,7 @@ class Fleet:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            env=environment(self.home),
+            env=self.env,
         )
         assert process.stderr is not None
         os.set_blocking(process.stderr.fileno(), False)
@@ -151,9 +152,9 @@ class Fleet:
         return agent
 
     def boot(self, count: int) -> list[Agent]:
-        """Starts that many agents and waits until all see each other."""
+        """Starts agents until that many run, and waits until all see each other."""
         names = [f"n{k:02d}" for k in range(count)]
-        for name in names:
+        for name in names[len(self.running()) :]:
             self.start(name)
             time.sleep(STAGGER_S)
         self.settled(60 + 5 * count)

@@ -7,6 +7,7 @@ import socket
 import struct
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -88,6 +89,8 @@ class Sniffer:
     def __init__(self, ports: set[int]) -> None:
         self.packets = {"udp": 0, "tcp": 0}
         self.bytes = {"udp": 0, "tcp": 0}
+        self.by_port = Counter[int]()
+        """Bytes by the port that has sent them."""
         self._ports = ports
         self._ended = False
         try:
@@ -124,4 +127,5 @@ class Sniffer:
             ports = struct.unpack_from(">HH", packet, 14 + header)
             if kind and not self._ports.isdisjoint(ports):
                 self.packets[kind] += 1
-                self.bytes[kind] += struct.unpack_from(">H", packet, 16)[0]
+                self.bytes[kind] += (size := struct.unpack_from(">H", packet, 16)[0])
+                self.by_port[ports[0]] += size

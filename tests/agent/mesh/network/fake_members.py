@@ -39,6 +39,8 @@ class FakeMember:
         self.key = Identity.from_seed(rng.randbytes(32))
         self.addr: Addr = ("198.51.100.1", number)
         self.load = rng.randrange(1000)
+        self.figures: dict[str, Any] = {}
+        """Further fields of its load."""
         self.record = Record(
             pub=self.key.pub,
             mesh=MESH,
@@ -61,7 +63,7 @@ class FakeMember:
     def vitals(self) -> Vitals:
         """A load that differs from the last one."""
         self.load = (self.load + 137) % 1000
-        return Vitals(self.load, 500, 500)
+        return Vitals(self.load, 500, 500, **self.figures)
 
 
 class FakeMesh:

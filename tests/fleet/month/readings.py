@@ -1,0 +1,75 @@
+"""Reads what the agents take each morning: memory, descriptors, threads, disk, and processor time for each list."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from agent.core.lists import LISTS
+from tests.fleet.month.days import HOSTS, STEADY, Month
+from tui.client.client import Client
+
+Reading = dict[tuple[str, str], float]
+"""Figures by their unit and their subject."""
+MEMORY, DESCRIPTORS, THREADS, FOLDER, LIST = (
+    "MB of memory",
+    "descriptors",
+    "threads",
+    "MB on disk",
+    "ms of CPU",
+)
+REST_S = 3.0
+"""Time for the agents to delete what has expired at night."""
+OF_ONE_HOST = ("du", "usage")
+
+
+def read(month: Month) -> Reading:
+    time.sleep(REST_S)
+    found: Reading = {}
+    for name in STEADY:
+        process = psutil.Process(month.fleet.agents[name].pid)
+        found[MEMORY, name] = process.memory_info().rss / 1e6
+        found[DESCRIPTORS, name] = process.num_fds()
+        found[THREADS, name] = process.num_threads()
+    for name in HOSTS:
+        found[FOLDER, name] = _size(month.fleet.home / "state/alpha" / name) / 1e6
+    return found | month.fleet.ask(month.fleet.agents["a"], lambda client: _time_lists(month, client))
+
+
+def _size(folder: Path) -> int:
+    size = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                size += Path(parent, name).lstat().st_size
+    return size
+
+
+async def _time_lists(month: Month, client: Client) -> Reading:
+    """Returns the processor time that all agents together take for the day's first call of each list."""
+    now_ms = month.clock.now_ms()
+    questions: dict[str, Callable[[], Awaitable[Any]]] = {
+        "nodes": client.nodes,
+        "events": lambda: client.events(1000),
+        "audit": client.audit,
+        "history": lambda: client.history(client.id, now_ms - 7 * 86_400_000, now_ms, now_ms, 100),
+    } | {
+        name: lambda spec=spec: client.fetch(spec) for name, spec in LISTS.items() if name not in OF_ONE_HOST
+    }
+    loops = [Path(f"/proc/{month.fleet.agents[name].pid}/schedstat") for name in HOSTS]
+
+    def used_ms() -> float:
+        return sum(int(loop.read_text().split()[0]) for loop in loops) / 1e6
+
+    found: Reading = {}
+    for name, ask in questions.items():
+        before = used_ms()
+        await ask()
+        found[LIST, name] = used_ms() - before
+    return found

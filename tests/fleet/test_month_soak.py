@@ -1,0 +1,51 @@
+"""Gives five hosts a month's events in a quarter of an hour, and tests that what they take levels off.
+
+Each day has the events of `month.days`, at their real speed. Each night the date and the time since the boot jump by a day
+in all processes, so limits by age and hourly work act as in a real month. The journals are full from the start.
+
+MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` shows the figures.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from tests.fleet.month import readings
+from tests.fleet.month.days import HOSTS, Month
+from tests.fleet.month.readings import DESCRIPTORS, FOLDER, LIST, MEMORY, THREADS, Reading
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
+
+DAYS = int(os.environ.get("MONTH_DAYS", "30"))
+GROWTH = {MEMORY: (1.0, 1.5), DESCRIPTORS: (1.0, 3), THREADS: (1.0, 1), FOLDER: (1.03, 0), LIST: (1.5, 10)}
+"""Factor and amount by which a figure of the last third may exceed that of the second."""
+
+
+def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_path: Path) -> None:
+    mornings: list[Reading] = []
+    with contextlib.ExitStack() as stack:
+        month, began = Month(tmp_path, DAYS, stack), time.monotonic()
+        month.begin()
+        for _ in range(DAYS):
+            month.live_day()
+            month.pass_night()
+            mornings.append(readings.read(month))
+            print(f"day {month.day} after {time.monotonic() - began:.0f} s", flush=True)
+        defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
+    print(dict(month.counts), len(month.receiver.received), "messages")
+    third, grown = DAYS // 3, []
+    for unit, subject in mornings[0]:
+        values = [morning[unit, subject] for morning in mornings]
+        first, middle, last = map(median, (values[:third], values[-2 * third : -third], values[-third:]))
+        line = f"{subject}: {first:.1f}, {middle:.1f}, {last:.1f} {unit}"
+        print(line)
+        if last > middle * GROWTH[unit][0] + GROWTH[unit][1]:
+            grown.append(line)
+    assert not grown and not defects
+    assert len(month.receiver.received) >= 2 * DAYS
