@@ -16,7 +16,7 @@ from agent.checks.history import History
 from agent.checks.keeper import SETTLE_S, SWEEP_S, Heard, Keeper, Now, Standing
 from agent.checks.outbox import VIEW, Item, News, Outbox
 from agent.checks.own_probes import OwnProbes
-from agent.checks.probers import Host, Roster, Target
+from agent.checks.probers import Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
@@ -233,6 +233,7 @@ class CheckNode:
     def _plan(self, now_s: float) -> None:
         """Chooses the probers of each check again."""
         roster, mine, self._plan_due_s = self.keeper.roster, [], inf
+        owners = Owners(roster, self.views) if self.is_keeper else None
         for standing in self.keeper.standings.values():
             standing.due_s = -inf
             if (target := standing.target) is None:
@@ -242,7 +243,7 @@ class CheckNode:
                 standing.probers = roster.probers(target, self.views)
             else:
                 self._plan_due_s = self._views_until_s
-            standing.owners = roster.owners(target, self.views) if self.is_keeper else ()
+            standing.owners = () if owners is None else owners.of(target)
             mine += [target] * (self._me in standing.probers)
         self.own.assign(mine, self.views.get(self._me, HostView()), now_s)
 

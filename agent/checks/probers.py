@@ -9,7 +9,7 @@ import hashlib
 import ipaddress
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -84,6 +84,7 @@ class Target(NamedTuple):
         return () if view is None else view.names.get(self.host, ())
 
 
+@lru_cache(4096)
 def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(text.partition("%")[0])
@@ -145,10 +146,10 @@ class Roster:
         self.keepers = [host.key for host in able[:KEEPERS]]
         self._matching: dict[str, list[Host]] = {}
         self._pools: dict[tuple[str, int], list[Host]] = {}
-        self._by_address: dict[str, list[str]] = {}
-        for key, host in self.hosts.items():
-            for address in host.addresses if host.is_server else ():
-                self._by_address.setdefault(address, []).append(key)
+
+    @cached_property
+    def _away(self) -> list[Host]:
+        return [host for host in self.matching("") if not host.present and not host.limited]
 
     def matching(self, on: str) -> list[Host]:
         """Returns the hosts that a selector matches, also those that are away."""
@@ -179,30 +180,30 @@ class Roster:
         check, count = target.check, target.check.count or COUNT
         able = self.pool(check.on, count)
         if target.host and not check.on.strip():
-            away = [host for host in self.matching("") if not host.present and not host.limited]
-            able = _able_to_reach(target, able, away, views)
+            able = _able_to_reach(target, able, self._away, views)
         return tuple(host.key for host in _spread(check.name, able, count))
 
-    def owners(self, target: Target, views: Mapping[str, HostView]) -> tuple[str, ...]:
+
+class Owners:
+    """Finds the hosts that checks belong to. It reads hosts and views once, and not for each check."""
+
+    def __init__(self, roster: Roster, views: Mapping[str, HostView]) -> None:
+        self._resolving = [view for view in views.values() if view.names]
+        announced: dict[str, set[str]] = {}
+        held: dict[str, set[str]] = {}
+        for key, host in roster.hosts.items():
+            for address in host.addresses if host.is_server else ():
+                announced.setdefault(address, set()).add(key)
+            for text in views[key].interfaces if host.is_server and key in views else ():
+                held.setdefault(text.partition("/")[0], set()).add(key)
+        self._by_address = held | announced
+
+    def of(self, target: Target) -> tuple[str, ...]:
         """Returns the ids of the hosts that have an address of the target. An agent that announces the address comes before
         others on its machine."""
-        found: list[str] = []
-        addresses = {address for view in (None, *views.values()) for address in target.addresses(view)}
-        for address in sorted(addresses):
-            if not is_within(address, ()):
-                found += self._by_address.get(address) or [
-                    host.key
-                    for key, view in views.items()
-                    if address in _own_addresses(view.interfaces)
-                    and (host := self.hosts.get(key))
-                    and host.is_server
-                ]
-        return tuple(sorted(set(found)))
-
-
-@lru_cache(256)
-def _own_addresses(interfaces: tuple[str, ...]) -> frozenset[str]:
-    return frozenset(text.partition("/")[0] for text in interfaces)
+        addresses = {address for view in (None, *self._resolving) for address in target.addresses(view)}
+        outer = (address for address in addresses if not is_within(address, ()))
+        return tuple(sorted({key for address in outer for key in self._by_address.get(address, ())}))
 
 
 def _able_to_reach(
