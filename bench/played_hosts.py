@@ -20,7 +20,6 @@ from agent.checks import probers
 from agent.checks.check_loop import NEWS
 from agent.checks.outbox import News
 from agent.checks.reports import HostView, Probed
-from agent.core.rights import MEMBER
 from agent.engine import build_support
 from discovery import levels, wire
 from discovery.errors import Refused
@@ -37,8 +36,9 @@ class PlayedHosts:
     """Takes the place of the agent's links to all other hosts."""
 
     def __init__(self, mesh: FakeMesh) -> None:
-        self._mesh, self._methods = mesh, mesh.node.api.methods.table()
-        self._link: Any = SimpleNamespace(login=Login(MEMBER, mesh.members[0].key.id, None, "", None, ""))
+        self._mesh = mesh
+        self._methods: dict[str, Any] = mesh.node.api.methods.table()
+        self._link: Any = SimpleNamespace(login=Login("member", mesh.members[0].key.id, None, "", None, ""))
         self._answers: dict[tuple[str, bytes], tuple[float, asyncio.Task[bytes]]] = {}
         network: Any = mesh.node.network
         network.router.call = self._call
@@ -61,7 +61,7 @@ class PlayedHosts:
         return msgspec.msgpack.decode(await asyncio.shield(self._answers[key][1])), None
 
     async def _own_answer(self, method: str, params: Any) -> bytes:
-        return msgspec.msgpack.encode(await self._methods[method](self._link, params))  # type: ignore[misc]
+        return msgspec.msgpack.encode(await self._methods[method](self._link, params))
 
     async def run(self) -> None:
         """Gossips as healthy members do. Each host tells its view of the network once, and its probes once a minute."""
