@@ -105,6 +105,7 @@ class ExecSessions:
                 context.place.path / UNCONFIRMED,
                 variables=node_variables(context),
                 end_command=self._commands.end,
+                closed_ways=self._witnesses.closed_ways,
                 report=self._report_failure,
             )
         return self._unconfirmed
@@ -163,6 +164,13 @@ class ExecSessions:
             return await self._commands.start(request.judged)
         if not args.undo:
             raise Refused("malformed", "run: confirm needs a command that undoes it")
+        from agent.exec.remote_command import is_installed
+
+        if not await is_installed(args.undo[0]):
+            raise Refused(
+                "no_program",
+                f"--undo {args.undo[0]}: no such program, so nothing was run; if CMD installs it, write \"sh -c '…'\"",
+            )
         await self.changes.add_command(request.judged, args, confirm, await self._witnesses.find())
         try:
             return await self._commands.start(request.judged)

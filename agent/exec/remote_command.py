@@ -32,7 +32,7 @@ from agent.exec import command_monitor as monitor
 from agent.host.services.host_services import own_unit
 from agent.process.event_log import wall_ms
 from agent.process.run_program import Program
-from agent.process.system.path_calls import call_on_path, find_program
+from agent.process.system.path_calls import call_on_path, find_program, which
 from discovery.errors import Refused
 
 KEEPALIVE_S = 5.0
@@ -100,6 +100,16 @@ def _needs_shell(argv: Sequence[str]) -> str:
     if not is_line and argv[0] not in SHELL_COMMANDS:
         return ""
     return f"no shell reads this command; write `-- sh -c {shlex.quote(' '.join(argv))}`"
+
+
+async def is_installed(program: str) -> bool:
+    """Returns True if a command would find this program."""
+    env = program_environment({})
+    cwd = await _start_folder(env.get("HOME", "/"))
+    try:
+        return await call_on_path(program, partial(which, program, os.get_exec_path(env), cwd)) is not None
+    except (OSError, ValueError):
+        return False
 
 
 async def _start_folder(home: str) -> str:

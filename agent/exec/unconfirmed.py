@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,10 +19,11 @@ from msgspec.structs import replace
 
 from agent.core.chain.journal.effects import record_effect
 from agent.core.node_context import NodeContext
-from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, Witness
+from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
 from agent.exec.change_store import Change, ChangeStore
-from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
+from agent.exec.undo_command import LATER_UNDO_S, is_first, needs_reload, run_undo
 from agent.mesh.access.processor import AuthorizedOp
+from agent.mesh.network.greeting import ways_text
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
@@ -36,11 +36,8 @@ STORE_EVERY_S = 30.0
 """Time between two looks at the clocks while a change waits."""
 RETRY_S = 30.0
 """Time before another attempt to put a file back on a disk that refused it."""
-LATER_UNDO_S = 60.0
-"""Time for which an undo waits for that of a later change. One that hangs must not keep the host locked."""
-OUTPUT_CHARS = 200
-UNDO_COMMAND = "undo"
-"""Folder of the running undo command, within that of its change."""
+REOPEN_TRIES, REOPEN_PAUSE_S = 5, 5.0
+"""Tests of the ways to a host after an undo. A network needs some time to come back."""
 
 Report = Callable[[str, str], object]
 """Takes the name and the reason of a change that could not be undone."""
@@ -48,7 +45,7 @@ Report = Callable[[str, str], object]
 
 class UnconfirmedChanges:
     """The changes of one node that wait to be confirmed. `end_command` ends a command of `qd run` that still runs at the
-    deadline, and waits for its end."""
+    deadline, and waits for its end. `closed_ways` is that of `Witnesses`."""
 
     def __init__(
         self,
@@ -57,11 +54,13 @@ class UnconfirmedChanges:
         *,
         variables: Mapping[str, str],
         end_command: Callable[[str], Any],
+        closed_ways: Callable[[Witness], Awaitable[list[WayIn] | None]],
         report: Report,
     ) -> None:
         self._context = context
         self._variables = variables
         self._end_command = end_command
+        self._closed_ways = closed_ways
         self._report = report
         self._store = ChangeStore(folder)
         self._waiting: dict[str, Change] = {}
@@ -227,29 +226,24 @@ class UnconfirmedChanges:
         reason = f"{why}, {outcome}"
         result = "done" if undone else "failed"
         record_effect(self._context.journal, "undo", change.op_id, change.by, result, reason, change.what)
-        about = {"op_id": change.op_id, "by": change.by, "reason": f"{change.what}: {reason}"}
         if undone:
+            about = {"op_id": change.op_id, "by": change.by, "reason": f"{change.what}: {reason}"}
             self._context.events.emit("unconfirmed.undone", **about)
+            if change.witness is not None and is_first(change, self._waiting.values()):
+                self._tasks.spawn(self._report_lockout(change, change.witness))
         else:
-            self._context.events.emit("unconfirmed.failed", **about)
-            self._report(change.what, reason)
+            self._fail(change, reason)
         self.drop(change.op_id)
 
     async def _undo_copy(self, change: Change) -> tuple[bool, str]:
-        """Puts a file back. The command of `--then` follows when all files that were copied together are back."""
         is_back = await self._put_back(change)
         outcome = (
             "so what was there before is back"
             if is_back
             else "but it was changed since, and is left as it is"
         )
-        earlier = itertools.takewhile(lambda each: each.op_id != change.op_id, self._waiting.values())
-        is_first = not any(each.confirm_id == change.confirm_id for each in earlier)
-        if (
-            change.undo
-            and is_first
-            and (is_back or change.more)
-            and (failure := await self._run_undo(change))
+        if needs_reload(change, self._waiting.values(), is_back=is_back) and (
+            failure := await run_undo(self._store, change, self._variables)
         ):
             return False, f"{outcome}; the command of --then {failure}"
         return is_back, outcome
@@ -269,35 +263,24 @@ class UnconfirmedChanges:
             await asyncio.sleep(RETRY_S)
 
     async def _undo_run(self, change: Change) -> tuple[bool, str]:
-        failure = await self._run_undo(change)
+        failure = await run_undo(self._store, change, self._variables)
         return not failure, f"but its undo command {failure}" if failure else "so it was undone"
 
-    async def _run_undo(self, change: Change) -> str:
-        """Runs the program of a change, and returns how it failed; empty if it didn't. One that the last agent started is
-        waited for, and started again if its host was restarted meanwhile."""
-        folder = self._store.place_of(change) / UNDO_COMMAND
-        command = RemoteCommand.find(folder)
-        ending = None if command is None else await command.wait()
-        if command is None or ending is None or ending.status is None:
-            if command is not None:
-                command.delete()
-            record = CommandRecord(
-                f"{change.op_id}-undo", change.by, change.fingerprint, secrets.token_hex(16), wall_ms()
+    async def _report_lockout(self, change: Change, witness: Witness) -> None:
+        """Reports an undo that ended well and left the host locked, as after a command that reloads nothing."""
+        closed = None
+        for _ in range(REOPEN_TRIES):
+            await asyncio.sleep(REOPEN_PAUSE_S)
+            closed = await self._closed_ways(witness)
+            if closed == [] or any(each.number > change.number for each in self._waiting.values()):
+                return
+        if closed:
+            ways = ways_text(closed)
+            self._fail(
+                change, f"not confirmed in time and undone, but {witness.name} still can't connect to {ways}"
             )
-            try:
-                command = await RemoteCommand.start(folder, record, change.undo, self._variables)
-            except Refused as why:
-                return f"can't start: {why.sentence}"
-            ending = await command.wait()
-        return "" if ending.status == 0 else f"failed: {await _failure(command, ending)}"
 
-
-async def _failure(command: RemoteCommand, ending: Ending) -> str:
-    """Returns the exit status of a command, and the last line that it printed."""
-    text = b""
-    async with contextlib.aclosing(command.output()) as pieces:
-        async for piece in pieces:
-            text = (text + piece.data)[-2000:]
-    lines = host_text(text).split("\n")
-    last = next((line.strip() for line in reversed(lines) if line.strip()), "")[:OUTPUT_CHARS]
-    return f"exit {ending.status}{f': {last}' if last else ''}"
+    def _fail(self, change: Change, reason: str) -> None:
+        about = {"op_id": change.op_id, "by": change.by, "reason": f"{change.what}: {reason}"}
+        self._context.events.emit("unconfirmed.failed", **about)
+        self._report(change.what, reason)

@@ -58,11 +58,15 @@ class Witnesses:
     async def refuse_lockout(self, noted: Iterable[Witness]) -> None:
         """Refused `locked_out` unless each of these nodes still has the ways that it had."""
         for before in dict.fromkeys(noted):
-            members = [member for member in self._fanout.live_members() if id_text(member.id) == before.node]
-            ssh_port = next((way.port for way in before.ways if way.service == "sshd"), self._ssh_port)
-            now = {way for each in await self._ask(members, ssh_port, again=True) for way in each.ways}
-            if closed := [way for way in before.ways if way not in now]:
-                raise Refused("locked_out", lockout_text(closed, before.name))
+            if (closed := await self.closed_ways(before)) != []:
+                raise Refused("locked_out", lockout_text(closed or before.ways, before.name))
+
+    async def closed_ways(self, before: Witness) -> list[WayIn] | None:
+        """Returns the ways that this node had, and has no longer; None if it doesn't answer."""
+        members = [member for member in self._fanout.live_members() if id_text(member.id) == before.node]
+        ssh_port = next((way.port for way in before.ways if way.service == "sshd"), self._ssh_port)
+        answers = await self._ask(members, ssh_port, again=True)
+        return [way for way in before.ways if way not in answers[0].ways] if answers else None
 
     async def _ask(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
         limit_s = (AGAIN_S if again else NOTE_S) + CALL_MARGIN_S

@@ -46,6 +46,7 @@ Example:
 )
 @click.pass_context
 def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
+    home = None
     try:
         require_linux("agent")
         home = Home.open(flags.get("home"))
@@ -56,7 +57,20 @@ def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
     except QuarterdeckError as why:
         click.echo(error_text(f"qd: {why}"), err=True)
         status = USAGE_ERROR
+        if home is not None and not self_check:
+            _undo_overdue(home)
     context.exit(status)
+
+
+def _undo_overdue(home: Home) -> None:
+    """Undoes unconfirmed changes after a start that failed. systemd repeats the start, so this comes at their deadline."""
+    with contextlib.suppress(OSError):
+        for folder in {change.parent for change in home.state.glob("*/*/unconfirmed/*")}:
+            import asyncio
+
+            from agent.exec.undo_command import undo_overdue
+
+            asyncio.run(undo_overdue(folder))
 
 
 def run(settings: Settings, home: Home) -> int:

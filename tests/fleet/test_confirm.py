@@ -127,6 +127,7 @@ def test_unconfirmed_changes_are_undone_also_by_an_agent_that_was_killed(two: Fl
     undone = {row["target"]: row for row in two.qd_json("audit", "--via", "a") if row["op"] == "undo"}
     assert undone["b"]["reason"] == f"touch {made}: not confirmed in time, so it was undone"
     assert undone["a"]["result"] == "done" and str(old) in undone["a"]["reason"]
+    assert f"touch {made}: not confirmed in time" in two.qd("confirm", "--via", "a").stderr
     assert f"undo touch {made}" in [row["subject"] for row in two.qd_json("changes", "b", "--via", "a")]
 
 
@@ -155,6 +156,10 @@ def test_condition_without_a_way_back_is_refused(two: Fleet) -> None:
         assert done.returncode == 2 and why in done.stderr, done.stderr
     done = two.qd("confirm", "nosuch")
     assert done.returncode == 2 and "no such change" in done.stderr
+    done = two.qd(
+        "run", "b", "--confirm", "5m", "--undo", "no-such-program", "--via", "a", "--", "echo", "ran"
+    )
+    assert done.returncode and "--undo no-such-program: no such program" in done.stdout
     assert "nothing waits" in two.qd("confirm").stderr
 
 

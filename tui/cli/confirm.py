@@ -11,9 +11,10 @@ import click
 
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
+from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
-from discovery.wording import some_names
+from discovery.wording import some_names, span_text
 from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 Row = Mapping[str, Any]
 KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
+LATELY_MS = 30 * 60_000
 QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 SHELL_OPERATOR = re.compile(r"&&|[;|<>]+")
 
@@ -126,6 +128,9 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
         signer = await scope.signer()
         unreached = missing.without(missing.old).names
         chosen = _chosen(waiting, ids, signed_by(waiting, signer))
+        if not chosen:
+            for line in _undone_lately((await client.audit())["rows"], wall_ms()):
+                say(line)
         if chosen and must_confirm(scope.more["yes"], scope.json):
             for line in _lines(chosen):
                 say(line)
@@ -149,7 +154,7 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
     known = {str(row["id"]) for row in waiting}
     for text in ids:
         if text not in known:
-            hint = "`qd confirm --dry-run` lists what waits, and `qd events` what was undone"
+            hint = "`qd confirm --dry-run` lists what waits, and `qd audit` what was undone"
             raise Refused("unknown", f"{text}: no such change waits to be confirmed; {hint}")
     chosen = [dict(row) for row in (own if not ids else waiting) if not ids or row["id"] in ids]
     if not chosen:
@@ -157,9 +162,20 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
         say(
             f"none of your changes waits to be confirmed; those of others: {others}"
             if others
-            else "nothing waits to be confirmed; `qd events` shows what was undone"
+            else "nothing waits to be confirmed; `qd audit` shows what was undone"
         )
     return chosen
+
+
+def _undone_lately(audit: Sequence[Row], now_ms: int) -> list[str]:
+    """Describes the last changes for which a confirmation comes too late."""
+    from agent.core.views.audit import AuditRow
+
+    undos = [AuditRow(row, 0.0) for row in audit if row["op"] == "undo" and now_ms - row["at_ms"] < LATELY_MS]
+    return [
+        f"too late for {row.target}, {span_text(max(0, now_ms - (row.at_ms or 0)))} ago: {row.reason}"
+        for row in undos[-5:]
+    ]
 
 
 def _list(scope: Scope, waiting: Sequence[Row]) -> int:

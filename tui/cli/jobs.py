@@ -116,6 +116,7 @@ def cancel(scope: Scope, job: str) -> int:
 
 
 async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
+    from tui.model.job_plan import left_by_cancel
     from tui.ops.job_client import change_fields, find_job, list_jobs
     from tui.ops.sender import Target
 
@@ -136,4 +137,6 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
         document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
     if not (status := print_failure(f"jobs {word}", job["id"], result)):
         say(f"{word}: {about}")
+        for line in left_by_cancel(job) if verb == "job_cancel" else ():
+            say(line)
     return status

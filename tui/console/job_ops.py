@@ -10,6 +10,7 @@ from agent.core.views.jobs import JobRow
 from agent.core.views.safe_text import clean
 from discovery.wording import counted
 from tui.model.blast import Forecast
+from tui.model.job_plan import left_by_cancel
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -40,5 +41,7 @@ def _effect(verb: str, job: JobRow) -> str:
     if verb == "job_resume":
         failed = ", ".join(clean(host.get("node")) for host in job.hosts if host.get("failed"))
         return f"continues without {failed}" if failed else "continues"
-    ends = "no further host begins"
+    ends = "; ".join(
+        ["no further host begins", *map(clean, left_by_cancel(job.data) if verb == "job_cancel" else ())]
+    )
     return f"{ends}; {job.at_work} and finishes" if job.at_work else ends

@@ -63,3 +63,17 @@ def summary(job: Row, *, failures: bool = True) -> list[str]:
 
 def _names(hosts: Iterable[Row]) -> str:
     return ", ".join(clean(host.get("node")) for host in hosts)
+
+
+def left_by_cancel(job: Row) -> list[str]:
+    """Says what the cancellation of a failed job doesn't repair."""
+    lines = [
+        f"{host['node']} is not resumed by this; when it is well: `qd resume {host['node']}`"
+        for host in hosts_of(job)
+        if host.get("failed") and host.get("drained")
+    ]
+    if job["state"] == "failed" and any(host.get("packages") for host in hosts_of(job)):
+        lines.append(
+            "the next patch or window installs the same packages on the other hosts, unless you hold them there"
+        )
+    return lines

@@ -391,7 +391,10 @@ class HostRound:
         while lacks := await find_lacks():
             now = time.monotonic()
             if now - began >= limit_s:
-                raise RoundFailed("timed_out", f"{lacks_text(lacks)} after {limit_s:g} s")
+                causes = await self._health.troubles_elsewhere({lack.name for lack in lacks})
+                raise RoundFailed(
+                    "timed_out", "; ".join([f"{lacks_text(lacks)} after {limit_s:g} s", *causes])
+                )
             if now - said_at >= QUIET_S:
                 said_at = now
                 await self._say(lacks_text(lacks))

@@ -14,8 +14,17 @@ import msgspec
 from agent.checks.check_manager import CheckManager
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.services import SERVICES, ListedService
-from agent.exec.jobs.as_before import WELL, Lack, SeenService, find_lacks, has_settled, unsettled_text
+from agent.exec.jobs.as_before import (
+    NAMES_MAX,
+    WELL,
+    Lack,
+    SeenService,
+    find_lacks,
+    has_settled,
+    unsettled_text,
+)
 from agent.exec.jobs.round_state import RoundState
+from agent.host.services.failing import CALM_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
@@ -47,10 +56,10 @@ class JobHealth:
         self._name_of = name_of
 
     async def note_before(self, state: RoundState, batch: Collection[str]) -> None:
-        """Writes into the state what runs now. `batch`: the hosts that work at the same time as this one."""
+        """Writes into the state what runs now, and is in no crash loop. `batch`: the hosts that work at the same time."""
         seen = await self._look()
-        well = [service for service in seen if service.enabled and service.is_well]
-        elsewhere = await self._count_daemons(batch, 0, None)
+        well = [service for service in seen if service.enabled and service.is_well and not service.is_looping]
+        elsewhere = await self._count_daemons(batch, 0, None, CALM_MS)
         state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
         state.ports = {each.key: sorted(each.own_ports) for each in well if each.own_ports}
         state.checks = await self._checks.up_urls()
@@ -102,10 +111,22 @@ class JobHealth:
         names = (self._name_of(int(host, 16)) for host in hosts)
         return found + [Lack(name, "not answering since its turn") for name in names if name not in heard]
 
+    async def troubles_elsewhere(self, names: Collection[str]) -> list[str]:
+        """Says where and why these daemons are not well on other nodes. The fault of a failed turn may lie there."""
+        answers = await self._fanout.ask(self._fanout.live_members(), DAEMONS.own_method, {}, COUNT_S)
+        return [
+            f"{row.name} on {member.record.name}: {row.reason}"
+            for member, listed in answers.rows()
+            for row in DAEMONS.parse([listed])
+            if row.name in names and row.intent == "run" and row.reason
+            if row.state != "running" or row.health not in WELL
+        ][:NAMES_MAX]
+
     async def _count_daemons(
-        self, without: Collection[str], settle_ms: int, turn_ms: int | None
+        self, without: Collection[str], settle_ms: int, turn_ms: int | None, crashed_ms: int = 0
     ) -> Counter[str]:
-        """Returns by name how many other nodes run each daemon well, without these hosts."""
+        """Returns by name how many other nodes run each daemon well, without these hosts. `crashed_ms` takes the place of
+        `settle_ms` for a copy that has crashed before."""
         others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
         answers = await self._fanout.ask(others, DAEMONS.own_method, {}, COUNT_S)
         return Counter(
@@ -113,7 +134,7 @@ class JobHealth:
             for row in DAEMONS.parse(row for _, row in answers.rows())
             if (row.state, row.intent) == ("running", "run")
             and row.health in WELL
-            and has_settled(row.age_ms, settle_ms, turn_ms)
+            and has_settled(row.age_ms, crashed_ms if row.restarts and crashed_ms else settle_ms, turn_ms)
         )
 
     async def _look(self) -> list[SeenService]:
@@ -165,6 +186,7 @@ def _seen(row: ListedService, ports: Ports) -> SeenService:
         row.reason,
         row.by_hand,
         *ports,
+        is_looping=bool(row.failing and row.restarts),
     )
 
 

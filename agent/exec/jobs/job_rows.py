@@ -7,7 +7,14 @@ from typing import NamedTuple
 
 from agent.core.chain.admin.admin_state import Job
 from agent.core.lists.list_spec import Row
-from agent.exec.jobs.job_state import Progress, next_hosts, sight_of, state_of, stopped_by
+from agent.exec.jobs.job_state import (
+    Progress,
+    blames_earlier_upgrade,
+    next_hosts,
+    sight_of,
+    state_of,
+    stopped_by,
+)
 from discovery.wording import some_names
 
 OUTPUT_BUDGET_CHARS = 100_000
@@ -52,7 +59,7 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         reason = "; ".join(
             f"{view.name_of(host)}: {progress.failed[host]}" for host in stopped_by(job, progress)
         )
-        if not any(progress.steps[host].packages for host in stopped_by(job, progress)):
+        if blames_earlier_upgrade(job, progress):
             reason += _last_upgrade(progress, view)
     elif state == "done":
         reason = "; ".join(filter(None, (reason, *_left_behind(job, progress, view)))) or None
@@ -112,10 +119,8 @@ def _why_no_turn(host: str, job: Job, progress: Progress, view: MeshView) -> str
 
 def _last_upgrade(progress: Progress, view: MeshView) -> str:
     """Names the packages of the last host that was upgraded. They may have harmed it after its turn."""
-    step = max(
-        (step for step in progress.steps.values() if step.packages), key=lambda step: step.at_ms, default=None
-    )
-    return "" if step is None else f"; the upgrade of {view.name_of(step.host)}: {step.packages}"
+    step = max((step for step in progress.steps.values() if step.packages), key=lambda step: step.at_ms)
+    return f"; the upgrade of {view.name_of(step.host)}: {step.packages}"
 
 
 def _not_reached(job: Job, progress: Progress) -> list[str]:

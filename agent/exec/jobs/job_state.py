@@ -187,6 +187,12 @@ def stopped_by(job: Job, progress: Progress) -> list[str]:
     return [host for host in job.args.hosts if host in progress.failed and host not in job.skipped]
 
 
+def blames_earlier_upgrade(job: Job, progress: Progress) -> bool:
+    """Returns True if the job stopped at hosts that have installed nothing, after others had."""
+    upgraded = {host for host, step in progress.steps.items() if step.packages}
+    return bool(upgraded) and upgraded.isdisjoint(stopped_by(job, progress))
+
+
 def _hosts_left(job: Job, progress: Progress, hosts: Iterable[str]) -> list[str]:
     """Returns those of the hosts that are at work, or whose turn is still to come."""
     left = (host for host in hosts if not progress.has_ended(host))

@@ -15,7 +15,7 @@ from agent.core.ops.job_batches import batch_size, plan_batches, tag_key
 from agent.core.spec.patch_entries import selects, settle_ms, window_ms
 from agent.core.spec.schedule import last_time
 from agent.core.spec.spec_file import PatchSpec
-from agent.exec.jobs.job_state import Progress, stopped_by
+from agent.exec.jobs.job_state import Progress, blames_earlier_upgrade, stopped_by
 from discovery import levels
 from discovery.identity import id_text
 from discovery.lifecycle import State
@@ -49,8 +49,9 @@ def sees_majority(nodes: Iterable[KnownHost]) -> bool:
 
 def holds_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> bool:
     """Returns True if no window may begin behind this failed job. One of `qd patch` counts while a host with which it
-    stopped is out of service: a window would leave that host out, and install the same packages on the next."""
-    if job.window is not None:
+    stopped is out of service: a window would leave that host out, and install the same packages on the next.
+    It also counts if the harm may be on an earlier host, which is in service."""
+    if job.window is not None or blames_earlier_upgrade(job, progress):
         return True
     out = {id_text(node.record.id) for node in nodes if why_left_out(node) in OUT_OF_SERVICE}
     return job.args.patch is not None and not out.isdisjoint(stopped_by(job, progress))

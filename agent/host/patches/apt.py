@@ -21,10 +21,9 @@ from agent.host.patches.package_state import Plan
 PROGRAM = "apt-get"
 ERRORS = ("E:", "dpkg: error")
 FETCH_ERRORS = ("E:", "W: Failed to fetch")
-UPGRADE = (
-    *("-y", "--no-remove", "-oDpkg::Use-Pty=0"),
-    *("-oDpkg::Options::=--force-confdef", "-oDpkg::Options::=--force-confold"),
-)
+KEEP_EDITS = ("--force-confdef", "--force-confold")
+UPGRADE = ("-y", "--no-remove", "-oDpkg::Use-Pty=0", *(f"-oDpkg::Options::={each}" for each in KEEP_EDITS))
+INTERRUPTED = "E: dpkg was interrupted"
 TARGET_FORMAT = "$(SITE) $(RELEASE) $(METAKEY) $(FILENAME)"
 LOCK_WAIT_S, LOCK_RETRY_S = 3600.0, 1.0
 _LOCKED = re.compile(r"^E: Could not get lock (/\S*[^\s.])", re.MULTILINE)
@@ -129,8 +128,18 @@ class Apt:
         return self._simulate(_action(plan, security)) if security else plan
 
     def upgrade(self, plan: Plan, security: bool, *, download_only: bool) -> None:
+        """After a dpkg that was cut off, apt-get doesn't even download. The repair runs the scripts of packages, so it waits
+        for the drain."""
         words = [*UPGRADE, *["--download-only"] * download_only, *_action(plan, security)]
-        checked(PROGRAM, _run_unlocked(words), ERRORS)
+        done = _run_unlocked(words)
+        if done.status and INTERRUPTED in done.output:
+            if download_only:
+                return
+            run(
+                ["dpkg", *KEEP_EDITS, "--configure", "--pending"], show=True
+            )  # apt-get repairs or reports the rest
+            done = _run_unlocked(words)
+        checked(PROGRAM, done, ERRORS)
 
 
 def _sources(lines: Sequence[str], *marks: str) -> set[tuple[str, ...]]:

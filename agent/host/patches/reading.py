@@ -120,6 +120,9 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
     reason = last.error
     if unfetched and reason is None:
         reason = f"it has no list of {some_names(unfetched, 2)}; `qd patches --refresh` fetches them"
-    if unfetched and not upgrades:
+    if plan.unfinished:
+        half = f"half installed: {some_names(plan.unfinished, 4)}, which `qd patch` completes"
+        reason = "; ".join(filter(None, (half, reason)))
+    if (unfetched or plan.unfinished) and not upgrades:
         return replace(state, reason=reason)
     return replace(state, packages=upgrades, kept_back=plan.kept_back, reason=reason)

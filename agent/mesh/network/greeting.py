@@ -41,9 +41,14 @@ async def _is_greeted(way: WayIn, limit_s: float) -> bool:
         return False
 
 
+def ways_text(ways: Iterable[WayIn]) -> str:
+    """Names the ways, with one address for each service."""
+    return " and ".join({way.service: str(way) for way in ways}.values())
+
+
 def lockout_text(closed: Iterable[WayIn], source: str) -> str:
-    """Returns why a change is not confirmed, with one address for each service."""
-    ways = " and ".join({way.service: str(way) for way in closed}.values())
+    """Returns why a change is not confirmed."""
+    ways = ways_text(closed)
     return (
         f"{source} could connect to {ways} before the change, and can't now; wait until it is undone, or keep it with "
         "`qd confirm --force`"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs
+from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
 from agent.engine.copies.chunks import Sha256
 from agent.exec.unconfirmed import UnconfirmedChanges
+from agent.exec.undo_command import undo_overdue
 from discovery.errors import Refused
 
 WAIT_S = 60.0
@@ -26,6 +28,8 @@ class Host:
         self.events: list[tuple[str, str]] = []
         self.failures: list[tuple[str, str]] = []
         self.ended: list[str] = []
+        self.closed: list[list[WayIn] | None] = []
+        """The next answers of a witness."""
 
     def agent(self) -> UnconfirmedChanges:
         def emit(kind: str, reason: str = "", **fields: Any) -> None:
@@ -34,6 +38,9 @@ class Host:
         async def end_command(op_id: str) -> None:
             self.ended.append(op_id)
 
+        async def closed_ways(witness: Witness) -> list[WayIn] | None:
+            return self.closed.pop(0)
+
         journal = SimpleNamespace(append=lambda *_, **__: 0)
         context: Any = SimpleNamespace(name="web-1", events=SimpleNamespace(emit=emit), journal=journal)
         changes = UnconfirmedChanges(
@@ -41,6 +48,7 @@ class Host:
             self.folder / "unconfirmed",
             variables={"QD_NODE": "web-1"},
             end_command=end_command,
+            closed_ways=closed_ways,
             report=lambda what, reason: self.failures.append((what, reason)),
         )
         changes.begin()
@@ -199,3 +207,53 @@ def test_undo_that_hangs_does_not_hold_up_an_earlier_one(
 
     asyncio.run(run())
     assert host.kinds() == ["unconfirmed.undone"] * 2
+
+
+SSHD = WayIn("sshd", "10.0.0.1", 22)
+
+
+@pytest.mark.parametrize(("last", "is_reported"), [([SSHD], True), ([], False), (None, False)])
+def test_undo_that_leaves_the_host_locked_is_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: list[WayIn] | None, is_reported: bool
+) -> None:
+    monkeypatch.setattr("agent.exec.unconfirmed.REOPEN_PAUSE_S", 0)
+    host = Host(tmp_path)
+    host.closed = [None, [SSHD], [SSHD], [SSHD], last]
+
+    async def run() -> None:
+        agent, args = host.agent(), command(["true"])
+        await agent.add_command(judged(args), args, Confirm("k3f9", 1), Witness("02", "web-2", (SSHD,)))
+        await host.until(lambda: not host.closed)
+        await agent.close()
+
+    asyncio.run(run())
+    said = ["web-2 still can't connect to its sshd at 10.0.0.1:22" in why for _, why in host.failures]
+    assert said == [True] * is_reported
+
+
+def test_agent_that_cannot_start_undoes_what_is_overdue_and_the_next_one_records_it(tmp_path: Path) -> None:
+    host, file, log = Host(tmp_path), tmp_path / "config.toml", tmp_path / "log"
+    folder, record = tmp_path / "unconfirmed", tmp_path / "unconfirmed/01A/change.json"
+    file.write_text("old")
+    then = ["sh", "-c", f"cat {file} >>{log}"]
+    args = CopyArgs(path=str(file), hash=Sha256(b"new").hexdigest(), list="", size=3, then=then)
+
+    async def run() -> None:
+        agent = host.agent()
+        await asyncio.to_thread(agent.file_keeper(judged(args), args, Confirm("k3f9", 60_000)), file)
+        file.write_text("new")
+        await agent.close()
+        with (tmp_path / "lock").open("w") as lock:
+            await undo_overdue(folder)  # too early
+            record.write_text(record.read_text().replace('"length_ms":60000', '"length_ms":0'))
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            await undo_overdue(folder)  # its agent runs
+        assert file.read_text() == "new"
+        await undo_overdue(folder)
+        assert log.read_text() == "old"
+        agent = host.agent()
+        await host.until(lambda: host.is_clean)
+        await agent.close()
+
+    asyncio.run(run())
+    assert log.read_text() == "old" and host.kinds() == ["unconfirmed.undone"]

@@ -14,7 +14,7 @@ from agent.core.spec.parser import read_spec
 from agent.core.spec.patch_entries import preview
 from agent.core.views.jobs import JobRow
 from agent.exec.jobs.job_rows import MeshView, job_rows
-from agent.exec.jobs.job_state import KnownJobs, Progress, next_hosts
+from agent.exec.jobs.job_state import HostStep, KnownJobs, Progress, next_hosts
 from agent.exec.jobs.patch_round import packages_text
 from agent.exec.jobs.window_plan import (
     KnownHost,
@@ -197,6 +197,8 @@ def test_failed_patch_by_hand_holds_windows_while_its_host_is_out_of_service():
     assert holds_windows(Job(args, "ann", START, b"", window=window), failed, HERE)
     command = msgspec.structs.replace(args, patch=None, argv=["true"])
     assert not holds_windows(Job(command, "ann", START, b""), failed, drained)
+    upgraded = HostStep(job="j", host=id_text(B.id), stage="done", packages="web 1 → 2", began_ms=0, at_ms=0)
+    assert holds_windows(by_hand, Progress({upgraded.host: upgraded}, failed.failed), HERE)
 
 
 def test_packages_of_the_service_that_fails_are_named_first():

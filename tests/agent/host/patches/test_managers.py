@@ -4,7 +4,8 @@ import pytest
 
 from agent.core.lists.patches import Package
 from agent.host.patches import apt, dnf, reading
-from agent.host.patches.package_state import LISTS_GOOD_MS, PackageState
+from agent.host.patches.manager import Finished
+from agent.host.patches.package_state import LISTS_GOOD_MS, PackageState, Plan
 
 SIMULATION = """\
 The following packages have been kept back:
@@ -136,3 +137,16 @@ def test_lists_of_a_source_are_known_by_the_beginning_of_their_names():
         "http://a.org/debian stable": "/lists/a.org_debian_dists_stable_",
         "file:/srv/repo ./": "/lists/_srv_repo_._",
     }
+
+
+def test_interrupted_dpkg_is_completed_by_the_upgrade_and_not_by_the_download(monkeypatch):
+    programs = []
+
+    def run(words, show):
+        programs.append(words[0])
+        return Finished(0, "") if "dpkg" in programs else Finished(100, f"{apt.INTERRUPTED}, you must …")
+
+    monkeypatch.setattr(apt, "run", run)
+    for download_only in (True, False):
+        apt.Apt().upgrade(Plan(unfinished=["tool"]), False, download_only=download_only)
+    assert programs == ["apt-get", "apt-get", "dpkg", "apt-get"]
