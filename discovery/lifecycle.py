@@ -60,6 +60,10 @@ class CauseCode(StrEnum):
     DRAINED = "drained"
 
 
+BUSY_CODES = frozenset({CauseCode.CPU, CauseCode.LOOP})
+"""Causes that mean a high load, which passes by itself."""
+
+
 class Cause(NamedTuple):
     """One cause of a node's state or trouble. Code decides by this, and people read the reason."""
 

@@ -156,7 +156,7 @@ def report_lines(last_seen: Mapping[str, Any], now_ms: int) -> list[str]:
     known = {word: value for word, key in shares.items() if (value := number(last_seen.get(key))) is not None}
     lines = []
     if known:
-        figures = ", ".join(f"{word} {formatting.share(value)}" for word, value in known.items())
+        figures = ", ".join(f"{word} {formatting.load_share(word, value)}" for word, value in known.items())
         lines.append(f"Last report, {span_text(number(last_seen.get('age_ms')) or 0)} ago: {figures}")
     processes = mappings(last_seen.get("processes"))
     if processes and known.get("memory", 0.0) >= MEMORY_TIGHT:

@@ -22,6 +22,7 @@ DISK_ENDS = {
 }
 """The words about the end of each state."""
 LARGEST_NAMED = 3
+OTHER_TROUBLE_S = 60.0
 _TITLES = {READ_ONLY: " is read-only", HANGING: " hangs"}
 """Words for the states that the name of the built-in alert doesn't say."""
 
@@ -30,7 +31,7 @@ def disk_match(row: DiskRow) -> Match:
     """Returns the match of a file system. All hosts that have a network share, and all nodes of one machine, have one
     alert."""
     group, is_ailing = _group(row), row.state in DISK_ENDS
-    looks_inside = row.state not in (READ_ONLY, HANGING)
+    looks_inside = row.state not in (READ_ONLY, HANGING) and row.is_mounted
     return Match(
         row.name,
         row.node,
@@ -45,6 +46,13 @@ def disk_match(row: DiskRow) -> Match:
         more=f"qd du {shlex.quote(f'{row.node}:{row.name}')}" if looks_inside else f"qd disks {row.node}",
         causes=(disk_cause(group, row.state),) if is_ailing else (),
         group=group,
+    )
+
+
+def has_other_trouble(alert: Alert, match: Match) -> bool:
+    """Returns True if the file system of an alert is in another bad state now: one that was full has turned read-only."""
+    return (
+        match.since_s >= OTHER_TROUBLE_S and len({alert.state, match.state} & {FULL, READ_ONLY, HANGING}) == 2
     )
 
 

@@ -24,6 +24,7 @@ from agent.alerts.alert_record import (
     new_alert_id,
 )
 from agent.alerts.causes import causes_of, death
+from agent.alerts.disk_alerts import has_other_trouble
 from agent.alerts.evaluation import NEVER, Evaluation, Now, Rule, described_by
 from agent.alerts.event_rows import OUTAGE, is_part_of
 from agent.alerts.match_groups import MatchGroups
@@ -262,7 +263,8 @@ class Evaluator:
 
     def _changed_causes(self, leads: Container[str], now: Now) -> list[Alert]:
         """Returns the changes of alerts whose row still matches, but for another cause. One about a dead node ends when
-        that is back. One that an operator has muted makes way for a new one: they can't have meant that."""
+        that is back. One that an operator has muted makes way for a new one: they can't have meant that. So does one
+        about a file system."""
         muted = self.state.acks.keys() | {hush.alert_id for hush in self.muting.silences}
         changed, causes = [], {}
         for alert in self.known_alerts.all_firing():
@@ -271,9 +273,12 @@ class Evaluator:
                 continue
             cause = match.cause, match.node_id
             known = self._muted_causes.get(alert.id, cause)
+            is_other = (alert.id in muted and match.cause and cause != known) or has_other_trouble(
+                alert, match
+            )
             if alert.cause == DEAD and match.cause != DEAD and self._sees(alert):
                 changed.append(self._ended(replace(alert, over_ms=now.ms), now))
-            elif alert.id in muted and match.cause and cause != known and self._is_sure(match, now):
+            elif is_other and self._is_sure(match, now):
                 over, new = self.evaluation.renew(alert, now, lambda k, m: self._is_muted(k, m, now))
                 changed += [over, self._begun(new)]
             elif alert.id in muted:

@@ -230,8 +230,8 @@ def figure_text(key: str, column: Field, row: Any, now: float) -> str:
     if key in UNITS:
         return formatting.figure_text(value, UNITS[key])
     if key == "disk" and row.text("disk_mount"):
-        return f"{formatting.share(value)} ({row.text('disk_mount')})"
-    return formatting.share(value) if column.kind == "share" else f"{value:g}"
+        return f"{formatting.fill(value)} ({row.text('disk_mount')})"
+    return formatting.load_share(key, value) if column.kind == "share" else f"{value:g}"
 
 
 def with_daemons(alert: Alert, names: list[str]) -> Alert:

@@ -240,9 +240,11 @@ def _of_window(row: JobRow, now: float) -> Match:
 
 
 def _of_hardware(row: HardwareRow, now: float) -> Match:
-    """All nodes of one machine have one alert."""
-    group = f"{row.text('machine') or row.node_id}/{row.subject}"[:256]
-    setting = f'ignore_hardware = ["{row.name}"]'
+    """All nodes of one machine have one alert. A drive goes by its serial number: a boot may give it another name."""
+    serial = row.text("serial")
+    which = f"{serial} {row.text('model')}" if serial else row.subject
+    group = f"{row.text('machine') or row.node_id}/{which}"[:256]
+    setting = f'ignore_hardware = ["{serial or row.name}"]'
     return _match(row, row.name, row.paragraph(now), now)._replace(
         since_s=_seconds(row.figure("since_ms")),
         state=row.text("state"),
@@ -274,7 +276,7 @@ def end_text(alert: Alert, row: Any) -> str:
         return f"{row.name} on {row.node} runs again {after}"
     if isinstance(row, DaemonRow) and row.state == "stopped":
         return f"{place} is stopped now, {after}"
-    if alert.state == FAILING:  # it may have been replaced, or have dropped off its bus
+    if alert.state == FAILING:  # it may have been replaced
         return (
             f"{place} is no longer listed as failing, {after}; `qd hardware` shows whether it is still there"
         )

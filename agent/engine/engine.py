@@ -64,7 +64,7 @@ from agent.process.tasks import Tasks, cause_text
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
-from discovery.lifecycle import Cause, CauseCode, State
+from discovery.lifecycle import BUSY_CODES, Cause, CauseCode, State
 from discovery.member import Vitals
 
 ENGINE_TIMEOUT_S = 2.0
@@ -456,8 +456,10 @@ class Engine:
                 (kind, name), more = failed[0], f" and {len(failed) - 1} more" if failed[1:] else ""
                 name = name if kind == "unit" else f"{kind} {name}"
                 marks[Cause(CauseCode.SERVICE)] = f"{name}{more} failed"
+            is_busy = all(cause.code in BUSY_CODES for cause in causes)  # the least trouble, so it comes last
+            parts = (*marks.values(), reason) if is_busy else (reason, *marks.values())
             causes += marks
-            reason = "; ".join(filter(None, (reason, *marks.values())))
+            reason = "; ".join(filter(None, parts))
         if life.state is State.DRAINING and state.draining:
             causes += [Cause(CauseCode.STOPPING)] if life.stopping else []
             if left := ", ".join(state.remaining_work()):

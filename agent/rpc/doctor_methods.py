@@ -10,8 +10,9 @@ from typing import Any
 import msgspec
 
 from agent.core.lists.disks import DISKS, STATE_WORDS
+from agent.core.lists.hardware import FAILING, HARDWARE
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Query
+from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES
 from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
@@ -76,10 +77,10 @@ class DoctorMethods:
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
-        way, failed, disks, notes, of_alerts, pages = await asyncio.gather(
+        way, failed, of_hosts, notes, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
             self._failed_services(),
-            self._disk_checks(),
+            self._host_checks(),
             self._service_notes(),
             self._alert_checks(),
             self._fanout.ask(
@@ -104,7 +105,7 @@ class DoctorMethods:
                 *of_alerts,
                 *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
                 *_service_checks(failed),
-                *disks,
+                *of_hosts,
             ],
             "hosts": hosts,
             **pages.missing.fields(),
@@ -127,18 +128,29 @@ class DoctorMethods:
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
 
-    async def _disk_checks(self) -> list[dict[str, Any]]:
-        """Returns a warning for each file system of the mesh that is in trouble."""
-        rows = []
+    async def _host_checks(self) -> list[dict[str, Any]]:
+        """Returns a warning for each file system, drive, array and pool of the mesh that is in trouble."""
+        query, disks, devices = Query(mesh=self._swim.local.record.mesh, brief=True), Listing(), Listing()
         with contextlib.suppress(Refused):  # this node has just started
-            rows = (
-                await self._lists.gather(DISKS, Query(mesh=self._swim.local.record.mesh, brief=True))
-            ).rows
+            disks, devices = await asyncio.gather(
+                self._lists.gather(DISKS, query), self._lists.gather(HARDWARE, query)
+            )
         texts = [
-            f"{row.node}: {row.mount} {STATE_WORDS.get(row.state, row.state)}: {row.reason}; `qd disks` shows more"
-            for row in DISKS.parse(rows[:SERVICES_NAMED])
+            (
+                "file systems",
+                f"{row.node}: {row.mount} {STATE_WORDS.get(row.state, row.state)}: {row.reason}",
+                DISKS,
+            )
+            for row in DISKS.parse(disks.rows[:SERVICES_NAMED])
+        ] + [
+            ("hardware", f"{row.node}: {row.name} is failing: {row.reason}", HARDWARE)
+            for row in HARDWARE.parse(devices.rows)
+            if row.state == FAILING
+        ][:SERVICES_NAMED]
+        return [
+            {"what": what, "ok": None, "text": f"{text}; `qd {spec.name}` shows more"}
+            for what, text, spec in texts
         ]
-        return [{"what": "file systems", "ok": None, "text": text} for text in texts]
 
     async def _service_notes(self) -> list[str]:
         """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""

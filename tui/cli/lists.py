@@ -137,6 +137,8 @@ def print_list(
 
     if scope.json:
         document(found.rows)
+    elif by_name and found.missing.names and not found.rows:
+        pass  # nobody has said that there are none
     elif empty and not found.rows:
         say(empty)
     else:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.views.formatting import UNKNOWN, age, countdown, date, moment, number, rtt, share
+from agent.core.views.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
 from agent.core.views.glyphs import UNICODE
 from agent.core.views.plain_text import table_sentence
 from agent.core.views.safe_text import clean, pad, width
@@ -87,7 +87,7 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
                 _text(row, "kind"),
                 share(number(row.get("cpu"))),
                 share(number(row.get("mem"))),
-                share(number(row.get("disk"))),
+                fill(number(row.get("disk"))),
                 rtt(number(row.get("rtt_ms"))),
                 _text(row, "addr") or UNKNOWN,
                 build_words(row),

@@ -48,7 +48,7 @@ def disks(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
         if bar_cells:
             filled, rest = bar(used, bar_cells, glyphs)
             line += [("  ", "text"), (filled, load_role(used, "spark")), (rest, "track")]
-        line.append((f" {formatting.share(used):>4}", load_role(used)))
+        line.append((f" {formatting.fill(used):>4}", load_role(used)))
         if used is not None:
             free, size = (formatting.size(disk.figure(key)) for key in ("free_bytes", "size_bytes"))
             line += [(f"  {free:>9} free", "text"), (f" of {size}", "soft")]

@@ -210,5 +210,5 @@ def _figures(load: PastLoad | None) -> dict[str, str]:
     shares = {"CPU": load.cpu, "MEM": load.mem, "DISK": load.disk}
     running = formatting.UNKNOWN if load.running is None else load.running
     daemons = formatting.UNKNOWN if load.total is None else f"{running}/{load.total}"
-    percentages = {title: formatting.share(value) for title, value in shares.items()}
+    percentages = {title: formatting.load_share(title.lower(), value) for title, value in shares.items()}
     return {**percentages, "DAEMONS": daemons, "AGE": formatting.age(load.age_ms)}

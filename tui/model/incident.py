@@ -145,7 +145,7 @@ def command_text(command: Mapping[str, Any]) -> str:
 def load_text(sample: list[Any]) -> str:
     """Returns a recorded load in words."""
     parts = [
-        f"{label} {formatting.share(value / 1000)}"
+        f"{label} {formatting.load_share(label, value / 1000)}"
         for label, value in zip(("cpu", "memory", "disk"), sample[1:4], strict=False)
         if number(value) is not None
     ]

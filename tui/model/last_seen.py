@@ -72,13 +72,13 @@ def _loads(last: Mapping[str, Any], cells: int) -> list[Line]:
 def _loads_text(last: Mapping[str, Any]) -> str:
     load = number(last.get("load"))
     phrases = [
-        f"{label} {formatting.share(value)}"
+        f"{label} {formatting.load_share(key, value)}"
         for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
         if (value := number(last.get(key))) is not None
     ]
     phrases += [] if load is None else [f"load {load:.1f}"]
     phrases += [
-        f"{clean(disk.get('path'))} {formatting.share(used)} full"
+        f"{clean(disk.get('path'))} {formatting.fill(used)} full"
         for disk in mappings(last.get("disks"))
         if (used := number(disk.get("used"))) is not None and used >= FULL
     ]

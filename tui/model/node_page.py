@@ -55,7 +55,7 @@ def gauge(label: str, value: float | None, room: int, glyphs: Glyphs) -> Line:
     """Returns a load as a bar of `room` cells and a figure."""
     filled, rest = bar(value, room, glyphs)
     role = "track" if value is None else "spark"
-    figure = (f" {formatting.share(value):>4}", load_role(value))
+    figure = (f" {formatting.load_share(label, value):>4}", load_role(value))
     return [(" " + pad(label, LABEL_CELLS), "soft"), (filled, role), (rest, "track"), figure]
 
 
@@ -252,7 +252,7 @@ def _source(row: NodeRow, document: Mapping[str, Any], passed_ms: float, cells: 
     if last is not None:
         lines = fact("reported by", f"the copy of its record on {by}, {age} old", cells)
         last_loads = [
-            f"{label} {formatting.share(number(last.get(key)))}"
+            f"{label} {formatting.load_share(key, number(last.get(key)))}"
             for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
             if isinstance(last, Mapping) and number(last.get(key)) is not None
         ]

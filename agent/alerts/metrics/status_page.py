@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UP, ListedCheck
-from agent.core.views.formatting import age, number, rtt, share, zoned_date
+from agent.core.views.formatting import age, load_share, number, rtt, zoned_date
 from agent.core.views.safe_text import clean
 from discovery.lifecycle import State
 from discovery.wording import counted
@@ -140,7 +140,9 @@ def _host_card(row: Row) -> _Card:
     tone = WARN if row.get("suspect") or row.get("overdue") else _HOST_TONES.get(state, QUIET)
     figures = {"CPU": "cpu", "memory": "mem", "disk": "disk"}
     facts = [
-        f"{label} {share(number(row[key]))}" for label, key in figures.items() if row.get(key) is not None
+        f"{label} {load_share(key, number(row[key]))}"
+        for label, key in figures.items()
+        if row.get(key) is not None
     ]
     if facts:
         facts.append(f"{age(number(row.get('vitals_age_ms')))} ago")

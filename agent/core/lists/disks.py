@@ -26,7 +26,10 @@ ENTRIES, ENTRIES_MAX = 20, 500
 class ListedDisk(Listed, frozen=True, kw_only=True):
     node: Node = None
     mesh: Mesh = None
-    mount: Annotated[str, Doc("the folder at which it is mounted; of several, the main one")]
+    mount: Annotated[
+        str,
+        Doc("the main folder at which it is mounted; of a pool without one, its name"),
+    ]
     device: Annotated[str | None, Doc("its device, its pool, or its server and folder")] = None
     fstype: Annotated[str | None, Doc("its type, such as `ext4`", kind="word")] = None
     size_bytes: Annotated[int | None, Doc("its size")] = None

@@ -255,8 +255,8 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "ignore_hardware",
         parse.text,
-        "Drive, array, pool or sensor of this host that is neither watched nor listed, by its name in `qd hardware`, such "
-        "as /dev/sdc or md4.",
+        "Drive, array, pool or sensor of this host that is neither watched nor listed, by its serial number, or its name in "
+        "`qd hardware`, such as /dev/sdc or md4.",
         many=True,
         metavar="NAME",
     ),

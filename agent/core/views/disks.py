@@ -27,6 +27,11 @@ class DiskRow(ListRow):
         return self.text("state")
 
     @property
+    def is_mounted(self) -> bool:
+        """False for a pool of ZFS without a folder."""
+        return self.text("mount").startswith("/")
+
+    @property
     def level(self) -> float:
         """The used share of what runs out first."""
         return max(self.figure("used") or 0.0, self.figure("inodes_used") or 0.0)
@@ -35,7 +40,7 @@ class DiskRow(ListRow):
     def sentence(self) -> str:
         """Returns `/srv on web-1 is full: 95% used, 4.9G of 98.0G free`."""
         size, free = (formatting.size(self.figure(key)) for key in ("size_bytes", "free_bytes"))
-        why = self.reason or f"{formatting.share(self.figure('used'))} used, {free} of {size} free"
+        why = self.reason or f"{formatting.fill(self.figure('used'))} used, {free} of {size} free"
         what = ", ".join(filter(None, dict.fromkeys((self.text("fstype"), self.text("device")))))
         words = "" if self.state == OK else f" {STATE_WORDS.get(self.state, f'is {self.state}')}"
         return f"{self.name} on {self.node} ({what}){words}: {why}"
@@ -44,7 +49,7 @@ class DiskRow(ListRow):
         return self.sentence
 
     def opens(self) -> Locator | None:
-        return folder_locator(self.node, self.text("mount"))
+        return folder_locator(self.node, self.text("mount")) if self.is_mounted else None
 
 
 def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
@@ -55,7 +60,7 @@ def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
 def _share(name: str, title: str, priority: int) -> Column[ReportedRow]:
     return field(
         name, title, priority=priority,
-        cell=lambda row, context, cells: [(formatting.share(row.figure(name)), load_role(row.figure(name)))],
+        cell=lambda row, context, cells: [(formatting.fill(row.figure(name)), load_role(row.figure(name)))],
     )  # fmt: skip
 
 

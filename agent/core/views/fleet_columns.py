@@ -98,7 +98,7 @@ def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
 def _share(key: str) -> tuple[RowCell, RowValue]:
     def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
         value = row.figure(key) if row.state != "dead" else None
-        return [(formatting.share(value), load_role(value))]
+        return [(formatting.load_share(key, value), load_role(value))]
 
     return cell, lambda row, now: row.figure(key)
 

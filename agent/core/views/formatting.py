@@ -62,6 +62,16 @@ def share(value: float | None) -> str:
     return UNKNOWN if value is None else f"{round(max(0.0, min(1.0, value)) * 100)}%"
 
 
+def fill(value: float | None) -> str:
+    """Returns the used share of a disk, rounded up as by `df`."""
+    return share(None if value is None else math.ceil(round(min(1.0, max(0.0, value)) * 100, 6)) / 100)
+
+
+def load_share(key: str, value: float | None) -> str:
+    """Returns the figure `cpu`, `mem` or `disk` of a host."""
+    return fill(value) if key == "disk" else share(value)
+
+
 def rtt(ms: float | None) -> str:
     """Returns a round-trip time in at most five cells: `0.3ms`, `12ms`, `1.5s`."""
     if ms is None:

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal
 
 from agent.core.host_figures import FIGURES, Figure
-from agent.core.views.formatting import figure_text, list_of, number, share
+from agent.core.views.formatting import figure_text, list_of, load_share, number, share
 from agent.core.views.glyphs import UNICODE, Glyphs
 from agent.core.views.safe_text import width
 from agent.core.views.spans import Line
@@ -108,7 +108,7 @@ def load_graphs(
         known = [value for value in values if value is not None]
         highest = max((value for value in peaks if value is not None), default=None)
         if known:
-            caption = f"{share(known[-1])} last, {share(highest)} at most"
+            caption = f"{load_share(key, known[-1])} last, {load_share(key, highest)} at most"
             drawn.append([(f" {name}", "title"), (f"  {caption}", "soft")])
             drawn += load_graph(
                 values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from agent.core.views.safe_text import clean
-from discovery.lifecycle import Cause, CauseCode
+from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
 
-BUSY_CODES = frozenset({CauseCode.CPU, CauseCode.LOOP})
-"""Causes that mean a high load, which passes by itself."""
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
 MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
 """Causes that leave the state of a node as it is."""

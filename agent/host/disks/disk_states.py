@@ -11,7 +11,7 @@ from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_
 from agent.core.quantities import size_text
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, Trend
-from agent.host.disks.space import Shortage, Space, shortage
+from agent.host.disks.space import Shortage, Space, rounded_up, shortage
 from agent.process.host_text import host_text
 from discovery.wording import span_text
 
@@ -93,7 +93,8 @@ def judge(reading: Reading, memory: DiskMemory, boot: str, now_ms: int) -> Disk 
 
 def _by_space(space: Space, short: Shortage, full_in_s: float | None) -> tuple[str, str]:
     free = f"{size_text(space.free_bytes)} of {size_text(space.size_bytes)} free"
-    used, inodes = f"{space.used or 0:.0%} used, {free}", f"{space.inodes_used or 0:.0%} of its inodes used"
+    used = f"{rounded_up(space.used or 0, 100)}% used, {free}"
+    inodes = f"{rounded_up(space.inodes_used or 0, 100)}% of its inodes used"
     if short.inodes:
         return FULL, f"{used}, {inodes}" if short.space else f"{inodes}, {free}"
     if short.space:
@@ -104,7 +105,7 @@ def _by_space(space: Space, short: Shortage, full_in_s: float | None) -> tuple[s
 
 
 def _rounded(share: float | None) -> float | None:
-    return None if share is None else round(share, 4)
+    return None if share is None else rounded_up(share, 10_000) / 10_000
 
 
 def trouble_text(rows: Iterable[ListedDisk]) -> str:

@@ -15,7 +15,7 @@ from agent.core.lists.disks import OK, ListedDisk
 from agent.core.lists.listing import Query, Report
 from agent.host.disks.disk_states import Disk, DiskMemory, Reading, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem, file_systems, takes_no_writes
-from agent.host.disks.space import Space
+from agent.host.disks.space import Space, rounded_up
 from agent.host.disks.space_probes import SpaceProbes, Unknown
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
@@ -35,6 +35,7 @@ ANSWER_WAIT_S, FIRST_WAIT_S = 1.0, 8.0
 STORE_EVERY_S = 3600.0
 MEMORY_FACT = "disks"
 MOUNTS_OF_INIT, FSTAB = Path("/proc/1/mountinfo"), Path("/etc/fstab")
+ZFS_DEVICE, ZFS_POOLS = Path("/dev/zfs"), Path("/proc/spl/kstat/zfs")
 
 
 class DiskWatch:
@@ -58,7 +59,7 @@ class DiskWatch:
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = self._stored_at = float("-inf")
         self._stored: object = None
-        self._table: bytes | None = None
+        self._table: tuple[bytes, list[str]] | None = None
         self._file_systems: list[FileSystem] = []
         self._trouble = ""
         self._notes: list[str] = []
@@ -79,7 +80,7 @@ class DiskWatch:
         """Returns the permille in use of the fullest local file system, and its folder."""
         if not self.disks or (level := self.disks[0].level) is None:
             return None
-        return round(1000 * level), shortened(self.disks[0].row.mount, MOUNT_MAX_BYTES)
+        return rounded_up(level, 1000), shortened(self.disks[0].row.mount, MOUNT_MAX_BYTES)
 
     def trouble_began_ms(self) -> int | None:
         """Returns when the latest trouble of a file system began; None if all are well."""
@@ -107,8 +108,12 @@ class DiskWatch:
         return self._looking
 
     async def _look(self) -> None:
-        if (table := read_table(MOUNTS)) != self._table:
-            self._table, self._file_systems = table, file_systems(parse_mounts(table), self._ignored)
+        table, pools = read_table(MOUNTS), _zfs_pools()
+        if (table, pools) != self._table:
+            self._table, self._file_systems = (
+                (table, pools),
+                file_systems(parse_mounts(table), self._ignored, pools),
+            )
         mounted = self._file_systems
         answers = await self._probes.ask(mounted)
         read_only = _read_only(mounted)
@@ -138,6 +143,14 @@ class DiskWatch:
         if states != self._stored or self._looked_at - self._stored_at >= STORE_EVERY_S:
             self._stored, self._stored_at = states, self._looked_at
             self._journal.set(MEMORY_FACT, self._memory or None)
+
+
+def _zfs_pools() -> list[str]:
+    """Returns the names of the pools; none in a container, which sees those of its host and can't ask them."""
+    with contextlib.suppress(OSError):
+        if ZFS_DEVICE.exists():
+            return sorted(each.name for each in ZFS_POOLS.iterdir() if each.is_dir())
+    return []
 
 
 def _read_only(mounted: Sequence[FileSystem]) -> set[str]:

@@ -70,7 +70,9 @@ class FileSystem(NamedTuple):
         """The folders to ask for its space. Each dataset of ZFS knows only its own share of the pool."""
         if self.kind != ZFS:
             return [self.path]
-        return list({each.source: each.path for each in reversed(self.mounts)}.values())
+        return list(
+            {each.source: each.path for each in reversed(self.mounts) if each.path != self.device}.values()
+        )
 
     @property
     def server(self) -> str:
@@ -83,8 +85,11 @@ def pool_of(mount: Mount) -> tuple[str, str]:
     return (ZFS, _device(mount)) if mount.kind == ZFS else ("", mount.number)
 
 
-def file_systems(table: Sequence[Mount], ignored: Iterable[str] = ()) -> list[FileSystem]:
-    """Returns the file systems that can fill up. `ignored`: patterns for the folders or devices of those to leave out."""
+def file_systems(
+    table: Sequence[Mount], ignored: Iterable[str] = (), zfs_pools: Iterable[str] = ()
+) -> list[FileSystem]:
+    """Returns the file systems that can fill up. `ignored`: patterns for the folders or devices of those to leave out.
+    One of `zfs_pools` that has no folder, as one with only volumes, goes by its name."""
     mounts = visible_mounts(table)
     served = {each.path for each in mounts if each.has_server and each.kind != "autofs"} - {"/"}
     pools: dict[tuple[str, str], list[Mount]] = {}
@@ -95,6 +100,8 @@ def file_systems(table: Sequence[Mount], ignored: Iterable[str] = ()) -> list[Fi
             continue
         pool = shares.setdefault(mount.source, pool_of(mount)) if _is_share(mount) else pool_of(mount)
         pools.setdefault(pool, []).append(mount)
+    for name in zfs_pools:
+        pools.setdefault((ZFS, name), [Mount(name, ZFS, name)])
     found = (
         FileSystem(tuple(each), each[0].has_server or _is_below(each[0].path, served))
         for each in pools.values()

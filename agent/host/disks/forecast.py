@@ -25,7 +25,9 @@ class Window(NamedTuple):
 
 
 WINDOWS = (
-    *(Window(step_s, 12 * step_s) for step_s in (40, 300, 1200)),
+    Window(40, 1200),
+    Window(300, HOUR_S),
+    Window(1200, 4 * HOUR_S),
     Window(2 * HOUR_S, 7 * DAY_S),
     Window(DAY_S, 90 * DAY_S),
 )

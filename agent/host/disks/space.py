@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -57,6 +58,11 @@ def shortage(now: Space, before: Shortage) -> Shortage:
     else:
         lacks_space = used >= FULL_FROM and now.free_bytes < FREE_FROM_BYTES
     return Shortage(lacks_space, inodes >= (FULL_UNTIL if before.inodes else FULL_FROM))
+
+
+def rounded_up(share: float, parts: int) -> int:
+    """Returns a share as a number of `parts`, rounded up as by `df`."""
+    return math.ceil(round(share * parts, 6))
 
 
 def sum_of_datasets(datasets: Sequence[Space]) -> Space:

@@ -79,7 +79,8 @@ class SpaceProbes:
         }
         if sums:
             sums |= await self._whole_pools(
-                {name: each for name, each in sums.items() if isinstance(each, Space)}
+                {name: each for name, each in sums.items() if isinstance(each, Space)},
+                {each.device for each in file_systems if not each.places},
             )
         return [sums[each.device] if each.kind == ZFS else found[each.path] for each in file_systems]
 
@@ -124,10 +125,11 @@ class SpaceProbes:
         self._failed = {place for place, answer in found.items() if not isinstance(answer, Space)}
         return found
 
-    async def _whole_pools(self, sums: dict[str, Space]) -> dict[str, Space]:
-        """Returns the space of pools with their snapshots and volumes, as far as `zfs` tells it."""
+    async def _whole_pools(self, sums: dict[str, Space], unmounted: set[str]) -> dict[str, Space]:
+        """Returns the space of pools with their snapshots and volumes, as far as `zfs` tells it. Only `zfs` knows
+        when one that is `unmounted` has changed."""
         asked_at, before = self._pools_asked
-        has_changed = any(
+        has_changed = bool(unmounted) or any(
             name not in before or abs(now.free_bytes - before[name].free_bytes) > POOL_CHANGE * now.size_bytes
             for name, now in sums.items()
         )
@@ -136,7 +138,7 @@ class SpaceProbes:
         ):
             self._pools_asked, self._zfs = (time.monotonic(), sums), self._tasks.spawn(self._list_pools())
             await asyncio.wait([self._zfs], timeout=TOGETHER_LIMIT_S)
-        return {name: self._pools[name] for name in sums.keys() & self._pools.keys()}
+        return {name: self._pools[name] for name in (sums.keys() | unmounted) & self._pools.keys()}
 
     async def _list_pools(self) -> None:
         self._pools = {}

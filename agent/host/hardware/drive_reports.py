@@ -34,9 +34,10 @@ _ATTRIBUTES = {
     198: ("Uncorrect", "unreadable sectors"),
 }
 """Counted attributes of ATA by their id, with a part of their name: some makers use the id for something else."""
+_TOO_HOT = "its temperature is beyond its limit"
 _NVME_WARNINGS = (
     "its spare blocks are nearly used up",
-    "its temperature is beyond its limit",
+    _TOO_HOT,
     "it is no longer reliable",
     "it has become read-only",
     "the backup of its cache has failed",
@@ -226,12 +227,15 @@ def _judge(drive: Drive, now_ms: int) -> _Judgement:
         if count.value and word not in grown
     ]
     steady += [f"{drive.wear} % of its rated life used"] if drive.wear else []
-    if drive.passed is False:
+    is_only_hot = drive.complaints == (_TOO_HOT,)  # smartctl calls that a failure, but it passes
+    if drive.passed is False and not is_only_hot:
         return _Judgement(
             "failing", ["the drive itself reports a failure", *growth, *steady, *drive.complaints]
         )
     if growth:
         return _Judgement("failing", [*growth, *steady])
+    if is_only_hot:
+        return _Judgement("warning", [_TOO_HOT, *steady])
     if drive.passed is None:
         why = "gives no verdict: SMART is off, or its controller or enclosure doesn't pass it on"
         return _Judgement("unknown", [why, *steady])

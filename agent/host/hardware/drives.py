@@ -26,8 +26,9 @@ from agent.host.temperature import entries, read_word
 AT_ONCE = 16
 LEFT_ALONE_MS = 6 * 3_600_000
 """Time for which a disk without traffic isn't asked. The longest timer of ATA is five and a half hours."""
-REMEMBERED_MS = 30 * reports.DAY_MS
-"""Time for which the counts of a drive that has gone are kept."""
+MISSED_MS, REMEMBERED_MS = 7 * reports.DAY_MS, 30 * reports.DAY_MS
+"""Time for which a drive that has gone keeps its row, unless a new one comes; and for which its counts outlast that."""
+GONE = "gone: smartctl no longer finds it"
 NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
 NO_RIGHTS = "the agent's user may not ask it (permission denied); an agent that runs as root may"
 _DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
@@ -49,10 +50,15 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
     except Unreadable as why:
         names = {
             *_real_disks(Path(request.root)),
-            *(drive.name for drive in request.known if shutil.which("smartctl")),
+            *(
+                drive.name
+                for drive in request.known
+                if shutil.which("smartctl") and not drive.missed_until_ms
+            ),
         }
         unknown = [Device("drive", name, "unknown", str(why), at_ms=now_ms) for name in sorted(names)]
-        return Hardware([_still_failing(each, request.known) or each for each in unknown], request.known)
+        devices = [_still_failing(each, request.known) or each for each in unknown]
+        return Hardware([*devices, *_gone(request.known, now_ms)], request.known)
     pool = ThreadPoolExecutor(AT_ONCE)
     asked: dict[str, Future[_Answer]] = {
         each.label: pool.submit(_read_drive, each, request, now_ms)
@@ -78,20 +84,37 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
         for answer in answers
     ]
     new = [answer.drive for answer in answers if answer.drive is not None]
-    replaced = [reports.earlier_of(drive, request.known) for drive in new]
-    kept = [
-        # Another drive has its name now. Its own counts are found again by its serial number.
-        replace(drive, name="") if any(drive.name == each.name for each in new) else drive
-        for drive in request.known
-        if drive not in replaced and now_ms - drive.at_ms < REMEMBERED_MS
-    ]
+    kept = list(_not_read(request.known, new, {each.label for each in found}, now_ms))
     return Hardware(
-        [answer.device for answer in answers if answer.device is not None],
-        sorted(
-            [*new, *(drive for drive in kept if drive.name or drive.serial)], key=lambda drive: drive.name
-        ),
+        [*(answer.device for answer in answers if answer.device is not None), *_gone(kept, now_ms)],
+        sorted([*new, *kept], key=lambda drive: drive.name),
         [answer.waits_for for answer in answers if answer.waits_for],
     )
+
+
+def _not_read(known: Sequence[Drive], read: Sequence[Drive], found: set[str], now_ms: int) -> Iterator[Drive]:
+    """Yields the known drives that gave no figures this time. `found`: the names in the scan."""
+    earlier, taken = [reports.earlier_of(drive, known) for drive in read], {drive.name for drive in read}
+    for drive in known:
+        if drive in earlier:
+            continue
+        if drive.name in found - taken:
+            yield replace(drive, missed_until_ms=0)
+            continue
+        until_ms = drive.missed_until_ms or now_ms + MISSED_MS
+        if None in earlier:  # a new drive has come in its place
+            until_ms = min(until_ms, now_ms)
+        name = "" if drive.name in taken else drive.name  # its serial number finds it again
+        if (name or drive.serial) and now_ms < until_ms + REMEMBERED_MS:
+            yield replace(drive, name=name, missed_until_ms=until_ms)
+
+
+def _gone(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
+    """Yields the drives that are missed. One that was failing stays so; a sound one may have been pulled."""
+    for drive in known:
+        if now_ms < drive.missed_until_ms:
+            last = reports.device_of(replace(drive, name=drive.name or drive.serial or ""), drive.at_ms, GONE)
+            yield last if last.state == "failing" else replace(last, state="unknown", reason=GONE)
 
 
 def _still_failing(device: Device, known: Sequence[Drive]) -> Device | None:

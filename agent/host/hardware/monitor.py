@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
 from agent.core.lists.listing import Query, Report
-from agent.core.noisy_units import matches_any
 from agent.host.hardware.readings import Device, Hardware, HardwareRequest
 from agent.host.hardware.signs import read_signs, sign_files, traffic_of
 from agent.process.event_log import wall_ms
@@ -155,7 +154,7 @@ class HardwareMonitor:
             except (OSError, msgspec.DecodeError):
                 stored = Hardware()
             self._stored = replace(
-                stored, devices=[d for d in stored.devices if not matches_any(d.name, self._ignored)]
+                stored, devices=[d for d in stored.devices if not d.is_among(self._ignored)]
             )
         return self._stored
 
@@ -201,11 +200,17 @@ class HardwareMonitor:
 
 def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int) -> list[Device]:
     """Returns the devices with the time at which each came into its state."""
-    since = {(each.kind, each.name, each.state): each.since_ms for each in before}
-    return [replace(each, since_ms=since.get((each.kind, each.name, each.state), now_ms)) for each in devices]
+
+    def key(device: Device) -> tuple[str | None, ...]:
+        return device.kind, device.serial or device.name, device.state
+
+    since = {key(each): each.since_ms for each in before}
+    return [replace(each, since_ms=since.get(key(each), now_ms)) for each in devices]
 
 
 def _lasting(found: Hardware) -> object:
     """Returns the part of a reading that is worth a write to the disk."""
     failing = [(each.kind, each.name) for each in found.devices if each.state == "failing"]
-    return failing, [(each.name, each.serial, each.passed, each.counts) for each in found.known]
+    return failing, [
+        (each.name, each.serial, each.passed, each.counts, each.missed_until_ms) for each in found.known
+    ]

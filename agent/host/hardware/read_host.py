@@ -11,7 +11,6 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from agent.core.noisy_units import matches_any
 from agent.host.hardware.arrays import read_arrays
 from agent.host.hardware.drives import read_drives
 from agent.host.hardware.pools import read_btrfs_pools, read_zfs_pools
@@ -51,7 +50,7 @@ def read_host(request: HardwareRequest) -> Hardware:
         )
     ]
     devices = _numbered([*found.devices, *others])
-    return replace(found, devices=[each for each in devices if not matches_any(each.name, request.ignored)])
+    return replace(found, devices=[each for each in devices if not each.is_among(request.ignored)])
 
 
 def _listed(read: Callable[[], Iterable[Device]]) -> list[Device]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
+
+from agent.core.noisy_units import matches_any
 
 Verdict = Literal["ok", "warning", "failing", "unknown"]
 
@@ -31,6 +34,10 @@ class Device(msgspec.Struct, frozen=True, omit_defaults=True):
     since_ms: int = 0
     """When it was first seen in this state."""
 
+    def is_among(self, patterns: Sequence[str]) -> bool:
+        """Returns True if a pattern matches its name, or is its serial number. A boot may give a drive another name."""
+        return self.serial in patterns or matches_any(self.name, patterns)
+
 
 class Drive(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last figures that a drive gave. They outlast its sleep, a reading that fails, and the agent."""
@@ -52,6 +59,8 @@ class Drive(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if it says that it has no motor."""
     traffic: str = ""
     """Sectors that the kernel had read and written by then."""
+    missed_until_ms: int = 0
+    """If it has gone: the time until which it keeps its row."""
 
 
 class HardwareRequest(msgspec.Struct, frozen=True):

@@ -52,6 +52,21 @@ def test_end_names_the_state_once() -> None:
     assert ends == ["/a on n2 no longer hangs", "/b on n2 is no longer read-only"]
 
 
+def test_full_disk_that_turns_read_only_is_another_message_but_a_short_hang_is_none() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2)]
+    assert len(mesh.titles(70)) == 1
+    mesh.disks = [disk(2, state="hanging", since_ms=30_000)]
+    assert mesh.titles(20) == []
+    for since_ms in (30_000, 60_000):
+        mesh.disks = [disk(2, state="read_only", since_ms=since_ms)]
+        mesh.run(15)
+    assert sorted(mesh.titles(400)) == [
+        "a: disk full: /srv on n2 is read-only",
+        "a: over: disk full: /srv on n2",
+    ]
+
+
 def test_network_share_is_one_message_until_the_last_host_sees_it_well() -> None:
     mesh = watched()
     for node, device in ((2, "ops@nas:/all"), (3, "root@nas:/all/"), (4, "nas:/all")):

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from agent.core.lists.disks import ListedDisk
+from agent.core.views.formatting import fill, load_share
 from agent.host.disks.disk_states import DiskMemory, Reading, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
@@ -53,6 +54,12 @@ def test_blocks_kept_for_root_count_as_df_counts_them() -> None:
         900 / 950,
         None,
     )
+
+
+@pytest.mark.parametrize(("used", "text"), [(0.90002, "91%"), (0.93, "93%"), (0.999, "100%")])
+def test_percent_is_rounded_up_as_by_df(used: float, text: str) -> None:
+    (row,) = rows(Reading(DATA, Space(100_000, round(used * 100_000), round((1 - used) * 100_000))))
+    assert row and str(row.reason).startswith(text) and fill(row.used) == load_share("disk", row.used) == text
 
 
 def test_reason_says_what_is_short() -> None:
@@ -112,7 +119,8 @@ def forecasts(level: Callable[[int], float], for_s: int, every_s: int = 60) -> d
 
 
 @pytest.mark.parametrize(("start", "full_at_s", "known_after_s"), [
-    (0.8, 500, 120), (0.8, 3 * HOUR_S, HOUR_S), (0.2, 20 * HOUR_S, 6 * HOUR_S), (0.2, 30 * DAY_S, 3 * DAY_S),
+    (0.8, 500, 120), (0.8, 1200, 120), (0.8, 3 * HOUR_S, HOUR_S),
+    (0.2, 20 * HOUR_S, 6 * HOUR_S), (0.2, 30 * DAY_S, 3 * DAY_S),
 ])  # fmt: skip
 def test_steady_growth_gives_the_time_at_which_it_is_full(
     start: float, full_at_s: int, known_after_s: int

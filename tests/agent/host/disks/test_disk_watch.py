@@ -142,7 +142,7 @@ def test_mount_whose_server_is_silent_or_gone_hangs_and_keeps_one_process(
 
 def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The mounts are folders, and `zfs` prints recorded output: this kernel has neither NFS nor ZFS."""
-    (zfs := tmp_path / "zfs").write_text("#!/bin/sh\nprintf 'tank\\t950\\t50\\n'\n")
+    (zfs := tmp_path / "zfs").write_text("#!/bin/sh\nprintf 'tank\\t950\\t50\\nvms\\t7\\t3\\n'\n")
     zfs.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     for limit in ("TOGETHER_LIMIT_S", "ANSWER_LIMIT_S"):
@@ -150,13 +150,14 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
     shares = [
         FileSystem((Mount(path, "nfs4", f"nas:{path}"),), True) for path in ("/", str(tmp_path), "/gone")
     ]
-    pool = FileSystem((Mount("/usr", "zfs", "tank/usr"),), False)
+    pools = file_systems([Mount("/usr", "zfs", "tank/usr")], (), ("tank", "vms"))
+    assert [each.path for each in pools] == ["/usr", "vms"]
 
     async def ask() -> list[list[space_probes.Answer]]:
         probes = space_probes.SpaceProbes()
-        return [await probes.ask([*shares, pool]) for _ in range(2)]
+        return [await probes.ask([*shares, *pools]) for _ in range(2)]
 
-    for root, own, gone, tank in asyncio.run(ask()):
+    for root, own, gone, tank, vms in asyncio.run(ask()):
         for answer, path in ((root, "/"), (own, tmp_path)):
             assert isinstance(answer, Space) and answer.size_bytes == psutil.disk_usage(str(path)).total
-        assert (gone, tank) == (space_probes.Unknown(""), Space(1000, 950, 50))
+        assert (gone, tank, vms) == (space_probes.Unknown(""), Space(1000, 950, 50), Space(10, 7, 3))

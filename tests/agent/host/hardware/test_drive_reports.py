@@ -46,6 +46,16 @@ def attribute(number: int, name: str, value: int, text: str) -> dict[str, Any]:
             "failing",
             "the drive itself reports a failure; it has become read-only",
         ),
+        (
+            {"smart_status": {"passed": False}, NVME: {"critical_warning": 2}},
+            "warning",
+            "its temperature is beyond its limit",
+        ),
+        (
+            {"smart_status": {"passed": False}, NVME: {"critical_warning": 6}},
+            "failing",
+            "the drive itself reports a failure; its temperature is beyond its limit; it is no longer reliable",
+        ),
         (PASSED | {"scsi_grown_defect_list": 9}, "ok", "9 grown defects"),
         (attribute(5, "Reallocated_Sector_Ct", 8_589_934_592_000, "0 (2000 0)"), "ok", None),
         (attribute(197, "Bogus_Current_Pend_Sect", 1, "1"), "ok", None),

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from agent.host.hardware import programs
-from agent.host.hardware.drives import NO_RIGHTS, NO_SMARTCTL
+from agent.host.hardware.drives import GONE, MISSED_MS, NO_RIGHTS, NO_SMARTCTL, read_drives
 from agent.host.hardware.read_host import read_host
 from agent.host.hardware.readings import Hardware, HardwareRequest
+from agent.process.event_log import wall_ms
 from tests.agent.host.hardware.fake_host import ASLEEP, FakeHost, ata
 
 POOL = """  pool: {0}
@@ -110,6 +111,21 @@ def test_failing_drive_that_stops_answering_has_not_recovered(host: FakeHost) ->
     assert verdicts(read(host, found))["/dev/sda"][0] == "unknown"
     host.drives(sda=dead, sdb=ata(passed=False))
     assert [device.state for device in read(host, found).devices] == ["unknown", "failing"]
+
+
+def test_drive_that_has_gone_keeps_its_row_for_a_week_or_until_a_new_one_comes(host: FakeHost) -> None:
+    host.drives(sda=ata(passed=False), sdb=ata(serial="S2"), sdc=ata(serial="S3"))
+    found = read(host)
+    host.drives(sda=ata(serial="S2"))  # as after a boot
+    gone = {"S1": ("failing", f"the drive itself reports a failure; {GONE}"), "/dev/sdc": ("unknown", GONE)}
+    for _ in range(2):
+        found = read(host, found)
+        assert verdicts(found) == {"/dev/sda": ("ok", None), **gone}
+    assert list(verdicts(read(host, found, ignored=("S1", "S2")))) == ["/dev/sdc"]
+    later = read_drives(HardwareRequest("all", found.known, root=str(host.root)), wall_ms() + MISSED_MS, 1e9)
+    assert list(verdicts(later)) == ["/dev/sda"]
+    host.drives(sda=ata(serial="S2"), sdb=ata(serial="new"))
+    assert list(verdicts(read(host, read(host, found)))) == ["/dev/sda", "/dev/sdb"]
 
 
 def test_disk_without_traffic_is_left_to_fall_asleep(host: FakeHost) -> None:
