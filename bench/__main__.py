@@ -46,6 +46,7 @@ SUBJECTS = (
     "light",
     "commands",
     "checks",
+    "host",
     "idle",
     "goodbye",
     "crash",
