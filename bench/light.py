@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.alerts.poll_schedule import CALM_AFTER_S
 from agent.node.upkeep import TRIM_S
 from bench.figures import Figure
 from bench.fleet import Fleet, Hangar, end
@@ -22,7 +23,7 @@ from bench.messages import Phone
 from bench.serf import free_port
 
 NODES, CHECKS = 5, 10
-REST_S, WINDOW_S, READ_EVERY_S = 120, 300, 15
+REST_S, WINDOW_S, READ_EVERY_S = int(CALM_AFTER_S) + 40, 300, 15
 BAR_MB_AN_HOUR = 5.0
 BAR_GROWTH = 10.0
 FILE_BYTES = 64 << 20
@@ -101,7 +102,8 @@ class Exporter(NamedTuple):
 
 @contextlib.contextmanager
 def _node_exporter() -> Iterator[Exporter | None]:
-    """Runs node_exporter with its default collectors; yields None if it is not installed."""
+    """Runs node_exporter as Debian's package does; yields None if it is not installed. Most of its time goes to its
+    collector for systemd, so on a machine without systemd it takes a third of what it takes on a host."""
     if (program := shutil.which("prometheus-node-exporter")) is None:
         yield None
         return

@@ -273,6 +273,11 @@ def own_version() -> str | None:
     return None if version == "-" else version
 
 
+def version_line() -> str:
+    """Returns `quarterdeck X.Y.Z (build 12HEX)`."""
+    return f"quarterdeck {own_version() or '0+unpackaged'} (build {fingerprint()})"
+
+
 def _installed() -> dict[str, tuple[str, str]]:
     """Returns the version and the METADATA file of each installed distribution."""
     installed: dict[str, tuple[str, str]] = {}

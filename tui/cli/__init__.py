@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 from agent.process.startup_interrupt import StartupInterrupt
@@ -10,9 +11,24 @@ from agent.process.startup_interrupt import StartupInterrupt
 def main(argv: list[str] | None = None) -> int:
     """Runs `qd` and returns its exit status."""
     words = sys.argv[1:] if argv is None else argv
+    if argv is None and words == ["--version"] and _print_version():
+        return 0
     if "--" in words[:-1] and _is_heartbeat(words[: words.index("--")]):
         return _run_in_any_case(words)
     return _main(argv)
+
+
+def _print_version() -> bool:
+    """Prints the version without click, which takes half of the time. Returns False if the output can't be written: the
+    ordinary way then reports that."""
+    with StartupInterrupt():
+        from agent.process.build_id import version_line
+
+        line = f"{version_line()}\n".encode()
+    try:
+        return os.write(1, line) == len(line)
+    except OSError:
+        return False
 
 
 def _is_heartbeat(words: list[str]) -> bool:

@@ -322,15 +322,10 @@ def command_first(args: Sequence[str]) -> list[str]:
 
 def _print_version(ctx: click.Context, param: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
+        from agent.process.build_id import version_line
+
         click.echo(version_line())
         ctx.exit()
-
-
-def version_line() -> str:
-    """Returns `quarterdeck X.Y.Z (build 12HEX)`."""
-    from agent.process.build_id import fingerprint, own_version
-
-    return f"quarterdeck {own_version() or '0+unpackaged'} (build {fingerprint()})"
 
 
 program = Program(

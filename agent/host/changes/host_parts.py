@@ -6,13 +6,12 @@ import contextlib
 import os
 import re
 import select
-import socket
 from pathlib import Path
 
 from agent.process.host_text import host_text
 from agent.process.process_id import boot_id, stat_of
 from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
-from agent.process.system.interfaces import interface_addresses
+from agent.process.system.interfaces import AddressWatch, interface_addresses
 from agent.process.system.mounts import MOUNTS, NETWORK_KINDS, read_mounts
 from agent.process.system.os_info import uptime_ms
 
@@ -24,8 +23,6 @@ CONTAINER_MOUNTS = re.compile(
     r"/(?:var/lib/(?:docker|containers|containerd|kubelet|lxc|lxd|incus|machines)|run|snap|proc|sys|dev|tmp)(?:/.*)?"
 )
 BLOCK = "/sys/block"
-_ADDRESS_GROUPS = 0x10 | 0x100
-"""Groups of netlink that report changes of IPv4 and IPv6 addresses."""
 
 
 def addresses() -> dict[str, str]:
@@ -72,40 +69,21 @@ class HostSigns:
     def __init__(self) -> None:
         self._mounts = -1
         self._poll = select.poll()
-        self._addresses: socket.socket | None = None
+        self._addresses = AddressWatch()
         self._devices = _block_devices()
         with contextlib.suppress(OSError):
             self._mounts = os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC)
             self._poll.register(self._mounts, select.POLLPRI | select.POLLERR)
-        with contextlib.suppress(OSError):
-            self._addresses = socket.socket(
-                socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC, 0
-            )
-            self._addresses.bind((0, _ADDRESS_GROUPS))
 
     def changed(self) -> bool:
         """Returns True if something may have changed since the last call."""
         devices, before = _block_devices(), self._devices
         self._devices = devices
         mounted = self._mounts >= 0 and bool(self._poll.poll(0))
-        return self._addresses_changed() or mounted or devices != before
-
-    def _addresses_changed(self) -> bool:
-        if self._addresses is None:
-            return True
-        found = False
-        try:
-            while self._addresses.recv(65_536):
-                found = True
-        except BlockingIOError:
-            return found
-        except OSError:  # the kernel has dropped some
-            return True
-        return found
+        return self._addresses.has_changed() or mounted or devices != before
 
     def close(self) -> None:
         if self._mounts >= 0:
             os.close(self._mounts)
             self._mounts = -1
-        if self._addresses is not None:
-            self._addresses.close()
+        self._addresses.close()

@@ -7,12 +7,15 @@ A change is told to the members, to the other meshes and on the LAN.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from itertools import count
 
 from agent.core.node_context import NodeContext
 from agent.process.shutdown import Shutdown
 from agent.process.system.addresses import is_loopback, is_missing, is_numeric, is_own, numeric_host
 from agent.process.system.bind_scope import is_interface, own_addrs
+from agent.process.system.interfaces import AddressWatch
 from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
@@ -21,6 +24,8 @@ from discovery.member import Addr, addr_text
 LOOPBACK = ("127.", "localhost", "::1", "[::1]")
 """Prefixes of addresses that only this host can reach."""
 ADDRS_CHECK_S = 5.0
+UNREPORTED_EVERY = 12
+"""Number of checks after which the addresses are read without a report of the kernel, as an interface may be renamed."""
 BIND_CHECK_S = 1.0
 NAME_LOOKUP_S = 60.0
 """Interval at which a name given with --advertise is looked up."""
@@ -92,16 +97,17 @@ class AdvertisedAddrs:
             self.changed.set()
 
     async def watch(self) -> None:
-        """Checks the addresses again and again."""
-        loop = asyncio.get_running_loop()
-        while True:
-            await tick(NAME_LOOKUP_S if self._configured else ADDRS_CHECK_S)
-            if self._configured:
-                found = await loop.run_in_executor(None, self._read)
-                if all(map(is_numeric, found)):
-                    self._update(found)
-            else:
-                self.refresh()
+        """Looks the configured names up again and again; without any, follows the addresses of the host."""
+        while self._configured:
+            await tick(NAME_LOOKUP_S)
+            found = await asyncio.to_thread(self._read)
+            if all(map(is_numeric, found)):
+                self._update(found)
+        with contextlib.closing(AddressWatch()) as addresses:
+            for turn in count():
+                await tick(ADDRS_CHECK_S)
+                if addresses.has_changed() or turn % UNREPORTED_EVERY == 0:
+                    self.refresh()
 
     def refresh(self) -> list[Addr]:
         """Returns the present addresses of this node, and tells others when they have changed. Loopback addresses are

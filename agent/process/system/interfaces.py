@@ -21,6 +21,39 @@ _NLMSG_ERROR, _NLMSG_DONE, _RTM_NEWADDR, _RTM_GETADDR = 2, 3, 20, 22
 _REQUEST_ALL = 0x301
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL = 1, 2, 3
 _ANSWER_BYTES = 65_536
+_ADDRESS_GROUPS = 0x10 | 0x100
+"""Groups of netlink that report changes of IPv4 and IPv6 addresses."""
+
+
+class AddressWatch:
+    """Collects the kernel's reports of changed addresses. It only answers when asked, so it never wakes the process."""
+
+    def __init__(self) -> None:
+        self._kernel: socket.socket | None = None
+        try:
+            self._kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
+            self._kernel.bind((0, _ADDRESS_GROUPS))
+        except OSError:
+            self.close()
+
+    def has_changed(self) -> bool:
+        """Returns True if an address may have changed since the last call."""
+        if self._kernel is None:
+            return True
+        found = False
+        try:
+            while self._kernel.recv(_ANSWER_BYTES):
+                found = True
+        except BlockingIOError:
+            return found
+        except OSError:  # the kernel has dropped some
+            return True
+        return found
+
+    def close(self) -> None:
+        if self._kernel is not None:
+            self._kernel.close()
+            self._kernel = None
 
 
 def interface_addresses() -> list[tuple[str, Address]]:

@@ -11,13 +11,14 @@ from typing import Any, Protocol, TypedDict
 
 import msgspec
 
-from agent.core.chain.journal.postmortem import Postmortem, fold_postmortem
+from agent.core.chain.journal.postmortem import VITALS_KIND, Postmortem, fold_postmortem
+from agent.core.chain.record import decode
 from agent.core.chain.replication import rendezvous
 from agent.core.chain.replication.feed_reader import FetchRequest, FetchResult
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.replication.journal_feed import JournalFeed
 from agent.core.chain.verify import NODE_CHAIN, Feed, Head, Link, RecordRun, Span
-from discovery.errors import Refused
+from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id
 
 ADMIN = "admin"
@@ -193,7 +194,7 @@ class FeedServer:
     async def _serve_push(self, push: _Push) -> _Answer:
         if not self.is_kept(push.chain) or self._is_own(push.chain):
             raise Refused("not_held", f"chain {push.chain}: this node keeps no copy")
-        taken = await self.store.take(push.chain, push.parcels, durable=True)
+        taken = await self.store.take(push.chain, push.parcels, durable=not is_only_load(push.parcels))
         self._on_runs_taken(push.chain, push.parcels)
         return {"heads": list(taken.heads.values())}
 
@@ -292,3 +293,13 @@ class FeedServer:
 
     def _on_runs_taken(self, chain: str, parcels: Sequence[RecordRun]) -> None:
         """Does nothing here. Subclasses override it to react to runs that were stored."""
+
+
+def is_only_load(runs: Sequence[RecordRun]) -> bool:
+    """Returns True if these runs have records of a host's load, and nothing else. Those come every minute, and get no
+    fsync: a copy that loses them in a power cut fetches them again."""
+    blobs = [blob for run in runs for blob, _ in run.rows]
+    try:
+        return bool(blobs) and all(decode(blob).kind == VITALS_KIND for blob in blobs)
+    except RemoteError:
+        return False
