@@ -136,7 +136,7 @@ def test_console_shows_it_live_and_from_an_incident_file(toys: Toys, tmp_path: P
     with toys.console("console", "toys", "--attach", toys.fleet.addr(toys.a)) as terminal:
         terminal.shows("4 toys", "kite", "the cellar is locked", timeout_s=60)
     with toys.console("incident", "open", file) as terminal:
-        terminal.shows("alive")
+        terminal.shows("WHAT HAPPENED", "as of")
         terminal.keys(":", "toys", "Enter")
         terminal.shows("4 toys", "attic")
 

@@ -293,7 +293,7 @@ ACTIONS: tuple[Action, ...] = (
         "Look", frozenset({"events"}), None, 13,
     ),
     Action(
-        "scrub_on", ("]",), "forward in time",
+        "scrub_on", ("]",), "forward",
         "Go forward to the next change; after the newest one, back to now",
         "Look", frozenset({"events"}), None, 14,
     ),

@@ -53,7 +53,7 @@ EVENTS: tuple[Column[EventRow], ...] = (
     ),
     Column(
         "kind", "EVENT", "text", (16, 20), 7, _kind, lambda e, now: e.kind, "the kind of event, as scripts see it",
-        ideal=lambda e, s: width(e.kind),
+        ideal=lambda e, s: width(e.kind), needs="scripts",
     ),
 )  # fmt: skip
 

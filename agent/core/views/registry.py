@@ -63,7 +63,7 @@ _OTHERS = (
         name="events", about="what happened, and the fleet as it was at that time",
         columns=event_columns.EVENTS, hidden=event_columns.EVENTS_HIDDEN,
         items=lambda documents, now: [EventRow(document, at) for at, document in enumerate(documents)],
-        order=lambda event: event.order, facts=lambda found, me: frozenset({"meshes"}),
+        order=lambda event: event.order, facts=lambda found, me: frozenset({"meshes", "scripts"}),
     ),
     PolledView(
         name="audit", about="all recorded commands, with their results and signatures",
