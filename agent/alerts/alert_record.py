@@ -148,6 +148,8 @@ class Match(NamedTuple):
     is_event: bool = False
     group: str = ""
     """Rows with the same group are one alert, as those of all hosts about one network share are."""
+    lag_ms: int = 0
+    """Time by which its row may show the beginning and the end of a cause later than other rows do."""
 
 
 def with_news(alert: Alert, other: Alert) -> Alert:

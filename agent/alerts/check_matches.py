@@ -6,11 +6,11 @@ import msgspec
 
 from agent.alerts.alert_record import Alert, Match
 from agent.alerts.causes import same_row
-from agent.core.lists.checks import CHECKS, DOWN, LINE_DOWN, PARTIAL, LineDown
+from agent.core.lists.checks import CHECKS, CONNECT, DOWN, LINE_DOWN, PARTIAL, TLS, Fault, LineDown
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.views.checks import CheckRow
-from agent.core.views.formatting import list_of
+from agent.core.views.formatting import list_of, mappings
 from agent.core.views.safe_text import clean, shorten
 from discovery.wording import counted, some_names
 
@@ -19,6 +19,8 @@ LINE = "(line)"
 LINE_STATE, EXPIRING = "line down", "expiring"
 """Values of `Alert.state`, beside the states of checks."""
 OUTPUT_LINES, OUTPUT_CHARS = 6, 140
+LAG_PERIODS = 3
+"""Periods of a check within which its row shows a change: two failures in a row, or three sights of a new certificate."""
 
 
 def with_line_row(found: Listing, mesh: str) -> list[Row]:
@@ -50,9 +52,7 @@ def match_of_check(row: CheckRow, now: float) -> Match:
         return Match(row.name, node, node_id, row.reason, state=LINE_STATE, title=title, more="qd checks")
     why = row.reason if row.reason.startswith(row.state) else ": ".join(filter(None, (row.state, row.reason)))
     target = "" if row.text("kind") == "heartbeat" else f" ({shorten(row.text('target'), 200)})"
-    lines = [
-        shorten(clean(line), OUTPUT_CHARS) for line in list_of(row.data.get("last_lines"))[-OUTPUT_LINES:]
-    ]
+    causes, others = _shared_cause(row)
     return Match(
         row.name,
         node,
@@ -62,16 +62,51 @@ def match_of_check(row: CheckRow, now: float) -> Match:
         missing=tuple(host.node_id for host in row.hosts) if all(host.absent for host in row.hosts) else (),
         state=row.state,
         title=row.name,
-        details=("Last lines:", *lines) if lines and row.state == DOWN else (),
+        details=others or _output(row),
         more=f"qd check {row.name}",
+        causes=causes,
+        lag_ms=_lag_ms(row) if causes else 0,
     )
+
+
+def _output(row: CheckRow) -> tuple[str, ...]:
+    """Returns the last lines of a heartbeat's job."""
+    lines = list_of(row.data.get("last_lines"))[-OUTPUT_LINES:] if row.state == DOWN else []
+    has_failed = any(not result.get("ok") for result in mappings(row.data.get("results")))
+    head = "Last lines:" if has_failed else "Last lines of the last good run:"
+    return (head, *(shorten(clean(line), OUTPUT_CHARS) for line in lines)) if lines else ()
+
+
+def _shared_cause(row: CheckRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns the cause that other checks may have, too, and the line that names them: a port that takes no connection,
+    or a certificate that has expired. An HTTP status is about one URL: a proxy has several programs behind it."""
+    try:
+        fault = msgspec.convert(row.data.get("fault"), Fault)
+    except msgspec.ValidationError:
+        return (), ()
+    if fault.step == TLS and row.has_expired:
+        return (_certificate_cause(row),), ()
+    if fault.step != CONNECT:
+        return (), ()
+    others = [name for name in fault.checks if name != row.name]
+    more = fault.count - 1 - len(others)
+    names = ", ".join(others) + f" and {more} more" * (more > 0)
+    line = shorten(clean(f"Also at {fault.address}, with no message of their own: {names}"), 1000)
+    return (same_row(CHECKS.name, fault.address, fault.on),), (line,) if others else ()
+
+
+def _certificate_cause(row: CheckRow) -> str:
+    return same_row(CHECKS.name, EXPIRING, str(row.data.get("cert_expires_at_ms")))
+
+
+def _lag_ms(row: CheckRow) -> int:
+    return LAG_PERIODS * round(row.figure("every_ms") or 0)
 
 
 def match_of_certificate(row: CheckRow) -> Match:
     """Returns the match of a rule on certificates. Checks that see the same end have one cause, and no host's absence
     explains it."""
     text = f"{row.name} ({shorten(row.text('target'), 200)}): {row.expiry}"
-    cause = same_row(CHECKS.name, EXPIRING, str(row.data.get("cert_expires_at_ms")))
     return Match(
         row.name,
         None,
@@ -80,7 +115,8 @@ def match_of_certificate(row: CheckRow) -> Match:
         state=EXPIRING,
         title=row.name,
         more=f"qd check {row.name}",
-        causes=(cause,),
+        causes=(_certificate_cause(row),),
+        lag_ms=_lag_ms(row),
     )
 
 

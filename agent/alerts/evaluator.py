@@ -451,6 +451,11 @@ class Evaluator:
             is_same = list(match.causes) == alert.causes
         return alert if is_same else replace(alert, **described_by(match))
 
+    def lag_ms(self, alert: Alert) -> int:
+        """Returns `Match.lag_ms` of an alert's row."""
+        match = self.evaluation.matches.get(alert.key)
+        return 0 if match is None else match.lag_ms
+
     def coming(self, alert: Alert, now: Now) -> list[str]:
         """Returns the names of rules that say more about the causes of an alert, and will soon fire for them."""
         causes, rank = causes_of(alert), self.rank(alert.name)

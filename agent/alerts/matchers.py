@@ -156,6 +156,8 @@ class RuleMatcher:
             return False
         if isinstance(row, JobRow) and row.is_report and not self._is_news(row, now):
             return False
+        if self._asks_certificate and isinstance(row, CheckRow) and row.state == PENDING and row.has_expired:
+            return False  # it is about to be down for that reason, which says more
         return self._test is None or self._test(row, now)
 
     def _is_news(self, event: FailureRow | JobRow, now: float) -> bool:

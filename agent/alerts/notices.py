@@ -17,6 +17,7 @@ from agent.alerts.causes import causes_of, death
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.receivers import Receiver
+from agent.core.lists.checks import DOWN
 from agent.core.spec.alert_rules import AlertRule, reminder_ms
 
 SAME_TIME_MS = 15_000
@@ -253,6 +254,9 @@ class Round:
         if self._is_momentary(other):
             is_same_time = abs(other.began_ms - alert.began_ms) <= SAME_TIME_MS
             return is_same_time and (alert.is_event or not other.is_event)
+        lag_ms = self._evaluator.lag_ms(alert)
+        if lag_ms and alert.state == DOWN and alert.began_ms - other.began_ms > SAME_TIME_MS + lag_ms:
+            return False  # they didn't fail together, so that the other may last for another reason by now
         if other.over_ms is None:
             return True
         if self._is_momentary(alert):
@@ -261,7 +265,7 @@ class Round:
             return False
         if alert.over_ms is not None:
             return alert.cause == DEAD or alert.over_ms <= other.over_ms + SAME_TIME_MS
-        return not self._has_come(other.over_ms + SAME_TIME_MS)
+        return not self._has_come(other.over_ms + SAME_TIME_MS + lag_ms)
 
     def _is_momentary(self, alert: Alert) -> bool:
         """Returns True for an alert that reports a moment. Its end doesn't say that anything has recovered."""

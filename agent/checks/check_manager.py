@@ -11,7 +11,7 @@ import msgspec
 
 from agent.checks.pages import ask_pages, page_of
 from agent.core.lists.checks import CHECKS, UP, ListedCheck
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import Listing, Note, Query
 from agent.core.node_context import NodeContext
 from agent.core.spec.selector import read_selector
 from agent.core.spec.spec_file import CheckSpec, FleetSpec
@@ -154,12 +154,14 @@ class CheckManager:
         found = Listing()
         for member in sorted(members, key=lambda m: (m.record.kind != "gateway", m.id))[:MEMBERS_ASKED]:
             found = await ask_pages(self._fanout, member, "own_checks", query, OTHER_MESH_S)
-            if found.missing.old or any(
-                why.code in ("login", "role") for why in found.missing.refused.values()
-            ):
+            codes, mesh = {why.code for why in found.missing.refused.values()}, member.record.mesh
+            if "role" in codes:
+                text = f"its checks are left out, as it lets this mesh only observe; add --mesh {mesh}"
+                return Listing(notes=[Note(f"mesh {mesh}", text)])
+            if found.missing.old or "login" in codes:
                 return Listing()
             if not found.missing.names:
-                return Listing([{**row, "mesh": member.record.mesh} for row in found.rows], notes=found.notes)
+                return Listing([{**row, "mesh": mesh} for row in found.rows], notes=found.notes)
         return found
 
     # --- for jobs

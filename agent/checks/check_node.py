@@ -65,6 +65,8 @@ class CheckNode:
         self.is_keeper = False
         self.has_unsaved_runs = False
         self._outboxes: dict[str, Outbox] = {}
+        self._reported: set[str] = set()
+        """As in `News`."""
         self._sent = 0
         self._serials: dict[str, tuple[int, int]] = {}
         self._answered_s: dict[str, float] = {}
@@ -149,7 +151,8 @@ class CheckNode:
         for name, (result, age_ms) in news.results.items():
             self.keeper.put_result(name, Heard(sender, result, now.s - age_ms / 1000))
         for name, host, runs in news.runs:
-            self.has_unsaved_runs |= self.keeper.put_runs(name, host, runs, first_hand=host == sender)
+            first_hand = host == sender and name in news.reported
+            self.has_unsaved_runs |= self.keeper.put_runs(name, host, runs, first_hand=first_hand)
         for name, history in news.histories.items():
             self.keeper.put_history(name, history, now)
 
@@ -158,6 +161,8 @@ class CheckNode:
         self._answered_s[host] = now_s
 
     def put_own_runs(self, name: str, runs: Runs, now: Now) -> None:
+        if runs.ended_at_ms != self.keeper.runs.get(name, {}).get(self._me, Runs()).ended_at_ms:
+            self._reported.add(name)
         self.keeper.put_runs(name, self._me, runs, first_hand=True)
         self._tell_keepers(("runs", name, self._me), now.s)
 
@@ -258,6 +263,7 @@ class CheckNode:
                 news.results[name] = result, round((now.s - at_s) * 1000)
             elif kind == "runs" and host in keeper.runs.get(name, ()):
                 news.runs.append((name, host, keeper.runs[name][host]))
+                news.reported += [name] * (host == self._me and name in self._reported)
             elif kind == "history" and name in keeper.standings:
                 keeper.count_time(keeper.standings[name], now)
                 news.histories[name] = keeper.standings[name].history

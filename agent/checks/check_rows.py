@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache, partial
 
 from agent.checks.keeper import Keeper, Now, Standing
-from agent.core.lists.checks import DOWN, UNKNOWN, UP, CheckHost, HostResult, LineDown, ListedCheck
+from agent.core.lists.checks import DOWN, UNKNOWN, UP, CheckHost, Fault, HostResult, LineDown, ListedCheck
 from agent.core.lists.listing import Query
 
 NEWS_S = 30.0
 """Time for which a brief list still has a check that is up again."""
+NAMES_MAX = 8
+Place = tuple[str, str]
+"""An address with its port, and the `on` of a check."""
 
 
 def check_rows(
@@ -17,7 +21,7 @@ def check_rows(
 ) -> list[ListedCheck]:
     """Returns the rows that a query selects. A brief list leaves out the past, and the checks of which there is nothing to
     say. `is_absent(host, standing)`: as in `CheckHost`."""
-    rows = []
+    rows, names_at = [], cache(partial(_names_by_place, keeper))
     for name, standing in keeper.standings.items():
         history, verdict = standing.history, standing.verdict
         certificate = history.certificate
@@ -49,11 +53,40 @@ def check_rows(
                 expiring=is_expiring,
                 recent="" if query.brief else history.recent(now.ms),
                 hosts=_hosts(keeper, standing, is_absent),
+                every_ms=None if standing.target is None else round(standing.target.every_s * 1000),
+                fault=_fault(standing, names_at) if verdict.state == DOWN else None,
                 last_lines=_last_lines(keeper, standing),
                 history=history.listed(now.ms) if query.name else None,
             )
         )
     return rows
+
+
+def _place(standing: Standing) -> Place | None:
+    """Returns where the probes of a check go; None if that is not known."""
+    addresses, target = {heard.result.address for heard in standing.heard}, standing.target
+    if target is None or not target.host or not all(addresses) or not addresses:
+        return None
+    # a name with several addresses may have another first one for each probe
+    host = addresses.pop() if len(addresses) == 1 else target.host
+    if target.endpoint.scheme != "ping":
+        host = f"{f'[{host}]' if ':' in host else host}:{target.endpoint.port}"
+    return host, standing.check.on.strip()
+
+
+def _names_by_place(keeper: Keeper) -> dict[Place | None, list[str]]:
+    found: dict[Place | None, list[str]] = {}
+    for name in sorted(keeper.standings):
+        found.setdefault(_place(keeper.standings[name]), []).append(name)
+    return found
+
+
+def _fault(standing: Standing, names_at: Callable[[], dict[Place | None, list[str]]]) -> Fault | None:
+    steps = {heard.result.step for heard in standing.heard if heard.result.is_failing}
+    if len(steps) != 1 or not all(steps) or (place := _place(standing)) is None:
+        return None
+    names = names_at()[place]
+    return Fault(steps.pop(), *place, names[:NAMES_MAX], len(names))
 
 
 def unjudged_rows(keeper: Keeper, query: Query) -> list[ListedCheck]:

@@ -9,6 +9,8 @@ from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from agent.checks.heartbeat_verdict import judge_heartbeat
 from agent.checks.history import JUDGED, History
 from agent.checks.probers import Roster, Target
@@ -127,9 +129,14 @@ class Keeper:
         self._touch(name)
 
     def put_runs(self, name: str, host: str, runs: Runs, *, first_hand: bool) -> bool:
-        """Returns True if the runs were news. A host's own word counts even if its clock was set back."""
+        """Returns True if the runs were news. `first_hand`: the host has seen the last one end, so that it counts even if
+        its clock was set back."""
         held = self.runs.setdefault(name, {}).get(host)
-        if held == runs or (held is not None and not first_hand and _last_ms(runs) <= _last_ms(held)):
+        if held is not None and not first_hand:
+            last = max(held, runs, key=lambda each: each.ended_at_ms or 0)
+            starts = filter(None, (held.started_at_ms, runs.started_at_ms))
+            runs = replace(last, started_at_ms=max(starts, default=None))
+        if held == runs:
             return False
         self.runs[name][host] = runs
         self._touch(name)
@@ -246,6 +253,8 @@ class Keeper:
             standing.due_s = min(standing.due_s, now.s + max(0.05, (verdict.until_ms - now.ms) / 1000))
         if verdict.state == DOWN != standing.history.state and now.s < self.settled_s and len(hosts) > 1:
             return standing.verdict if standing.verdict.state in JUDGED else Verdict(UNKNOWN, WAITING)
+        if check.on.strip() and not matching:
+            return verdict._replace(reason=f"{verdict.reason}; no host matches {check.on.strip()}")
         return verdict
 
     def runs_of(self, check: CheckSpec) -> dict[str, Runs]:
@@ -255,10 +264,6 @@ class Keeper:
             {host.key for host in self.roster.matching(check.on)} if check.on.strip() else self.roster.hosts
         )
         return {key: runs for key, runs in held.items() if key in allowed}
-
-
-def _last_ms(runs: Runs) -> int:
-    return max(runs.started_at_ms or 0, runs.ended_at_ms or 0)
 
 
 def _prune(

@@ -31,6 +31,8 @@ class News(msgspec.Struct, omit_defaults=True):
     """The sender's results by check, each with its age in milliseconds."""
     runs: list[tuple[str, NodeId, Runs]] = []
     """Runs behind the name of their heartbeat and the id of their host."""
+    reported: list[str] = []
+    """Heartbeats among these of which a run has ended on the sender since its start. Its files may be behind on others."""
     histories: dict[str, History] = {}
 
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agent.checks.probers import Target
 from agent.checks.reports import FAILING_FROM, Certificate, HostView, Probed
+from agent.core.lists.checks import CONNECT, TLS
 from agent.core.ops.probe_result import ProbeResult
 from discovery.nat import is_public
 
@@ -158,6 +159,7 @@ class OwnProbes:
             address=result.address or "",
             certificate=_certificate(duty, result),
             unable=is_unable,
+            step=CONNECT if result.no_connection else TLS if result.result == "tls" else "",
         )
         if duty.silent or self._is_in_doubt or self.is_line_down:
             self._judge_line(now_s)

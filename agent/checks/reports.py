@@ -54,6 +54,8 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
     """True if it has failed while the host's own line was down."""
     unable: bool = False
     """True if the host couldn't make the probe, as when a secret is missing."""
+    step: str = ""
+    """As in `Fault`, if it has failed there."""
 
     @property
     def counts(self) -> bool:

@@ -92,6 +92,7 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     assert (row["kind"], row["mesh"], row["target"]) == ("http", "alpha", f"{watched.site.url}/shop")
     assert row["reason"].endswith(" of 3: 502 Bad Gateway") and row["recent"].endswith("d")
     assert receiver.wait("502 Bad Gateway")["title"] == "check failed: shop"
+    assert "down, partial" in fleet.qd("checks", "state:dwn").stderr
     table = fleet.qd("checks", "state:down").stdout
     assert "shop" in table and "502 Bad Gateway" in table and "/api" not in table
     with urllib.request.urlopen(f"http://{watched.agents[0].wait('metrics.ready')['addr']}/fleet") as answer:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from agent.checks.reports import Runs
+from agent.core.lists.checks import Fault
 from agent.core.lists.listing import Query
 from agent.core.spec.spec_file import CheckSpec
 from tests.sim.checks.world import World
@@ -154,6 +155,40 @@ def test_failed_run_and_the_past_outlive_every_host_that_knew_them() -> None:
     assert (backup.state, backup.last_lines, backup.hosts[0].node) == ("down", ["disk full"], "nas")
     assert shop.history and [change.state for change in shop.history.changes] == ["down", "up"]
     assert shop.uptime and 0.6 < shop.uptime < 0.9
+
+
+def test_host_whose_disk_has_missed_a_good_run_does_not_bring_the_failure_back() -> None:
+    world = started(HOME, CheckSpec(name="backup", heartbeat="1d"))
+    nas = world.machines["nas"]
+
+    def report(runs: Runs) -> str:
+        assert nas.node is not None
+        nas.node.put_own_runs("backup", runs, world.now)
+        nas.next_s = 0.0
+        world.run(10)
+        return world.rows(world.machines["pi"])["backup"].state
+
+    assert report(Runs(ended_at_ms=world.now.ms)) == "down"
+    world.kill("nas")
+    full_disk = nas.disk
+    world.start("nas")
+    assert report(Runs(ended_at_ms=world.now.ms, good_at_ms=world.now.ms, ok=True)) == "up"
+    world.kill("nas")
+    nas.disk = full_disk
+    world.start("nas")
+    world.run(20)
+    assert {world.rows(keeper)["backup"].state for keeper in world.keepers()} == {"up"}
+    assert report(Runs(ended_at_ms=world.now.ms - 86_400_000)) == "down"  # its clock was set back
+
+
+def test_only_checks_that_get_no_connection_name_the_others_of_their_address() -> None:
+    world = started(HOME, check("a", "192.168.1.1"), check("b", "192.168.1.1"), check("c", "192.168.1.9"))
+    world.statuses |= {"192.168.1.1": None, "192.168.1.9": 502}
+    world.run(30)
+    closed = Fault("connect", "192.168.1.1:80", "", ["a", "b"], 2)
+    assert [(row.state, row.fault) for row in world.rows().values()] == [("down", closed)] * 2 + [
+        ("down", None)
+    ]
 
 
 def play(seed: int) -> None:

@@ -102,7 +102,7 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
         if why := dead_alerts(spec, now):
             raise Fail(USAGE, f"{path}: {why}")
         diff = diff_with_current(now, spec, goal.rows)
-        warnings = await spec_warnings(goal, spec, text)
+        warnings = await spec_warnings(goal, now, spec, text)
         if scope.more["dry_run"]:
             return _show_difference(scope, goal, now, diff, warnings)
         signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")

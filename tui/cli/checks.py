@@ -54,14 +54,29 @@ def _filter_of_checks(words: Sequence[str]) -> Locator | None:
         return None
     try:
         locator = parse_locator(" ".join((CHECKS.name, *words)))
-        check_values(locator)
     except LocatorError:
         return None
+    try:
+        check_values(locator)
+    except LocatorError as why:
+        if _is_filter_of_nodes(words):
+            return None
+        raise Fail(USAGE, f"checks {' '.join(words)}: {why.text}") from why
     return (
         locator
         if locator.terms and all(term.kind in ("match", "compare") for term in locator.terms)
         else None
     )
+
+
+def _is_filter_of_nodes(words: Sequence[str]) -> bool:
+    from agent.core.views.registry import LocatorError, check_values, parse_locator
+
+    try:
+        check_values(parse_locator(" ".join(("fleet", *words))))
+    except LocatorError:
+        return False
+    return True
 
 
 @click.command()

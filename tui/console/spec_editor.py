@@ -259,7 +259,7 @@ class SpecEditor:
         if why := dead_alerts(spec, now):
             raise LocalError(why)
         diff = diff_with_current(now, spec, goal.rows)
-        preview = change_lines(now, diff, await spec_warnings(goal, spec, text))
+        preview = change_lines(now, diff, await spec_warnings(goal, now, spec, text))
         if not may_open("spec loaded"):
             return
         app.message = None

@@ -216,13 +216,14 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
     )
 
 
-async def spec_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
+async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
     from agent.core.spec.check_rules import check_warnings
     from agent.core.spec.command_warnings import command_warnings
 
+    nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
     return [
-        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check))),
+        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check, nodes))),
         *await _receiver_warnings(goal, spec, text),
     ]
 

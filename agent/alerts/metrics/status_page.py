@@ -11,8 +11,10 @@ import html
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from agent.alerts.alert_record import CUT_OFF, DEAD
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UP, ListedCheck
 from agent.core.views.formatting import age, load_share, number, rtt, zoned_date
+from agent.core.views.node_causes import causes_of, only_busy
 from agent.core.views.safe_text import clean
 from discovery.lifecycle import State
 from discovery.wording import counted
@@ -72,7 +74,7 @@ class Snapshot(NamedTuple):
     """Rows as in `qd nodes`, without consoles and workstations."""
     checks: Sequence[ListedCheck]
     alerts: Sequence[Row]
-    """Rows as in `qd alerts`, of those that haven't ended."""
+    """Rows as in `qd alerts`, of those that haven't ended, each with `cause` as in `Alert`."""
 
 
 class _Card(NamedTuple):
@@ -87,7 +89,7 @@ def render_status(seen: Snapshot) -> str:
     """Returns the page. In each section trouble comes first."""
     check_names = {check.name for check in seen.checks}
     sections = {
-        "alert": [_alert_card(row, check_names) for row in seen.alerts],
+        "alert": [_alert_card(row, check_names) for row in _one_for_each_absence(seen.alerts)],
         "host": [_host_card(row) for row in seen.hosts],
         "check": [_check_card(check, seen.at_ms) for check in seen.checks],
     }
@@ -126,10 +128,23 @@ def _summary(sections: Mapping[str, Sequence[_Card]]) -> tuple[str, str]:
     ) or "no trouble"
 
 
+def _one_for_each_absence(alerts: Sequence[Row]) -> list[Row]:
+    """Several rules have an alert for a host that is missing, as `check failed` for its checks. The one sent is kept."""
+    ordered = sorted(alerts, key=lambda row: row.get("told_at_ms") is not None)
+    return list(
+        {
+            (row["cause"], row.get("node")) if row.get("cause") in (DEAD, CUT_OFF) else at: row
+            for at, row in enumerate(ordered)
+        }.values()
+    )
+
+
 def _alert_card(row: Row, check_names: set[str]) -> _Card:
     """The subject of an alert can be any text, so only the name of a check is shown."""
     about = row.get("subject") if row.get("subject") in check_names else row.get("node")
     name = f"{row.get('name')}: {about}" if about else row.get("name")
+    if row.get("cause") == CUT_OFF:
+        name = f"{about} lost contact to its mesh"
     return _Card(
         BAD if row.get("state") == "firing" else WARN, name, row.get("state"), _since(row.get("since_ms"))
     )
@@ -138,6 +153,8 @@ def _alert_card(row: Row, check_names: set[str]) -> _Card:
 def _host_card(row: Row) -> _Card:
     state = "suspect" if row.get("suspect") else str(row.get("state"))
     tone = WARN if row.get("suspect") or row.get("overdue") else _HOST_TONES.get(state, QUIET)
+    if state == State.DEGRADED.word and only_busy(causes_of(row)) and not row.get("overdue"):
+        tone, state = QUIET, "busy"
     figures = {"CPU": "cpu", "memory": "mem", "disk": "disk"}
     facts = [
         f"{label} {load_share(key, number(row[key]))}"

@@ -11,6 +11,8 @@ from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
 DOWN, PARTIAL, UNKNOWN, PENDING, UP = STATES = ("down", "partial", "unknown", "pending", "up")
 """States of a check, trouble first."""
 KINDS = ("http", "tcp", "tls", "dns", "ping", "heartbeat")
+CONNECT, TLS = "connect", "tls"
+"""Values of `Fault.step`."""
 LINE_DOWN = "line_down"
 """Key of a `LineDown` in this list's answer."""
 
@@ -34,6 +36,20 @@ class CheckHost(msgspec.Struct, frozen=True):
     node_id: str
     absent: bool = False
     """True if the host doesn't answer, or is only just back."""
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """A failure before any request was sent, so that other checks may fail for the same cause."""
+
+    step: str
+    address: str
+    """With its port."""
+    on: str = ""
+    """The hosts that may probe: a private address is another machine in each network."""
+    checks: list[str] = []
+    """The first names of the checks of this address."""
+    count: int = 0
+    """Number of all of them."""
 
 
 class Period(msgspec.Struct, frozen=True):
@@ -102,6 +118,14 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     hosts: Annotated[
         list[CheckHost], Doc("an array of the hosts that it belongs to: `node`, `node_id`, `absent`")
     ] = msgspec.field(default_factory=list)
+    every_ms: Annotated[int | None, Doc("time between two probes of a host")] = None
+    fault: Annotated[
+        Fault | None,
+        Doc(
+            "if it is down at the `step` `connect` or `tls`: that, the `address`, its `on`, and the first `checks` of that "
+            "address with their `count`"
+        ),
+    ] = None
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,

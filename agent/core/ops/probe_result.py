@@ -39,6 +39,8 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     """All addresses that the name has here."""
     status: int | None = None
     """Status of the last HTTP answer."""
+    no_connection: bool = False
+    """True if the address took no connection, or gave no answer to a ping or a query."""
     cert_expires_at_ms: int | None = None
     """The earliest end of a certificate of the chain, also of one that is refused."""
     cert_expiring_at_ms: int | None = None

@@ -9,7 +9,7 @@ from functools import partial
 from agent.core.ops.endpoint import Endpoint, check_header_name, parse_check_url
 from agent.core.quantities import duration_ms, duration_text
 from agent.core.spec.schedule import check_schedule, check_timezone
-from agent.core.spec.selector import read_selector
+from agent.core.spec.selector import Matched, read_selector
 from agent.core.spec.spec_file import CheckSpec
 
 EVERY_MS, EVERY_MIN_MS = 60_000, 2_000
@@ -115,9 +115,11 @@ def _check_headers(names: Collection[str]) -> None:
         raise ValueError("a header appears twice, in upper and lower case; keep one of them")
 
 
-def check_warnings(checks: Iterable[CheckSpec]) -> Iterator[str]:
-    """Yields a sentence for each check whose secrets others could read on their way."""
+def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ()) -> Iterator[str]:
+    """Yields a sentence for each check that none of these nodes may do, or whose secrets others could read on their way."""
     for check in checks:
+        if nodes and check.on.strip() and not any(map(read_selector(check.on).matches, nodes)):
+            yield f'check {check.name}: no host matches on = "{check.on}"; `qd nodes` lists them'
         if not check.secrets or check.url is None:
             continue
         if not parse_check_url(check.url).uses_tls:

@@ -22,6 +22,7 @@ STATES = States(
     {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
     counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
 )
+DAY_MS = 86_400_000
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 """Height and colour of each letter of a bar. The height alone tells them apart, too."""
 
@@ -48,6 +49,11 @@ class CheckRow(ReportedRow):
     def is_expiring(self) -> bool:
         return self.data.get("expiring") is True
 
+    @property
+    def has_expired(self) -> bool:
+        left_ms = self.figure("cert_left_ms")
+        return left_ms is not None and left_ms <= 0
+
     def age_ms(self, now: float) -> float | None:
         since_ms = self.figure("since_ms")
         return None if since_ms is None else since_ms + (now - self.received) * 1000
@@ -63,6 +69,8 @@ class CheckRow(ReportedRow):
             self.figure("cert_left_ms") or 0.0,
             formatting.date(self.figure("cert_expires_at_ms"))[:16],
         )
+        if left_ms >= 2 * DAY_MS:
+            left_ms -= left_ms % DAY_MS  # whole days, as in the column
         return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
 
     def detail(self, now: float) -> str:
@@ -74,8 +82,9 @@ class CheckRow(ReportedRow):
             f"{clean(each.get('node'))} {took_text(formatting.number(each.get('took_ms'))) if each.get('ok') else 'fails'}"
             for each in mappings(self.data.get("results"))
         )
-        head = f"{self.name} ({self.text('target')}) is {self.state}"
-        return "; ".join(filter(None, (head, self.detail(now), seen)))
+        why = self.detail(now)
+        verdict = why if why.startswith(self.state) else "; ".join(filter(None, (self.state, why)))
+        return "; ".join(filter(None, (f"{self.name} ({self.text('target')}) is {verdict}", seen)))
 
     def search_words(self) -> list[str]:
         return [

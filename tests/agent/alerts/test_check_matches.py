@@ -105,6 +105,58 @@ def test_checks_with_one_certificate_give_one_message_beside_that_about_a_failur
     assert mesh.titles() == ["a: check failed: shop"]
 
 
+def refused(name: str, address: str = "10.0.0.5:443") -> dict[str, Any]:
+    fault = {"step": "connect", "address": address, "checks": ["api", "shop"], "count": 2}
+    return check("down", name, fault=fault, every_ms=60_000)
+
+
+def test_checks_of_a_closed_port_give_one_message_though_each_probes_at_its_own_time() -> None:
+    mesh = watched()
+    mesh.checks = [refused("shop"), check("up", "api")]
+    ((_, message),) = mesh.notifications(55)
+    assert "Also at 10.0.0.5:443, with no message of their own: api" in message.text
+    mesh.checks = [refused("shop"), refused("api"), refused("mail", "10.0.0.5:25"), check("down", "wiki")]
+    assert mesh.titles(600) == ["a: check failed: mail", "a: check failed: wiki"]
+    mesh.checks[0] = check("up")
+    assert mesh.titles(55) == ["a: over: check failed: shop"]
+    mesh.checks[1] = check("up", "api")
+    assert mesh.titles(600) == []
+
+
+def test_message_about_a_closed_port_hides_no_other_trouble() -> None:
+    mesh = watched()
+    mesh.checks = [refused("api"), refused("shop")]
+    assert mesh.titles() == ["a: check failed: api"]
+    mesh.checks = [check("down", "api"), check("up")]  # the port is back, but one URL stays at 502
+    assert mesh.titles(600) == []
+    mesh.checks = [refused("api"), refused("shop")]
+    assert mesh.titles() == ["a: check failed: shop"]
+
+    mesh = watched()
+    mesh.checks = [refused("api"), refused("shop")]
+    assert len(mesh.titles()) == 1
+    mesh.checks = [check("up", "api"), check("down")]
+    assert mesh.titles() == ["a: over: check failed: api", "a: check failed: shop"]
+
+
+def test_expired_certificate_is_one_message_for_all_its_checks_also_after_a_warning() -> None:
+    def sites(state: str, left_ms: int) -> list[dict[str, Any]]:
+        fault = {"step": "tls", "address": "10.0.0.5:443"} if state == "down" else None
+        more = {"cert_expires_at_ms": START_MS, "cert_left_ms": left_ms, "fault": fault, "every_ms": 60_000}
+        return [check(state, name, expiring=True, **more) for name in ("api", "shop")]
+
+    for state, left_ms, warning in (("pending", -1, []), ("up", DAY_MS, ["a: certificate expires: api"])):
+        mesh = watched()
+        mesh.checks = sites(state, left_ms)
+        assert mesh.titles(300) == warning
+        mesh.checks = sites("down", -1)
+        assert mesh.titles(60) == ["a: check failed: api"]
+        mesh.checks = sites("up", -1)  # it counts as replaced after three probes
+        assert mesh.titles(130) == ["a: over: check failed: api"]
+        mesh.checks = [check("up", "api"), check("up")]
+        assert len(mesh.titles(300)) == len(warning)
+
+
 def test_line_that_is_down_is_one_message_for_all_its_hosts_and_checks() -> None:
     mesh, rows = watched(), [check("unknown"), check("unknown", "api")]
     line = LineDown([CheckHost(f"n{node}", id_text(node)) for node in (1, 2)], ["shop", "api"])

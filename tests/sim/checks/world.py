@@ -210,7 +210,11 @@ class World:
             or not (is_public(address) or site_of(address) == me.site)
         ):
             return ProbeResult(
-                result="timeout", detail="no answer", address=address, took_ms=timeout_ms(target.check)
+                result="timeout",
+                no_connection=True,
+                detail="no answer",
+                address=address,
+                took_ms=timeout_ms(target.check),
             )
         result = "open" if status == 200 else "http"
         return ProbeResult(result=result, detail=str(status), status=status, address=address, took_ms=20)

@@ -42,6 +42,7 @@ class _Probe:
         self._addresses: tuple[str, ...] = ()
         self._address: str | None = None
         self._passed_over: list[str] = []
+        self._has_connected = False
         self._redirects = 0
         self._status: int | None = None
         self._lifetimes: list[Lifetime] = []
@@ -69,6 +70,7 @@ class _Probe:
             address=self._address,
             addresses=self._addresses[:ADDRESSES_SHOWN],
             status=self._status,
+            no_connection=result in ("refused", "timeout", "unreachable") and not self._has_connected,
             cert_expires_at_ms=ends_at_ms,
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
         )
@@ -89,6 +91,7 @@ class _Probe:
             connection, address, notes = await at_any(
                 addresses, partial(connect, port=endpoint.port), Connection.close
             )
+            self._has_connected = True
             if not self._redirects:
                 self._address, self._passed_over = address, notes
             with contextlib.closing(connection):

@@ -87,6 +87,20 @@ def test_page_has_states_figures_and_ages_with_trouble_first() -> None:
     assert "lab: no trouble" in render_status(SEEN._replace(hosts=SEEN.hosts[:1], checks=[], alerts=[]))
 
 
+def test_busy_host_is_no_trouble_and_a_lost_contact_is_one_alert() -> None:
+    busy = host("web-1", "degraded", causes=[{"code": "cpu", "detail": "100%"}])
+    assert "lab: no trouble" in render_status(SEEN._replace(hosts=[busy], checks=[], alerts=[]))
+    alerts = [
+        {"name": name, "node": node, "cause": cause, "state": "firing", "told_at_ms": told_at_ms}
+        for name, told_at_ms in (("host down", 1), ("check failed", None))
+        for node, cause in (("web-1", "cut off"), ("nas", "dead"))
+    ]
+    assert words_of(render_status(SEEN._replace(hosts=[], checks=[], alerts=alerts))) == [
+        "host down: nas firing | ",
+        "web-1 lost contact to its mesh firing | ",
+    ]
+
+
 def test_page_has_nothing_private_and_text_stays_text() -> None:
     page = render_status(
         SEEN._replace(mesh=HOSTILE, node=HOSTILE, hosts=[*SEEN.hosts, host(HOSTILE, HOSTILE)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from agent.checks.probers import Host
 from agent.core.spec.check_rules import check_warnings, every_ms, grace_ms, period_ms, timeout_ms
 from agent.core.spec.compat import unsupported_keys
 from agent.core.spec.parser import read_spec
@@ -82,6 +83,12 @@ def test_second_use_of_a_name_and_check_number_1001_are_refused_with_their_lines
 def test_secrets_that_others_could_read_give_a_warning(keys: str, words: str) -> None:
     spec = read_spec(second(keys + '\nsecrets = { Authorization = "token" }'))
     assert [words in line for line in check_warnings(spec.check)] == [True] * bool(words)
+
+
+@pytest.mark.parametrize(("on", "count"), [("node=web-9", 1), ("node=web-*", 0)])
+def test_on_that_matches_no_host_gives_a_warning(on: str, count: int) -> None:
+    spec = read_spec(second(f'heartbeat = "1d"\non = "{on}"'))
+    assert len(list(check_warnings(spec.check, [Host(id=1, name="web-1")]))) == count
 
 
 def test_older_versions_are_asked_about_a_spec_with_checks() -> None:

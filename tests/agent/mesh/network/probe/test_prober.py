@@ -168,7 +168,8 @@ def test_closed_port_refuses_and_full_queue_times_out() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         endpoint = parse_endpoint(f"127.0.0.1:{bound.getsockname()[1]}")
-        assert asyncio.run(probe(endpoint, 30)).result == "refused"
+        found = asyncio.run(probe(endpoint, 30))
+        assert (found.result, found.no_connection) == ("refused", True)
         bound.listen(0)
         with contextlib.ExitStack() as waiting:
             for _ in range(3):  # the kernel drops further connections
