@@ -31,7 +31,7 @@ from tui.client.connect import attach_entry
 REAL, SIMULATED = (25, 100), (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
-RUNS = 3
+RUNS = 5
 SPREAD = 1.25
 """Factor by which a figure may grow faster than the number of hosts before that is more than noise."""
 
@@ -51,8 +51,8 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
         for size in sizes:
             fleet.boot(size)
             _prepare(fleet.home, size, site, receiver)
-            time.sleep(hangar.runs(60, 10))
-            sent = _sent(fleet, hangar.runs(60, 10))
+            time.sleep(hangar.runs(30, 10))
+            sent = _sent(fleet, hangar.runs(40, 10))
             found.append([*_looks(fleet.home, "n00", size, [agent.pid for agent in fleet.running()]), *sent])
         hangar.clear()
     yield from _compared("agents", sizes, found)

@@ -45,7 +45,8 @@ class PlayedHosts:
         network.connections.link_to = network.connections._queued_link = self._refuse
         for member in mesh.members:
             member.figures = {"patches": PatchCounts(20, 5, False), "fullest_disk": 600, "fullest_mount": "/"}
-            mesh.hear(member, wire.Update(member.says(level=levels.LEVEL, host=member.key.pub[:8])))
+            signed = member.says(level=levels.LEVEL, host=member.key.pub[:8])
+            mesh.swim.view.merge_record(signed, None, None, rebroadcast=False)
             mesh.hear(member, wire.Load(member.key.id, 1, time.monotonic_ns(), member.vitals))
 
     async def _refuse(self, member: Member) -> None:

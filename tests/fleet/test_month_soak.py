@@ -42,7 +42,10 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
     third, grown = DAYS // 3, []
     for unit, subject in mornings[0]:
         values = [morning[unit, subject] for morning in mornings]
-        first, middle, last = map(median, (values[:third], values[-2 * third : -third], values[-third:]))
+        # other work of the agents can only add to the time of a list
+        first, middle, last = map(
+            min if unit == LIST else median, (values[:third], values[-2 * third : -third], values[-third:])
+        )
         line = f"{subject}: {first:.1f}, {middle:.1f}, {last:.1f} {unit}"
         print(line)
         if last > middle * GROWTH[unit][0] + GROWTH[unit][1]:

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.core.chain import Gated, Journal
-from agent.core.chain.admin import admin_fold, admin_record
+from agent.core.chain.admin import admin_fold, admin_record, audit_reader
 from agent.core.chain.admin.admin_chain import AdminChain
 from agent.core.chain.admin.admin_reader import VerifiedRecords
 from agent.core.chain.admin.admin_record import ADMIN, OP, RESULT, result_body
@@ -401,3 +401,24 @@ def test_spec_that_was_replaced_unseen_says_so_in_the_audit(tmp_path: Path) -> N
 
 def _op_id(made: Made) -> str:
     return str(made[3]["op_id"])
+
+
+def test_audit_finds_each_refusal_among_records_of_the_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_reader, "SEARCHED_PER_STEP", 4)
+
+    async def scenario() -> None:
+        store = await filled(tmp_path, [])
+        with Journal(tmp_path / "journal.db", READER) as journal:
+            numbers = []
+            for _ in range(9):
+                journal.append("node.vitals", {"top": ["control.service"]})
+                journal.append("node.vitals", {})
+                numbers.append(journal.append("control.refused", {"op": "kill"}, Gated("no")))
+            audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
+            assert [entry.number for entry in await audit.entries()] == numbers
+            assert len(await audit.local_rows(100, lambda row: row)) == len(numbers)
+        await store.close()
+
+    asyncio.run(scenario())
