@@ -132,7 +132,9 @@ def _prepare(home: Home, size: int, site: WebSite, receiver: AlertReceiver) -> N
 
 async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:
     """Returns the seconds that a list takes on an open link, and the number of hosts or checks in it."""
-    async with await attach_entry(home, next(each for each in home.running() if each.name == via)) as client:
+    async with await attach_entry(
+        home, next(each for each in home.running() if each.name == via), limit_s=60
+    ) as client:
         began = time.monotonic()
         rows = (await client.fetch(LISTS[name])).rows
         return time.monotonic() - began, len({row.get("node") or row["name"] for row in rows})
