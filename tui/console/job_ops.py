@@ -40,7 +40,8 @@ def forecast_jobs(verb: str, jobs: Sequence[JobRow], data_age_ms: float) -> Fore
 def _effect(verb: str, job: JobRow) -> str:
     if verb == "job_resume":
         failed = ", ".join(clean(host.get("node")) for host in job.hosts if host.get("failed"))
-        return f"continues without {failed}" if failed else "continues"
+        retry = f"to try again: `qd jobs resume {job.id} --retry`"
+        return f"continues without {failed}; {retry}" if failed else "continues"
     ends = "; ".join(
         ["no further host begins", *map(clean, left_by_cancel(job.data) if verb == "job_cancel" else ())]
     )
