@@ -14,10 +14,11 @@ from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
 from agent.alerts.check_matches import owned_lines
 from agent.alerts.disk_alerts import DISK_ENDS, inode_lines, largest_lines, sharing_lines
 from agent.alerts.row_matches import FAILED
-from agent.core.lists.changes import CHANGES
+from agent.core.lists.changes import CHANGES, KINDS
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import DISKS, DU, FILLING, FULL
 from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import FAILING
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unconfirmed import UNCONFIRMED
@@ -113,16 +114,22 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
 
 
 def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
-    """Returns the line about the last change of a host before an alert began. A boot says nothing of a cause, and a
-    new spec only of a service."""
-    idle = ("boot",) if alert.cause == DAEMON else ("boot", "spec")
+    """Returns the line about the change of a host that may have caused an alert. A boot says nothing of a cause, and a
+    new spec only of a service. No setting fills a disk or wears out a drive."""
+    idle: tuple[str, ...] = ("boot",) if alert.cause == DAEMON else ("boot", "spec")
+    if alert.state in (FULL, FILLING):
+        idle += ("file", "unit", "clock", "address", "agent")
+    elif alert.state == FAILING:
+        idle = tuple(kind for kind in KINDS if kind not in ("disk", "kernel"))
     rows = [
         {**row, "at_ms": min(row["at_ms"], alert.began_ms)}
         | ({"text": "the spec"} if row["kind"] == "spec" else {})
         for row in reversed(changes)
         if row["text"] and row["kind"] not in idle and row["at_ms"] <= alert.began_ms + LATE_MS
     ]
-    hint = nearest(rows, alert.began_ms, CHANGED_BEFORE_MS)
+    hint = nearest(
+        rows, alert.began_ms, CHANGED_BEFORE_MS, "" if alert.subject == alert.node else alert.subject
+    )
     return [f"Changed: {hint}"] if hint else []
 
 

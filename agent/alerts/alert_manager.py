@@ -442,8 +442,7 @@ class AlertManager:
             "; ".join(warnings)
             or f"{counted(len(with_receivers), 'alert')}, each can be sent by two or more nodes"
         )
-        has_own = any(not rule.builtin for rule in self.spec.values())
-        return [{"what": "alerts", "ok": ok, "text": text}] if warnings or has_own else []
+        return [{"what": "alerts", "ok": ok, "text": text}] if warnings or with_receivers else []
 
     async def send_test(self, name: str) -> dict[str, str]:
         """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""

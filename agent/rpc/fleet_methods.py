@@ -77,7 +77,7 @@ class FleetMethods:
                 **row,
                 "changed": None
                 if row["source"] == "boot"
-                else nearest(changes, row["at_ms"], CHANGED_BEFORE_MS),
+                else nearest(changes, row["at_ms"], CHANGED_BEFORE_MS, row.get("target") or ""),
             }
             for row in rows
         ]

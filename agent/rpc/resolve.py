@@ -130,7 +130,7 @@ class NodeResolver:
             if text and listing.expired and (name.startswith(text) or id_text(member.id).startswith(text)):
                 sentence = f"{name}: no message from mesh {listing.mesh}; `qd meshes` shows since when"
                 raise Refused("gone", sentence)
-        raise Refused("unknown", f"{text}: no such node in the view of {self._context.name}")
+        raise Refused("unknown", f"{text}: no such node")
 
     def resolve_missing(self, text: str) -> dict[str, Any]:
         """Returns the same as `resolve` for missing nodes of this mesh, with the last known `incarnation`. Raises
@@ -164,7 +164,7 @@ class NodeResolver:
                 raise Refused(
                     "alive", f"{name} is running; `qd kill {name}` stops it, and it won't be listed as away"
                 )
-        raise Refused("unknown", f"{text}: no such node in the view of {self._context.name}")
+        raise Refused("unknown", f"{text}: no such node")
 
     def dead_member(self, text: str) -> Member:
         """Returns a dead node of this mesh that is out of view, by its name or id or the beginning of one: the exact match,

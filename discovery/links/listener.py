@@ -304,6 +304,8 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self.username = ""
         self.link: Link | None = None
         self.offers = 0
+        self._was_denied = False
+        """True if the last key or signature that it offered was not accepted."""
         self.offered_fingerprint: str | None = None
         self.waits_for_touch = False
         """True if the connection waits for a person, in a slot of its own."""
@@ -325,6 +327,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
     async def validate_public_key(self, username: str, key_data: bytes, msg: bytes, signature: bytes) -> bool:
         """Returns True if this key may log in, and if its signature, once there is one, is valid."""
         self.offers += 1
+        self._was_denied = True
         if self.offers > self.listener.limits.max_offers:
             self.close_with_code("too_many_keys")
             return False
@@ -339,6 +342,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             self._restart_login_timer(self.listener.limits.login_timeout_s)
         if not msg:
             self._extend_for_touch(login, key_data)
+            self._was_denied = isinstance(login, Refused)
             return True
         signed = len(self._session_id).to_bytes(4, "big") + self._session_id + msg
         if not key.verify(signed, signature):
@@ -348,7 +352,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return False
         if not _user_present(login, key_data, signature):
             return False
-        self.login, self.username = login, username
+        self.login, self.username, self._was_denied = login, username, False
         return True
 
     async def create_agent_listener(self) -> bool:
@@ -411,10 +415,9 @@ class _LoginConnection(asyncssh.SSHServerConnection):
                 self.listener.count_refused(self._code or "closed_early", self.addr, self.offered_fingerprint)
 
     def on_connection_lost(self, exc: Exception | None) -> None:
+        """A client that hangs up by itself was not refused: a node tries several routes at once, and keeps one."""
         if not self._code:
-            if self.login is not None:
-                self._code = "no_link"
-            elif self.offers:
+            if self._was_denied:
                 self._code = "login"
             elif isinstance(exc, _BROKEN_SSH):
                 self._code = "not_ssh"

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agent.core.lists.alerts import ALERTS
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
@@ -128,7 +130,7 @@ reason_option = click.option(
 def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
     """Acknowledge alerts: you take care of them, and no more reminders are sent while they last.
 
-    ID: as `qd alerts` shows it, or its beginning.
+    ID: as `qd alerts` shows it, or its beginning; or the host, check or service that the alert is about.
 
     \b
     Example:
@@ -158,14 +160,24 @@ async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
 
 
 def _meant(text: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Returns the alert whose id begins with `text`. Refused `unknown`, `ambiguous`."""
+    """Returns the alert whose id begins with `text`, or else whose subject it is. Refused `unknown`, `ambiguous`."""
     exact = [row for row in rows if row.get("id") == text]
-    found = exact or [row for row in rows if text and str(row.get("id")).startswith(text)]
+    found = (
+        exact or [row for row in rows if text and str(row.get("id")).startswith(text)] or _about(text, rows)
+    )
     if not found:
         raise Refused("unknown", f"{text}: no such alert; `qd alerts` lists them")
     if len(found) > 1:
         raise Refused("ambiguous", f"{text}: {', '.join(str(row['id']) for row in found[:8])}")
     return dict(found[0])
+
+
+def _about(text: str, rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Returns the alerts about a host, check or service that last. Those that were sent stand for the others."""
+    found = [
+        row for row in rows if row.get("subject") in (text, f"{text}.service") and row["state"] != "over"
+    ]
+    return [row for row in found if row.get("told_at_ms")] or found
 
 
 @click.command()
@@ -182,8 +194,8 @@ def _meant(text: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | None) -> int:
     """Mute one alert, or all alerts about what LOCATOR selects, for some time.
 
-    LOCATOR: the id of an alert, whose silence ends with it; or a filter for nodes, daemons or meshes, as `qd view --help`
-    explains, or the names of alerts.
+    LOCATOR: the id of an alert, or the check or service that it is about; this silence ends with the alert. Or a filter
+    for nodes, daemons or meshes, as `qd view --help` explains, or the names of alerts.
 
     \b
     Example:
@@ -217,7 +229,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
         raise Fail(USAGE, f"silence: --for {lasting}: {why}") from why
     async with await scope.attach() as client:
         mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None) or client.mesh
-        alert = await _alert_of(scope, client, text)
+        alert = await _alert_of(scope, client, text, mesh, locator)
         target = text
         if alert is not None:
             mesh = str(alert["mesh"])
@@ -226,7 +238,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
                 target = alert.get("silence") or target
             say(f"silence: {alert['name']}: {alert['subject']}" + ("" if for_ms else f": ends {target}"))
         elif for_ms and locator.view in ("fleet", "map"):
-            say(f"silence: selects {await _covered(client, mesh, locator)}")
+            say(f"silence: selects {await _covered(client, mesh, locator) or 'no node at the moment'}")
         question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
         op = (await _node_of(client, mesh), {"locator": target, "for_ms": for_ms, **reason})
         (result,) = await send_op(
@@ -235,12 +247,26 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
     return report(scope, "silence", [{**result, "target": text, "state": None}])
 
 
-async def _alert_of(scope: Scope, client: Client, text: str) -> dict[str, Any] | None:
-    """Returns the alert with this id; None if the text is a filter."""
-    if not text.isalnum():
+async def _alert_of(
+    scope: Scope, client: Client, text: str, mesh: str, locator: Locator
+) -> dict[str, Any] | None:
+    """Returns the alert with this id, or with this subject if the word selects no node; None if the text is a filter."""
+    if not re.fullmatch(r"[\w@.-]+", text):
         return None
-    rows = (await all_alerts(scope, client)).rows
-    return next((dict(row) for row in rows if row.get("id") == text and row.get("state") != "over"), None)
+    rows = [row for row in (await all_alerts(scope, client)).rows if row.get("state") != "over"]
+    if any(row.get("id") == text for row in rows):
+        return _meant(text, rows)
+    if locator.view != "fleet" or await _covered(client, mesh, locator):
+        return None
+    if about := _about(text, rows):
+        return _meant(text, about)
+    with contextlib.suppress(Refused):  # an agent of 0.3.0 has no checks
+        if not (await client.fetch(CHECKS, Query(mesh=mesh, name=text))).rows:
+            return None
+        raise Fail(
+            USAGE, f"silence {text}: this check has no alert now; for later ones write `checks name={text}`"
+        )
+    return None
 
 
 async def _covered(client: Client, mesh: str, locator: Locator) -> str:
@@ -250,7 +276,7 @@ async def _covered(client: Client, mesh: str, locator: Locator) -> str:
 
     rows = (await all_nodes(client, mesh))["rows"]
     names = [row.name for row in VIEWS["fleet"].select_rows(rows, locator)]
-    return some_names(names) or "no node at the moment"
+    return some_names(names)
 
 
 async def _node_of(client: Client, mesh: str) -> Target:

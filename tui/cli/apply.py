@@ -52,10 +52,11 @@ LINES_SHOWN = 200
 )
 @scoped("dry_run", "yes", "show", "timeout", dry_run="Show what would change, and change nothing.")
 def apply(scope: Scope, spec: str | None, restore: str | None, confirm: int | None) -> int:
-    """Start, stop and change the daemons of a mesh as SPEC.toml says. It shows the changes first, and asks.
+    """Set up the checks, alerts, patch windows and daemons of a mesh as SPEC.toml says. It shows the changes first, and
+    asks.
 
-    SPEC.toml: the spec file; - reads standard input. The file is the whole spec: daemons that it no longer has are
-    stopped. Without --mesh it is for the mesh of the node that answers.
+    SPEC.toml: the spec file; - reads standard input. The file is the whole spec: what it no longer has is removed, and
+    such daemons are stopped. Without --mesh it is for the mesh of the node that answers.
 
     \b
     Example:

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import os
+import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -45,7 +46,8 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
         return run_here(scope, " ".join(view))
     if scope.json or not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
-        raise Fail(USAGE, "console: needs a terminal; without one use `qd nodes` or `qd view`")
+        other = f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
+        raise Fail(USAGE, f"console: needs a terminal; without one use {other}")
     os.environ.setdefault("ESCDELAY", "25")
     if scope.more["attach"] is None and scope.via is None:
         return _on_own_node(scope, " ".join(view))

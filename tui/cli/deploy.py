@@ -277,7 +277,8 @@ def _plan(work: HostTask) -> str:
     whose = f"a service of user {host.facts['user']}" if host.place.user else "a system service"
     if host.sudo_obstacle:
         whose += f", because {host.sudo_obstacle}"
-    plan = f"{what}: will become node {settings.name} of {settings.mesh}, of kind {settings.kind}, as {whose}"
+    kind = "" if settings.kind == "compute" else f", of kind {settings.kind}"
+    plan = f"{what}: will become node {settings.name} of {settings.mesh}{kind}, as {whose}"
     if work.former and host.stand["blank"]:
         plan += f". It takes the place of the former {settings.name}, with its kind and tags"
     others = ", and ".join(host.other_nodes())

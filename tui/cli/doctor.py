@@ -9,6 +9,7 @@ import shlex
 import socket
 import stat
 import struct
+import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,7 +23,7 @@ from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.wording import counted
-from tui.cli.common import Scope, colours, document, out, run, scoped
+from tui.cli.common import Scope, colours, document, is_terminal, out, run, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
     is_flag=True,
     help="Only have the agents of this machine start a harmless program, as at the end of `qd deploy`.",
 )
-@scoped()
+@scoped("all", all="Also list the checks that are ok, as in a pipe.")
 def doctor(scope: Scope, self_test: bool) -> int:
     """Check this machine and its nodes for common problems, and say how to fix each.
 
@@ -83,9 +84,18 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
     wrong = any(check["ok"] is False for check in checks)
     if scope.json:
         document({"ok": not wrong, "build": build, "checks": checks})
-    else:
+    elif self_test or scope.more["all"] or not is_terminal(sys.stdout):
         out("\n".join(map(_line, checks)))
+    else:
+        out("\n".join(brief_lines(checks)))
     return FAILED if wrong else OK
+
+
+def brief_lines(checks: list[Check]) -> list[str]:
+    """Returns the problems, the worst last, after one line for all that is ok."""
+    found = sorted((check for check in checks if not check["ok"]), key=lambda check: check["ok"] is False)
+    good = _check(counted(len(checks) - len(found), "check"), True, "`qd doctor --all` lists them")
+    return [_line(check) for check in (good, *found)]
 
 
 async def _run_self_tests(scope: Scope) -> list[Check]:

@@ -14,7 +14,7 @@ import click
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
-from tui.cli.common import Scope, json_line, node_names, out, run, say, scoped
+from tui.cli.common import Scope, is_terminal, json_line, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
@@ -80,6 +80,8 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     if source is None or is_term(node) or (scope.more["all"] and not name):
         return run(_many(scope, node, name, query))
     run(_one(scope, node, name, query))
+    if not name and not scope.json and is_terminal(sys.stdout):
+        say(f"these are the events of its agent; `qd logs {node} --all` has the logs of its services")
     return OK
 
 
@@ -151,7 +153,8 @@ async def _place_of(resolver: TargetResolver, program: str) -> str:
     """Returns the first `NODE/NAME` of a program that was named without its node; empty if there is none."""
     with contextlib.suppress(QuarterdeckError):
         rows = (await (await resolver.first()).fetch(SERVICES, Query(all=True))).rows
-        return next((f"{row['node']}/{program}" for row in rows if row.get("name") == program), "")
+        names = (program, f"{program}.service")
+        return next((f"{row['node']}/{program}" for row in rows if row.get("name") in names), "")
     return ""
 
 

@@ -12,14 +12,14 @@ from typing import Any
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.exit_codes import FAILED, USAGE, Fail, error_line, nearest, status_of, text_of
+from tui.exit_codes import FAILED, USAGE, Fail, error_line, status_of, text_of
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.alerts:ack", "Acknowledge alerts: no more notifications for them."),
     "agent": ("agent.node.command:agent", "Run a node in the foreground."),
     "alerts": ("tui.cli.alerts:alerts", "List alerts, their age and who was notified."),
     "append": ("tui.cli.records:append", "Add a record to a chain, a log on several nodes."),
-    "apply": ("tui.cli.apply:apply", "Change what a mesh runs, as a spec file says."),
+    "apply": ("tui.cli.apply:apply", "Set up checks, alerts, patch windows and programs from a file."),
     "audit": ("tui.cli.audit:audit", "List signed commands, and those that were refused."),
     "chains": ("tui.cli.lists:chains", "List chains and stored files, with their copies."),
     "changes": ("tui.cli.lists:changes", "Show what changed on hosts: packages, files, units and more."),
@@ -35,7 +35,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "cordon": ("tui.cli.node_ops:cordon", "Give nodes no new work. What runs there continues."),
     "daemons": ("tui.cli.lists:daemons", "List the programs that the mesh runs (daemons)."),
     "demo": ("demo_fleet:command", "Try the console on a demo fleet on this machine."),
-    "deploy": ("tui.cli.deploy:deploy", "Add hosts to a mesh over ssh, or upgrade them."),
+    "deploy": ("tui.cli.deploy:deploy", "Install Quarterdeck on hosts over ssh, or upgrade it."),
     "disks": ("tui.cli.disks:disks", "List the file systems of hosts, and how full they are."),
     "doctor": ("tui.cli.doctor:doctor", "Find common problems and say how to fix them."),
     "drain": ("tui.cli.node_ops:drain", "Stop the daemons of nodes, or move them to others."),
@@ -65,8 +65,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "logs": ("tui.cli.logs:logs", "Show the log of a service, a container or a node."),
     "maintenance": ("tui.cli.node_ops:maintenance", "Put nodes into maintenance, and take them out of it."),
     "meshes": ("tui.cli.show:meshes", "List the meshes, with what is wrong in them."),
-    "node": ("tui.cli.show:node", "Show everything about one node."),
-    "nodes": ("tui.cli.show:nodes", "List all nodes."),
+    "node": ("tui.cli.show:node", "Show one host: its trouble, load, disks and services."),
+    "nodes": ("tui.cli.show:nodes", "List all hosts, with their state and load."),
     "operators": ("tui.cli.audit:operators", "List, add and remove the keys that may command a mesh."),
     "orders": ("tui.cli.orders:orders", "List commands that wait for hosts that are away."),
     "patch": ("tui.cli.patch:patch", "Install upgrades and reboot, one host after the other."),
@@ -151,6 +151,7 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
     "See what is going on": (
         "status",
         "nodes",
+        "node",
         "services",
         "logs",
         "disks",
@@ -162,23 +163,6 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
     "Act": ("restart", "ssh", "run", "copy", "patch", "reboot", "apply"),
 }
 """The commands in `qd --help`, which has to fit on 45 lines."""
-
-TRIED_WORDS = {
-    **dict.fromkeys(("notify", "notifications", "notification"), "`qd contacts` says who is notified"),
-    **dict.fromkeys(
-        ("updates", "upgrade", "upgrades"),
-        "`qd patches` lists the packages that hosts need, and `qd patch` installs them",
-    ),
-    "df": "`qd disks` lists the file systems of all hosts",
-    "uptime": "`qd nodes` has the uptime of hosts, and `qd checks` that of web sites",
-    "smart": "`qd hardware` lists drives, RAID and temperatures",
-    "ping": "`qd reach` tries an address from all hosts, and `qd checks` lists those that are watched",
-    "ps": "`qd top` lists processes",
-    "exec": "`qd run` runs a command on hosts",
-    "install": "`qd deploy` installs Quarterdeck on hosts",
-    "uninstall": "`qd undeploy` removes Quarterdeck from hosts",
-}
-"""Words that people know from other tools, with the command to use."""
 
 LOCATOR_MARKS = ":><="
 LEADING_OPTIONS = {
@@ -243,9 +227,17 @@ class Program(click.Group):
 
 
 def _unknown(word: str) -> Fail:
-    near = nearest(word, {*COMMANDS, *view_names()})
-    hint = f"did you mean `qd {near}`?" if near else "`qd help --all` lists all commands"
-    return Fail(USAGE, f"{word}: no such command or view; {TRIED_WORDS.get(word.lower(), hint)}")
+    from tui.cli.guesses import hint_for_word
+
+    return Fail(USAGE, f"{word}: no such command or view; {hint_for_word(word, {*COMMANDS, *view_names()})}")
+
+
+def _guessed(args: list[str]) -> str | None:
+    """Returns the error for a common guess such as `checks add`. A node may have such a name, so the command comes first."""
+    from tui.cli.guesses import hint_for_phrase
+
+    hint = hint_for_phrase(args)
+    return hint and f"{' '.join(args[:2])}: no such command; {hint}"
 
 
 def all_sections() -> dict[str, tuple[str, ...]]:
@@ -292,10 +284,12 @@ def is_locator(word: str) -> bool:
 
 def is_view_alias(word: str) -> bool:
     """Returns True if the word is a common other name of a view, as the console's `:` accepts them. The beginning of a
-    command, such as `log`, counts as that command misspelt."""
+    command, such as `log`, counts as that command misspelt, and who types `hosts` wants the command."""
     from agent.core.views.registry import VIEW_ALIASES
+    from tui.cli.guesses import TRIED_WORDS
 
-    return word in VIEW_ALIASES and not any(name.startswith(word) for name in COMMANDS)
+    is_command = word in TRIED_WORDS or any(name.startswith(word) for name in COMMANDS)
+    return word in VIEW_ALIASES and not is_command
 
 
 def view_names() -> list[str]:
@@ -366,13 +360,15 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
         return why.exit_code
     except click.UsageError as why:
         what = why.ctx.info_name if why.ctx and why.ctx.parent else command
-        return _print_error(f"{what or 'command line'}: {why.format_message()}", USAGE, command)
+        text = _guessed(args) or f"{what or 'command line'}: {why.format_message()}"
+        return _print_error(text, USAGE, command)
     except click.ClickException as why:
         return _print_error(f"{command or 'qd'}: {why.format_message()}", FAILED, command)
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except QuarterdeckError as why:
-        status = _print_error(text_of(why), status_of(why), command)
+        status = status_of(why)
+        _print_error((_guessed(args) if status == USAGE else None) or text_of(why), status, command)
         if "--json" not in args and _restart_hanging(why):
             return run_command(entry, args, prog_name, command)
         return status

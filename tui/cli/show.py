@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import Scope, document, is_terminal, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, is_left
@@ -49,7 +50,7 @@ NODE_PAGE: dict[str, Any] = {
     all="Include nodes that are away.",
 )
 def nodes(scope: Scope) -> None:
-    """List all nodes of all meshes that the answering node sees.
+    """List the hosts of all meshes with their state and load, trouble first.
 
     \b
     Example:
@@ -98,10 +99,14 @@ def tell_away(away: Any) -> None:
 @click.command()
 @click.argument("node_", metavar="NODE", shell_complete=node_names)
 @scoped(
-    "wait", "timeout", wait="First wait until the node has this state, such as alive: for a host that boots."
+    "all",
+    "wait",
+    "timeout",
+    all="Also show the state of its agent, as in a pipe: build, copies, counters, and the other nodes as it sees them.",
+    wait="First wait until the node has this state, such as alive: for a host that boots.",
 )
 def node(scope: Scope, node_: str) -> None:
-    """Show everything about NODE: its state and why, daemons, copies, and the other nodes as it sees them.
+    """Show one host: its state and why, what changed before, its load, disks, services, checks and patches.
 
     NODE: its name, its id, or the beginning of one of them.
 
@@ -144,7 +149,7 @@ async def _node(scope: Scope, text: str) -> None:
                 "disks": await _rows_of(resolver, DISKS, page["node"]),
                 "checks": await _rows_of(resolver, CHECKS, page["node"]),
             }
-            out(node_page({**page, **lists}))
+            out(node_page({**page, **lists}, with_agent=scope.more["all"] or not is_terminal(sys.stdout)))
 
 
 async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row]:

@@ -27,8 +27,6 @@ Row = Mapping[str, Any]
 
 PAGE_CELLS = 100
 """Width of a node's page, on a terminal or not."""
-NODES_CELLS = 72
-"""Width of `qd nodes` without the texts of name, kind and address, and without the figures behind SEEN."""
 STATE_COLOURS = {
     "joining": "cyan",
     "alive": "green",
@@ -70,32 +68,14 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
 def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
     from agent.core.views.fleet import NodeRow as Whole
-    from agent.core.views.table import CellContext
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
         return "no nodes"
-    ordered, figures = [whole.data for whole in wholes], _figure_columns(wholes)
+    ordered, columns = [whole.data for whole in wholes], _node_columns(wholes)
     text = table(
-        ["NODE", "STATE", "FOR>", "KIND", "CPU>", "MEM>", "DISK>", "RTT>", "ADDR", "BUILD", "SEEN>"]
-        + [f"{column.title}>" for column in figures],
-        [
-            [
-                _text(row, "name"),
-                state_words(whole.state, whole.word),
-                age(number(row.get("since_ms"))),
-                _text(row, "kind"),
-                share(number(row.get("cpu"))),
-                share(number(row.get("mem"))),
-                fill(number(row.get("disk"))),
-                rtt(number(row.get("rtt_ms"))),
-                _text(row, "addr") or UNKNOWN,
-                build_words(row),
-                age(number(row.get("last_seen_ms"))),
-                *(column.cell(whole, CellContext(), 0)[0][0] for column in figures),
-            ]
-            for whole, row in zip(wholes, ordered, strict=True)
-        ],
+        list(columns),
+        zip(*columns.values(), strict=True),
         [STATE_COLOURS.get(whole.state) for whole in wholes],
     )
     head, *body = text.split("\n")
@@ -107,19 +87,50 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     return "\n".join(lines)
 
 
-def _figure_columns(rows: list[NodeRow]) -> list[Column[NodeRow]]:
-    """Returns the columns for load, patches and the like: all for a pipe, and on a terminal those that have something to say
+def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
+    """Returns the cells of `qd nodes` by their heading: all for a pipe, and on a terminal those that have something to say
     and room."""
     from agent.core.views import figure_columns, patch_columns
+    from agent.core.views.fleet_columns import FAR_MS
+    from agent.core.views.table import CellContext
 
+    def cells(column: Column[NodeRow]) -> list[str]:
+        return [column.cell(row, CellContext(), 0)[0][0] for row in rows]
+
+    data = [row.data for row in rows]
+    found = {
+        "NODE": [_text(row, "name") for row in data],
+        "STATE": [state_words(row.state, row.word) for row in rows],
+        "FOR>": [age(number(row.get("since_ms"))) for row in data],
+        "KIND": [_text(row, "kind") for row in data],
+        "CPU>": [share(number(row.get("cpu"))) for row in data],
+        "MEM>": [share(number(row.get("mem"))) for row in data],
+        "DISK>": [fill(number(row.get("disk"))) for row in data],
+        "RTT>": [rtt(number(row.get("rtt_ms"))) for row in data],
+        "ADDR": [_text(row, "addr") or UNKNOWN for row in data],
+        "BUILD": [build_words(row) for row in data],
+        "SEEN>": [age(number(row.get("last_seen_ms"))) for row in data],
+    }
+    up = {"UP>": [age(row.figure("uptime_ms") if row.present else None) for row in rows]}
     if not is_terminal(sys.stdout):
-        return [*figure_columns.SHOWN, *patch_columns.SHOWN]
+        return (
+            found
+            | {f"{one.title}>": cells(one) for one in (*figure_columns.SHOWN, *patch_columns.SHOWN)}
+            | up
+        )
+    hosts = [row for row in rows if row.is_host]
+    says = {
+        "KIND": any(row.kind != "compute" for row in hosts),
+        "RTT>": any((row.figure("rtt_ms") or 0.0) >= FAR_MS for row in hosts),
+        "BUILD": len({row.text("build") for row in hosts}) > 1 or any(row.runs_old_code for row in rows),
+    }
+    found = {head: column for head, column in (found | up).items() if says.get(head, True)}
     facts = {*figure_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
-    texts = (max(len(row.text(key)) for row in rows) for key in ("name", "kind", "addr"))
-    room, found = shutil.get_terminal_size().columns - NODES_CELLS - sum(texts), []
-    for column in (*patch_columns.SHOWN, *figure_columns.SHOWN):
-        if column.key in facts and (room := room - column.widths[0] - 2) >= 0:
-            found.append(column)
+    room = shutil.get_terminal_size().columns - len("  you")
+    room -= sum(max(map(width, (head.rstrip(">"), *column))) + 2 for head, column in found.items())
+    for one in (*patch_columns.SHOWN, *figure_columns.SHOWN):
+        if one.key in facts and (room := room - one.widths[0] - 2) >= 0:
+            found[f"{one.title}>"] = cells(one)
     return found
 
 
@@ -275,7 +286,7 @@ def _view(
     return found, table(heads, cells).split("\n") if found else []
 
 
-def node_page(page: Row) -> str:
+def node_page(page: Row, with_agent: bool = True) -> str:
     """Formats `qd node` as the page that the console shows."""
     from agent.core.views.fleet import Fleet
     from agent.core.views.spans import line_text
@@ -286,7 +297,8 @@ def node_page(page: Row) -> str:
     row = next(iter(fleet.rows.values()), None)
     if row is None:
         return "no node"
-    lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS)
+    parts = (model.HOST, model.ENGINE) if with_agent else (model.HOST,)
+    lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS, parts=parts)
     return "\n".join([row.name, *(line_text(line).removeprefix(" ").rstrip() for line in lines)])
 
 

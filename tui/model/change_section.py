@@ -8,7 +8,7 @@ from typing import Any
 from agent.core.views.formatting import mappings, number
 from agent.core.views.safe_text import clean
 from agent.core.views.spans import Line
-from agent.host.changes.hint import hint_text
+from agent.host.changes.hint import hint_text, is_bookkeeping
 from tui.model.node_sections import wrapped
 
 SHOWN_MAX = 8
@@ -16,7 +16,7 @@ SHOWN_MAX = 8
 
 def changes_before(document: Mapping[str, Any], cells: int) -> list[Line]:
     """Returns the nearest changes, the last one first, each with the hosts that had the same one."""
-    rows = mappings(document.get("changes"))
+    rows = [row for row in mappings(document.get("changes")) if not is_bookkeeping(row)]
     lines: list[Line] = []
     for row in rows[:SHOWN_MAX]:
         text = clean(hint_text({**row, "text": row.get("text")}, round(number(row.get("before_ms")) or 0)))

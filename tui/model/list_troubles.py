@@ -91,7 +91,7 @@ _UNKNOWN = TroubleKind(overview.NOTED, "degraded", "unknown")
 
 def _of_check(check: CheckRow) -> Finding | None:
     if kind := _CHECKS.get(check.state):
-        return Finding(kind, check.name, "", check.reason)
+        return Finding(kind, check.name, "", check.reason.removeprefix(f"{kind.words} "))
     if check.is_expiring:
         return Finding(_EXPIRING, check.name, "", check.expiry)
     return Finding(_UNKNOWN, check.name, "", check.reason) if check.state == UNKNOWN else None

@@ -134,6 +134,7 @@ def _nodes(
     for (rank, role, what), of in kinds.items():
         of.sort(key=lambda row: (row.since_ms(now) or 0.0, row.name))
         why = node_detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
+        why = "" if why == what else why  # `left`
         if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
             why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
         cases = tuple(
@@ -282,10 +283,14 @@ def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
 
 
 def _alerts(alerts: Iterable[AlertRow], listed_names: str, now: float) -> list[Trouble]:
-    """Returns firing alerts, one line for each name. `listed_names`: the names of other troubles, which aren't repeated."""
+    """Returns firing alerts, one line for each name. `listed_names`: the names of other troubles, which aren't repeated.
+    Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
-    for alert in alerts:
-        if alert.state == "firing" and (not alert.subject or alert.subject not in listed_names):
+    said: dict[str, str] = {}
+    for alert in sorted(alerts, key=lambda alert: alert.name != "host down"):
+        if alert.state != "firing" or (alert.subject and f" {alert.subject} " in f" {listed_names} "):
+            continue
+        if said.setdefault(alert.reason or alert.id, alert.name) == alert.name:
             names.setdefault(alert.name, []).append(alert)
     found = []
     for name, of in names.items():

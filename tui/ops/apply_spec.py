@@ -218,12 +218,18 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
 
 async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
+    from agent.core.spec.builtin_alerts import BUILTIN
     from agent.core.spec.check_rules import check_warnings
     from agent.core.spec.command_warnings import command_warnings
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
+    unheard = (
+        f'alert {alert.name}: it notifies nobody; add `to = ["CONTACT"]`, or `to = []` if it is only to be shown'
+        for alert in spec.alert
+        if alert.to is None and not alert.run and alert.enabled and alert.name not in BUILTIN
+    )
     return [
-        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check, nodes))),
+        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)),
         *await _receiver_warnings(goal, spec, text),
     ]
 

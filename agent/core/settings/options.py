@@ -37,6 +37,8 @@ class Option(msgspec.Struct, frozen=True):
     limit: int = 256
     """Maximum of values for an option with `many`."""
     in_file: bool = True
+    short: tuple[str, ...] = ()
+    """Its short flag, where people know one from other programs."""
 
     @property
     def switch(self) -> str:
@@ -358,9 +360,10 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         "Keep running and print what is new. With --json: one object per line.",
         False,
         flag=True,
+        short=("-f",),
     ),
     Option("show", parse.boolean, "Print the spec that is in force, and change nothing.", False, flag=True),
-    Option("limit", parse.integer(0, 10_000), "Print only the last N.", metavar="N"),
+    Option("limit", parse.integer(0, 10_000), "Print only the last N.", metavar="N", short=("-n",)),
     Option("all", parse.boolean, "Print everything, also what is left out by default.", False, flag=True),
     Option(
         "ssh_option",
@@ -433,6 +436,7 @@ def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
             if option.flag:
                 shape = {"is_flag": True}
             command = click.option(
+                *option.short,
                 option.switch,
                 option.name,
                 envvar=option.variable,

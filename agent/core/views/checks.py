@@ -160,5 +160,6 @@ VIEW = list_view(
     lead=STATES.lead,
     summary=STATES.summary,
     every_s=2,
+    none="no checks; put a `[[check]]` into a file, as in examples/homelab.toml, and run `qd apply FILE`",
     empty=("no checks", "a `[[check]]` in the spec watches a web site, a port or a nightly job"),
 )  # fmt: skip

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from discovery.wording import span_text
 
 NAMED_MAX = 3
+NAME_CHARS_MIN = 3
+NARROW_KINDS = ("file", "unit", "image")
+JUST_BEFORE_MS = 120_000
+"""Time in which a change of NARROW_KINDS, which concerns one program, counts for the trouble of another."""
+BOOKKEEPING = re.compile(
+    r"([-~]|\.(new|old|bak|tmp|swp|lock|cache|(dpkg|ucf)-\w+|rpm(new|save)))$"
+    r"|^/etc/(sub[ug]id|mailcap|\.updated|needrestart/conf\.d/quarterdeck\.conf)$"
+)
 
 Row = Mapping[str, Any]
 
@@ -26,12 +35,31 @@ def hint_text(row: Row, before_ms: int) -> str:
     return text
 
 
-def nearest(rows: Sequence[Row], at_ms: int, within_ms: int) -> str | None:
-    """Returns the words for the last change in the time before `at_ms`, or None. A command counts only if nothing else
-    changed: a restart shows what an earlier change has broken."""
-    before = [row for row in rows if 0 <= at_ms - row["at_ms"] <= within_ms]
-    last = max(before, key=lambda row: (row["kind"] != "command", row["at_ms"]), default=None)
+def nearest(rows: Sequence[Row], at_ms: int, within_ms: int, failed: str = "") -> str | None:
+    """Returns the words for the likeliest cause among the changes before `at_ms`, or None. `failed`: the service.
+
+    A change that names the service comes first, then the last one. A command counts only if nothing else changed: a restart
+    shows what an earlier change has broken.
+    """
+    name = re.split(r"[.@]", failed)[0].lower()
+
+    def names_it(row: Row) -> bool:
+        return len(name) >= NAME_CHARS_MIN and name in str(row["text"]).lower()
+
+    before = [
+        row
+        for row in rows
+        if 0 <= at_ms - row["at_ms"] <= within_ms
+        and not is_bookkeeping(row)
+        and (names_it(row) or row["kind"] not in NARROW_KINDS or at_ms - row["at_ms"] <= JUST_BEFORE_MS)
+    ]
+    last = max(before, key=lambda row: (row["kind"] != "command", names_it(row), row["at_ms"]), default=None)
     return None if last is None else hint_text(last, at_ms - last["at_ms"])
+
+
+def is_bookkeeping(row: Row) -> bool:
+    """Returns True for a file that programs write beside a real change: a backup, a lock, a cache."""
+    return row.get("kind") == "file" and BOOKKEEPING.search(str(row.get("subject"))) is not None
 
 
 def _names(value: Any) -> list[str]:

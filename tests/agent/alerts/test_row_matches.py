@@ -318,6 +318,13 @@ def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:
         for at_ms, kind in ((700_000, "file"), (760_000, "package"), (900_000, "boot"), (1_050_000, "unit"))
     ]
     assert change_lines(changes, alert) == ["Changed: package, 4 min before"]
+    edit = [{"at_ms": 990_000, "kind": "file", "text": "/etc/motd"}]
+    assert change_lines(edit, alert) == ["Changed: /etc/motd, 10 s before"]
+    for state in ("full", "failing"):  # of a disk, of a drive
+        assert (
+            change_lines(edit, Alert(id="k", name="n", row="r", subject="/", began_ms=10**6, state=state))
+            == []
+        )
     spec = [{"at_ms": 940_000, "kind": "spec", "text": "spec 01MARNKMW9WN47BWF29MT7Q9ZN applied"}]
     assert change_lines(spec, alert) == ["Changed: the spec, 60 s before"]
     assert (

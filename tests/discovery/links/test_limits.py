@@ -325,3 +325,15 @@ def test_stream_that_sends_beyond_its_window_is_cut_off() -> None:
             await asyncio.wait_for(conn.wait_closed(), 60)
 
     asyncio.run(run())
+
+
+def test_member_that_hangs_up_after_its_key_was_accepted_is_no_refused_login() -> None:
+    async def run() -> None:
+        async with listening() as (listener, addr):
+            keys = [to_asyncssh_key(CLIENT)]
+            options: dict[str, Any] = {"known_hosts": None, "config": None, "agent_path": None}
+            (await asyncssh.connect(*addr, username="member", client_keys=keys, **options)).close()
+            await until(lambda: listener.counters["closed_early"] == 1)
+            assert listener.counters["login"] == listener.counters["no_link"] == 0
+
+    asyncio.run(run())

@@ -23,6 +23,7 @@ from tests.needs import need
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.fake_agent import BUILD, CannedAgent, home_with_meshes, row
 from tui.cli.audit import _grant_line
+from tui.cli.guesses import TRIED_WORDS
 from tui.cli.program import COMMANDS, command_first, is_locator, main, program
 from tui.cli.text_table import first_lines
 
@@ -75,6 +76,9 @@ def test_first_word_that_can_only_be_a_view_opens_the_console(word: str) -> None
     [
         ("nodez", "node"),
         ("log", "logs"),
+        ("stauts", "status"),
+        ("maintainance", "maintenance"),
+        ("rename", ""),
         ("foo", ""),
         ("frobnicate", ""),
         ("alpha.gateway.aa", ""),
@@ -91,13 +95,33 @@ def test_first_word_that_is_neither_command_nor_view_is_usage_and_suggests_only_
 
 @pytest.mark.parametrize(
     ("word", "right"),
-    [("hosts", "nodes"), ("notify", "contacts"), ("updates", "patch"), ("df", "disks"), ("uptime", "checks")],
+    [
+        *(
+            ("hosts", "nodes"),
+            ("notify", "contacts"),
+            ("updates", "patch"),
+            ("df", "disks"),
+            ("uptime", "checks"),
+        ),
+        *(("mute", "silence"), ("remove", "undeploy"), ("ls", "nodes"), ("docker", "services --all")),
+        *(
+            ("checks add blog http://web-1/", "apply FILE"),
+            ("status web-1", "node web-1"),
+            ("contacts ls", "contacts"),
+        ),
+    ],
 )
 def test_word_from_another_tool_gets_the_right_command(
-    word: str, right: str, capfd: pytest.CaptureFixture[str]
+    word: str, right: str, home: Home, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([word]) == 2
+    assert not is_locator(word) or " " in word
+    assert main(word.split()) == 2
     assert f"`qd {right}`" in one_line(capfd.readouterr().err)
+
+
+def test_hints_for_guesses_name_only_commands_and_hide_none() -> None:
+    assert TRIED_WORDS.keys().isdisjoint({*COMMANDS, *VIEWS})
+    assert set(re.findall(r"`qd ([a-z][\w-]*)", " ".join(TRIED_WORDS.values()))) <= set(COMMANDS)
 
 
 def test_help_fits_a_screen_and_help_all_has_every_command(capfd: pytest.CaptureFixture[str]) -> None:

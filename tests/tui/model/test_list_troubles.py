@@ -32,7 +32,7 @@ def test_each_trouble_is_named_with_its_place_and_reason() -> None:
     ]
     assert sentences("hardware", *drives) == ["failing on nas failing"]
     checks = [
-        {"name": "shop", "mesh": "alpha", "state": "down", "reason": "from 3 of 3: 502"},
+        {"name": "shop", "mesh": "alpha", "state": "down", "reason": "down from 3 of 3: 502"},
         {"name": "new", "mesh": "alpha", "state": "pending"},
     ]
     assert sentences("checks", *checks) == ["shop down: from 3 of 3: 502"]

@@ -97,6 +97,13 @@ def test_firing_alert_is_listed_unless_its_cause_is() -> None:
     assert "web-3 dead" in reported[0]
 
 
+def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -> None:
+    cut = {"state": "firing", "mesh": "alpha", "subject": "web-1", "text": "web-1 sees only 1 of 3 nodes"}
+    alerts = Alerts.read([{"id": name, "name": name, **cut} for name in ("check failed", "host down")])
+    _, line = overview_lines(row("web-10", 3, since_ms=12_000, **DEAD), alerts=alerts)
+    assert "alert host down fires" in line
+
+
 def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:
     reason = "exit status 1: OSError: [Errno 98] Address already in use"
     proxy = daemon("proxy", "web-2", 1, state="crash_looping", reason=reason, until_ms=60_000)

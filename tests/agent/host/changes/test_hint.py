@@ -33,3 +33,20 @@ def test_restart_counts_only_if_nothing_else_changed() -> None:
     restart = {**ROW, "at_ms": 1_500_000, "kind": "command", "text": "restart web"}
     assert nearest([ROW, restart], 1_501_000, 3_600_000) == "libssl3 3.0.15 → 3.0.17, 8 min before"
     assert nearest([restart], 1_501_000, 3_600_000) == "command `restart web`, 1 s before"
+
+
+def test_change_that_names_the_service_comes_first_and_unrelated_files_only_just_before() -> None:
+    def file(path: str, before_s: int) -> dict[str, Any]:
+        return {"at_ms": 1_000_000 - before_s * 1000, "kind": "file", "subject": path, "text": path}
+
+    def cause(*rows: dict[str, Any]) -> str | None:
+        return nearest(rows, 1_000_000, 900_000, "nginx.service")
+
+    assert (
+        cause(file("/etc/nginx/nginx.conf", 600), file("/etc/motd", 5))
+        == "/etc/nginx/nginx.conf, 10 min before"
+    )
+    assert cause(file("/etc/hosts", 5)) == "/etc/hosts, 5 s before"
+    assert cause(file("/etc/motd", 600)) is None
+    noise = ("/etc/subgid", "/etc/passwd-", "/etc/ssl/certs/ca-certificates.crt.new", "/etc/ld.so.cache")
+    assert cause(*(file(path, 5) for path in noise)) is None

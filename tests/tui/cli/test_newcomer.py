@@ -1,0 +1,50 @@
+"""Tests what the everyday commands show to a person, and the words that they take from one."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import pytest
+
+from agent.process.home import Home
+from tests.tui.cli.run_qd import Qd
+from tests.tui.fake_agent import CannedAgent
+
+
+def test_terminal_gets_the_hosts_and_a_pipe_also_the_insides(
+    agent: CannedAgent, qd: Qd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def shown(*words: str) -> str:
+        qd(*words)
+        return qd.out
+
+    piped = shown("nodes").splitlines()[0].split()
+    assert (piped[3], piped[7], piped[9], piped[-1]) == ("KIND", "RTT", "BUILD", "UP")
+    assert "\nagent ──" in shown("node", "alpha.compute") and "client key" in shown("doctor")
+    for module in ("text_table", "show", "doctor"):
+        monkeypatch.setattr(f"tui.cli.{module}.is_terminal", lambda stream: stream is sys.stdout)
+    head = shown("nodes").splitlines()[0].split()
+    assert "UP" in head and "BUILD" not in head and "RTT" not in head
+    assert "\nagent ──" not in shown("node", "alpha.compute")
+    assert "\nagent ──" in shown("node", "alpha.compute", "--all")
+    assert "client key" not in shown("doctor") and "`qd doctor --all` lists them" in qd.out
+    assert "client key" in shown("doctor", "--all")
+
+
+def test_ack_and_silence_take_the_name_of_what_fails(home: Home, qd: Qd) -> None:
+    alert = {"name": "check failed", "mesh": "alpha", "subject": "backup"}
+
+    async def alerts(link: Any, params: Any) -> Any:
+        yield {"rows": [{**alert, "id": "old", "state": "over"}, {**alert, "id": "k3", "state": "firing"}]}
+
+    async def checks(link: Any, params: Any) -> Any:
+        yield {"rows": [{"name": "blog", "kind": "http", "target": "http://blog/", "state": "up"}]}
+
+    agent = CannedAgent(home, "alpha.gateway.aaaaaa")
+    agent.more_methods = {"alerts": alerts, "checks": checks}
+    with agent:
+        assert qd.json("ack", "backup")[0]["target"] == "k3"
+        assert qd("silence", "backup", "--for", "1h") == 0 and "check failed: backup" in qd.err
+        assert qd("silence", "blog", "--for", "1h") == 2 and "`checks name=blog`" in qd.err
+        assert qd("silence", "alpha.gateway", "--for", "1h") == 0 and "selects alpha.gateway" in qd.err
