@@ -170,7 +170,7 @@ class Installation:
     def row(self, record: Record) -> NodeRow | None:
         """Returns the node's row, as it reports itself; None while it doesn't answer."""
         version = self.version()
-        if version is None:
+        if version is None or not self.entry():  # `qd` would try other hosts, and they would report its key
             return None
         asked = self.qd(version, "nodes", "--json", "--mesh", record["mesh"], "--via", record["name"])
         try:

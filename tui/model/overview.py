@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -108,8 +108,9 @@ def overview(
     found += _nodes(list(rows), now, meshes, services)
     found += _services(services, now)
     found += _copies(chains, now)
-    listed_names = " ".join(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
-    found += _alerts(alerts, listed_names, now)
+    listed = {case.subject for trouble in found if trouble.rank < AWAY for case in trouble.cases}
+    listed.update(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
+    found += _alerts(alerts, listed, now)
     return sorted(found, key=lambda trouble: trouble.rank)
 
 
@@ -282,13 +283,13 @@ def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
     return found
 
 
-def _alerts(alerts: Iterable[AlertRow], listed_names: str, now: float) -> list[Trouble]:
-    """Returns firing alerts, one line for each name. `listed_names`: the names of other troubles, which aren't repeated.
+def _alerts(alerts: Iterable[AlertRow], listed: Container[str], now: float) -> list[Trouble]:
+    """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles, which aren't repeated.
     Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
     said: dict[str, str] = {}
     for alert in sorted(alerts, key=lambda alert: alert.name != "host down"):
-        if alert.state != "firing" or (alert.subject and f" {alert.subject} " in f" {listed_names} "):
+        if alert.state != "firing" or alert.subject in listed:
             continue
         if said.setdefault(alert.reason or alert.id, alert.name) == alert.name:
             names.setdefault(alert.name, []).append(alert)

@@ -102,6 +102,8 @@ def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -
     alerts = Alerts.read([{"id": name, "name": name, **cut} for name in ("check failed", "host down")])
     _, line = overview_lines(row("web-10", 3, since_ms=12_000, **DEAD), alerts=alerts)
     assert "alert host down fires" in line
+    failed = Daemons.read([daemon("proxy", "web-1", 1, state="crash_looping")])
+    assert len(overview([], 0.0, daemons=failed, alerts=alerts)) == 2
 
 
 def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:
