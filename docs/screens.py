@@ -75,11 +75,21 @@ async def qd(home: Path, *words: str) -> None:
         sys.exit(f"qd {' '.join(words)}: exit {process.returncode}")
 
 
+async def accept_message(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Answers a notification as a web hook would."""
+    await reader.readuntil(b"}")
+    writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+    await reader.read()
+    writer.close()
+
+
 async def start_fleet(folder: Path) -> None:
-    """Starts the agents and their programs."""
+    """Starts the agents, their programs, and a receiver for their alerts."""
     await qd(folder, "init", "--mesh", "lab")
     for name in HOSTS:
         await qd(folder, "spawn", "--mesh", "lab", "--name", name, "--kind", "compute")
+    receiver = await asyncio.start_server(accept_message, "127.0.0.1", 0)
+    await qd(folder, "contacts", "add", "phone", f"json://127.0.0.1:{receiver.sockets[0].getsockname()[1]}/")
     spec = folder / "fleet.toml"
     spec.write_text(SPEC, "utf-8")
     await qd(folder, "apply", str(spec), "--yes")

@@ -199,6 +199,7 @@ class PlacedColumn(Generic[T]):
 
 
 _LAST = 1000
+ROOMY_CELLS, MINOR_PRIORITY = 110, 7
 
 
 def layout(
@@ -254,6 +255,19 @@ def layout(
             placed.append(PlacedColumn(column, x, chosen[column.key]))
             x += chosen[column.key] + gap
     return placed
+
+
+def spaced_layout(
+    columns: Sequence[Column[T]], cells: int, context: CellContext, sample: Sequence[T]
+) -> list[PlacedColumn[T]]:
+    """Returns the columns two cells apart on a wide screen, unless that leaves out more than minor ones."""
+    if cells >= ROOMY_CELLS:
+        placed = layout(columns, cells, context, sample, gap=2)
+        shown = {place.column.key for place in placed}
+        wanted = (column for column in columns if not column.needs or column.needs in context.facts)
+        if all(column.key in shown or column.priority >= MINOR_PRIORITY for column in wanted):
+            return placed
+    return layout(columns, cells, context, sample)
 
 
 @dataclass

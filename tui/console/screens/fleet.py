@@ -59,7 +59,6 @@ class FleetView(PanedTable):
         self.grid.me = lambda: app.fleet.my_id
         self.grid.holders = lambda: app.fleet.publishers
         self.grid.glyphs = app.glyphs
-        self.grid.roomy_cells = 150
         self.troubles: list[Trouble] = []
         self._trouble_of_line: list[Trouble] = []
         self._looked_at = float("-inf")

@@ -14,7 +14,7 @@ from textual.strip import Strip
 from agent.core.views.glyphs import UNICODE, Glyphs
 from agent.core.views.safe_text import pad, shorten_reason
 from agent.core.views.spans import Line, line_width
-from agent.core.views.table import CellContext, PlacedColumn, Table, layout
+from agent.core.views.table import CellContext, PlacedColumn, Table, spaced_layout
 from tui.console.widgets.lines import Sheet, paint
 
 HOUR_MS = 3_600_000
@@ -71,8 +71,6 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         self.placed_anew: Callable[[], None] = lambda: None
         """Called when column widths have changed, for items whose height depends on them."""
         self.glyphs: Glyphs = UNICODE
-        self.roomy_cells = 110
-        """Width from which columns are two cells apart, even if fewer fit then."""
         self._painted: dict[int, tuple[Line, str]] = {}
         self._drawn_width = 0
         self._revision, self._hour = -1, 0.0
@@ -94,9 +92,7 @@ class TableView(Sheet, can_focus=False, inherit_bindings=False):
         )  # fmt: skip
         width, columns = self.cells, self.table.chosen_columns or self.table.columns
         for _ in range(2):  # items as high as their text needs may bring a scrollbar, which takes a cell
-            self.placed = layout(
-                columns, width, self.context, rows, gap=2 if width >= self.roomy_cells else 1
-            )
+            self.placed = spaced_layout(columns, width, self.context, rows)
             self.placed_anew()
             before, width = width, self.cells
             if before == width:
