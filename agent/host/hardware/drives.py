@@ -29,6 +29,8 @@ LEFT_ALONE_MS = 6 * 3_600_000
 MISSED_MS, REMEMBERED_MS = 7 * reports.DAY_MS, 30 * reports.DAY_MS
 """Time for which a drive that has gone keeps its row, unless a new one comes; and for which its counts outlast that."""
 GONE = "gone: smartctl no longer finds it"
+GONE_OR_RENAMED = "gone, or not yet asked under a new name"
+NOT_ASKED = "not asked since it has this name, so that it can sleep"
 NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
 NO_RIGHTS = "the agent's user may not ask it (permission denied); an agent that runs as root may"
 _DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
@@ -85,8 +87,17 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
     ]
     new = [answer.drive for answer in answers if answer.drive is not None]
     kept = list(_not_read(request.known, new, {each.label for each in found}, now_ms))
+    renamed = {drive.name for drive in request.known} - {drive.name for drive in kept}
+    devices = [
+        # A drive that wasn't asked must not get the verdict on the one that had its name before the boot.
+        Device("drive", device.name, "unknown", NOT_ASKED, at_ms=now_ms)
+        if drive is None and device.serial and device.name in renamed
+        else device
+        for device, drive, _ in answers
+        if device is not None
+    ]
     return Hardware(
-        [*(answer.device for answer in answers if answer.device is not None), *_gone(kept, now_ms)],
+        [*devices, *_gone(kept, now_ms)],
         sorted([*new, *kept], key=lambda drive: drive.name),
         [answer.waits_for for answer in answers if answer.waits_for],
     )
@@ -113,8 +124,9 @@ def _gone(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
     """Yields the drives that are missed. One that was failing stays so; a sound one may have been pulled."""
     for drive in known:
         if now_ms < drive.missed_until_ms:
-            last = reports.device_of(replace(drive, name=drive.name or drive.serial or ""), drive.at_ms, GONE)
-            yield last if last.state == "failing" else replace(last, state="unknown", reason=GONE)
+            why = GONE if drive.name else GONE_OR_RENAMED
+            last = reports.device_of(replace(drive, name=drive.name or drive.serial or ""), drive.at_ms, why)
+            yield last if last.state == "failing" else replace(last, state="unknown", reason=why)
 
 
 def _still_failing(device: Device, known: Sequence[Drive]) -> Device | None:

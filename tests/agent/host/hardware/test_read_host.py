@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from agent.host.hardware import programs
-from agent.host.hardware.drives import GONE, MISSED_MS, NO_RIGHTS, NO_SMARTCTL, read_drives
+from agent.host.hardware.drives import GONE, GONE_OR_RENAMED, MISSED_MS, NO_RIGHTS, NO_SMARTCTL, read_drives
 from agent.host.hardware.read_host import read_host
 from agent.host.hardware.readings import Hardware, HardwareRequest
 from agent.process.event_log import wall_ms
@@ -117,7 +117,10 @@ def test_drive_that_has_gone_keeps_its_row_for_a_week_or_until_a_new_one_comes(h
     host.drives(sda=ata(passed=False), sdb=ata(serial="S2"), sdc=ata(serial="S3"))
     found = read(host)
     host.drives(sda=ata(serial="S2"))  # as after a boot
-    gone = {"S1": ("failing", f"the drive itself reports a failure; {GONE}"), "/dev/sdc": ("unknown", GONE)}
+    gone = {
+        "S1": ("failing", f"the drive itself reports a failure; {GONE_OR_RENAMED}"),
+        "/dev/sdc": ("unknown", GONE),
+    }
     for _ in range(2):
         found = read(host, found)
         assert verdicts(found) == {"/dev/sda": ("ok", None), **gone}
@@ -126,6 +129,13 @@ def test_drive_that_has_gone_keeps_its_row_for_a_week_or_until_a_new_one_comes(h
     assert list(verdicts(later)) == ["/dev/sda"]
     host.drives(sda=ata(serial="S2"), sdb=ata(serial="new"))
     assert list(verdicts(read(host, read(host, found)))) == ["/dev/sda", "/dev/sdb"]
+
+
+def test_sleeping_drive_does_not_inherit_a_verdict_with_its_name(host: FakeHost) -> None:
+    host.drives(sda=ata(passed=False))
+    found = read(host)
+    host.drives(sda=ASLEEP, sdb=ata(passed=False))
+    assert [device.state for device in read(host, found).devices] == ["unknown", "failing"]
 
 
 def test_disk_without_traffic_is_left_to_fall_asleep(host: FakeHost) -> None:
