@@ -40,9 +40,11 @@ class Announcements:
 
 def _watched_state(workload: Workload) -> object:
     """Returns a value that changes whenever a built-in alert about this node's rows may begin or end."""
-    daemons = workload.engine.loop.snapshot.daemons
+    snapshot = workload.engine.loop.snapshot
+    daemons = snapshot.daemons
     return (
         [(name, each.intent, each.state, each.health, each.restarts) for name, each in daemons.items()],
+        snapshot.recent_failures[-1:],
         workload.failed_services.states(),
         workload.host_failures.last_event_ms(),
         [(each.row.mount, each.row.state) for each in workload.disks.disks if each.row.state != OK],

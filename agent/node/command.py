@@ -80,8 +80,9 @@ def run(settings: Settings, home: Home) -> int:
     gc.disable()
     import asyncio
 
-    from agent.process import build_id
+    from agent.process import build_id, heap
 
+    heap.use_one_heap()
     build_id.running_build()
     from agent.node.node import Node
 

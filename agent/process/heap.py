@@ -1,25 +1,40 @@
-"""Heap of this process."""
+"""Heap of this process. Only glibc has the functions for it; with another C library they are left out."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import gc
-import sys
+import os
+from pathlib import Path
 
-GROWTH_BLOCKS = 10_000
-"""Number of new objects, about a megabyte, after which garbage is searched. That takes tens of milliseconds."""
+GROWTH_BYTES = 1 << 20
+"""Growth of the memory after which garbage is searched. That takes tens of milliseconds."""
+_M_ARENA_MAX = -8
 
-_least_blocks = 0
+_least_bytes = 0
+
+
+def use_one_heap() -> None:
+    """Has all threads share one heap. Else each gets its own, whose free end `trim` can't give back."""
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def trim() -> None:
     """Gives freed memory back to the system. Python by itself hardly ever searches old objects for garbage here, because
-    its collector runs rarely, and the C library keeps what was once needed."""
-    global _least_blocks
-    if sys.getallocatedblocks() > _least_blocks + GROWTH_BLOCKS:
+    its collector runs rarely, and the C library keeps what was once needed. The search also empties Python's lists of
+    free objects, each of which may hold on to a megabyte around it."""
+    global _least_bytes
+    has_grown = _own_bytes() > _least_bytes + GROWTH_BYTES
+    if has_grown:
         gc.collect()
-        _least_blocks = sys.getallocatedblocks()
-    _least_blocks = min(_least_blocks, sys.getallocatedblocks())
-    with contextlib.suppress(AttributeError):  # only glibc has the function
+    with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
+    _least_bytes = _own_bytes() if has_grown else min(_least_bytes, _own_bytes())
+
+
+def _own_bytes() -> int:
+    """Returns the resident memory that is not from files."""
+    resident, of_files = map(int, Path("/proc/self/statm").read_bytes().split()[1:3])
+    return (resident - of_files) * os.sysconf("SC_PAGESIZE")

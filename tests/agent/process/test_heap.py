@@ -12,7 +12,7 @@ class Connection: pass
 gc.disable()
 heap.trim()
 closed = Connection()
-closed.rows = [(closed, k) for k in range(heap.GROWTH_BLOCKS)]
+closed.rows = [(closed, k) for k in range(heap.GROWTH_BYTES // 10)]
 watch = weakref.ref(closed)
 del closed
 assert watch() is not None
