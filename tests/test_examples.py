@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import email
 import json
 import re
 import socket
@@ -79,22 +78,17 @@ def test_systemd_accepts_the_service_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_mail_recipe_gives_sendmail_a_message_with_headers_for_one_recipient(tmp_path: Path) -> None:
-    sendmail = tmp_path / "sendmail"
-    sendmail.write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/to\ncat > {tmp_path}/mail\n')
-    sendmail.chmod(0o755)
-    [recipe] = [text for text in re.split(r"\n\n", page("alerts.md")) if "/usr/sbin/sendmail" in text]
-    [alert] = read_spec(dedent(recipe).replace("/usr/sbin/sendmail", str(sendmail))).alert
-    down = Alert(id="k3", name="host down", row="n1", subject="web-1", node="web-1", text="dead", began_ms=1)
+def test_program_of_an_alert_gets_the_keys_that_the_manual_names(tmp_path: Path) -> None:
+    siren = tmp_path / "siren"
+    siren.write_text(f"#!/bin/sh\ncat > {tmp_path}/input\n")
+    siren.chmod(0o755)
+    [recipe] = [text for text in re.split(r"\n\n", page("alerts.md")) if "/usr/local/bin/siren" in text]
+    [alert] = read_spec(dedent(recipe).replace("/usr/local/bin/siren", str(siren))).alert
+    down = Alert(id="k3", name="siren", row="n1", subject="web-1", node="web-1", text="dead", began_ms=1)
     notification = make_notification(down, "firing", "lab", 0)
-    asyncio.run(notify(Receiver("mail", program=tuple(alert.run)), notification))
+    asyncio.run(notify(Receiver("siren", program=tuple(alert.run)), notification))
 
-    assert (tmp_path / "to").read_text().split() == ["ops@example.com"]
-    message = email.message_from_bytes((tmp_path / "mail").read_bytes())
-    assert message.defects == []
-    assert message["Subject"] == "Quarterdeck alert"
-    assert json.loads(str(message.get_payload())) == notification.fields
-
+    assert json.loads((tmp_path / "input").read_text()) == notification.fields
     keys = page("alerts.md").partition("as one line of JSON, with the keys")[2].partition(".\n")[0]
     assert set(notification.fields) | {"firing", "over"} == set(re.findall(r"`(\w+)`", keys))
 
