@@ -31,6 +31,11 @@ class Terminal:
         words = " ".join(shlex.quote(word) for word in self._argv)
         command = f"{words}; echo LEFT $?; exec sleep 1000"
         env = {**self._env, "TERM": "xterm-256color", "COLORTERM": "truecolor", "LC_ALL": "C.UTF-8"}
+        for name in (
+            "COLUMNS",
+            "LINES",
+        ):  # a worker of pytest-xdist has them, and they win over the window's size
+            env.pop(name, None)
         size = ["-x", str(self.columns), "-y", str(self.rows)]
         argv = ["tmux", "-L", self._server, "-f", "/dev/null", "new-session", "-d", *size, command]
         subprocess.run(argv, env=env, check=True, timeout=60)
