@@ -118,6 +118,14 @@ class LogPoll:
             if source.key not in self._trouble
         )
 
+    def lacks_backlog(self) -> bool:
+        """Returns True if earlier lines of a service are still missing, however long ago its log was opened."""
+        backlogs = (self._backlogs.get(source.key) for source in self.sources if source.daemon)
+        return any(
+            each is not None and each.came < (1 if each.expected is None else each.expected)
+            for each in backlogs
+        )
+
     async def _follow(self, client: Any, source: LogSource) -> None:
         """Reads one stream to its end. Stores any error instead of raising it."""
         why, backlog = "it has ended", self._backlogs[source.key]

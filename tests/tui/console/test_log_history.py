@@ -117,6 +117,31 @@ def test_key_pressed_while_a_log_opens_reaches_its_line(
     asyncio.run(main())
 
 
+def test_oldest_line_is_read_from_the_disk_if_the_newest_ones_are_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    daemon_log = FakeClient.daemon_log
+
+    async def stalled(
+        self: FakeClient, node: str, daemon: str, limit: int, follow: bool = False
+    ) -> AsyncIterator[Any]:
+        if follow:
+            await asyncio.Event().wait()
+        async for item in daemon_log(self, node, daemon, limit):
+            yield item
+
+    monkeypatch.setattr(FakeClient, "daemon_log", stalled)
+    monkeypatch.setattr(log_poll, "OPENING_S", 0.0)
+
+    async def main() -> None:
+        async with opening_log() as here:
+            await here.shows("logs  crasher")
+            await here.press("g")
+            await here.shows("ERROR disk sda1 is failing")
+
+    asyncio.run(main())
+
+
 def test_key_waits_no_longer_than_the_limit_for_a_host_that_is_silent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -163,7 +163,7 @@ class LogsView(JumpingTable):
             self._move(key)
 
     def _to_first(self) -> None:
-        if self._past or self._gaps:
+        if self._past or self._gaps or self.tails.lacks_backlog():
             self._read(LogHistory.to_first, 1)
         else:
             super().move("first")
