@@ -202,7 +202,7 @@ def findings_table(findings: Sequence[Finding]) -> str:
 
 
 TRIES = (
-    ("view_checks", "shows the checks: the shop and its backup fail soon; 0 shows their alerts"),
+    ("view_checks", "shows the checks: shop and backup fail soon; 0 shows their alerts"),
     ("op_kill", "stops a running node: see which nodes notice, and how soon"),
     ("view_events", "shows what happened; press [ there to see the fleet as it was before"),
 )
