@@ -150,7 +150,8 @@ def _looks(home: Home, via: str, size: int, pids: Sequence[int]) -> Iterator[Fig
             walls.append(1000 * asyncio.run(_fetch(home, via, name))[0])
             used.append(1000 * (sum(map(run_time_s, pids)) - before))
         yield Figure(f"the list {name}", "ms", walls)
-        yield Figure(f"the list {name}: processor time of all agents", "ms", used)
+        # the agents' other work can only add to it
+        yield Figure(f"the list {name}: least processor time of all agents", "ms", [min(used)])
     walls, used = [], []
     for _ in range(RUNS):
         began = time.monotonic()
