@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Sequence
 
 from agent.alerts.alert_record import Alert, Match
@@ -27,12 +26,9 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
     boots = _with_outages([row for row in rows if row.source == "boot"], now, everybody_here)
     outage_ms = min((row.age_ms(now) or 0.0 for row in boots if OUTAGE in row.data), default=0.0)
     boots = [row for row in boots if OUTAGE not in row.data or (row.age_ms(now) or 0.0) == outage_ms]
-    undos = [row for row in rows if row.source == "unconfirmed"]
     newest = {}
-    for row in sorted([*kills, *boots, *undos], key=lambda row: -(row.age_ms(now) or 0.0)):
-        # everybody may read the id, and the target of an undo is a command line
-        what = f"{zlib.crc32(row.target.encode()):x}" if row.source == "unconfirmed" else row.target
-        row.id = OUTAGE if OUTAGE in row.data else f"{row.node_id}/{row.source}/{what}"[:256]
+    for row in sorted([*kills, *boots], key=lambda row: -(row.age_ms(now) or 0.0)):
+        row.id = OUTAGE if OUTAGE in row.data else f"{row.node_id}/{row.source}/{row.target}"[:256]
         newest[row.id, row.node_id] = row
     return [*first_failures([row for row in rows if not row.is_event]), *newest.values()]
 

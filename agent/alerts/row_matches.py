@@ -165,10 +165,9 @@ def _of_failure(row: FailureRow, now: float) -> Match:
     match = match._replace(text=row.paragraph(now), more="qd failures")
     if row.source == "daemon":
         return match._replace(cause=DAEMON, daemons=(down,), more=_logs(row.node, row.target))
-    if row.source == "unconfirmed":  # its target is a command line, and everybody may read the title
-        text = f"{row.target} on {row.node}: {row.reason}" if row.reason else match.text
-        match = match._replace(title=f"a change on {row.node}", text=text, is_event=True)
-    return match._replace(causes=(same_row("failures", row.id),))
+    # the target of a change that could not be undone is a command line
+    title = f"a change on {row.node}" if row.source == "unconfirmed" else match.title
+    return match._replace(title=title, causes=(same_row("failures", row.id),))
 
 
 def _of_boot(row: FailureRow, now: float) -> Match:

@@ -37,8 +37,8 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     first_up: Annotated[bool | None, Doc("of a `boot`: true if no other host had been up for longer")] = None
 
 
-EVENT_SOURCES = ("boot", "oom", "unconfirmed")
-"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory, an undo."""
+EVENT_SOURCES = ("boot", "oom")
+"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory."""
 FAILURES = ListSpec(
     "failures",
     ListedFailure,

@@ -28,7 +28,6 @@ BUILTIN: Mapping[str, AlertRule] = {
         ("certificate expires", "checks expiring:yes", 0),
         ("job failed", "jobs trouble:yes", "10s"),
         ("patch report", "jobs report:yes", 0),
-        ("undo failed", "failures source:unconfirmed", 0),
     )
 }
 JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_majority:yes", for_="10s")

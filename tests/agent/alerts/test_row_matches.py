@@ -210,13 +210,6 @@ def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:
     assert match and (row.id, match.is_event, match.since_s) == ("01/oom/a", True, 60)
 
 
-def test_undo_that_failed_is_an_event_with_its_command_only_in_the_text() -> None:
-    (row,) = failures_for_alerts([failure("unconfirmed", 3, target="ufw enable")], 0.0, everybody_here=True)
-    match = match_of("undo failed", row)
-    assert match and match.is_event and match.text == "ufw enable on web-1: why"
-    assert "ufw" not in match.title + row.id
-
-
 def test_event_from_before_the_first_contact_or_from_yesterday_is_no_news() -> None:
     (rule,) = (rule for rule in rules_in_force([], {"phone": 10**9 - 60_000}) if rule.name == "out of memory")
     assert [RuleMatcher(rule, "lab").matches(failure("oom", age_s), 0.0) for age_s in (30, 90)] == [
