@@ -57,6 +57,8 @@ def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Ag
     for each in [Home.open(home)] if home else _homes():
         with contextlib.suppress(OSError):
             for place in (key.parent for key in sorted(each.state.glob("*/*/identity_ed25519"))):
+                if place.name.startswith(f"{place.parent.name}.console."):  # it would never take a report
+                    continue
                 folder = heartbeat_folder(each, place)
                 found[folder] = Agent(place.parent.name, place.name, folder, each)
     if not home or home == HOME:
