@@ -152,9 +152,9 @@ class Fleet:
         return agent
 
     def boot(self, count: int) -> list[Agent]:
-        """Starts agents until that many run, and waits until all see each other."""
+        """Starts that many agents and waits until all see each other."""
         names = [f"n{k:02d}" for k in range(count)]
-        for name in names[len(self.running()) :]:
+        for name in names:
             self.start(name)
             time.sleep(STAGGER_S)
         self.settled(60 + 5 * count)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
@@ -42,18 +43,18 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 
 
 def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
-    """The larger fleet is the smaller one with more agents."""
     found = []
     with tempfile.TemporaryDirectory() as place, WebSite() as site, AlertReceiver() as receiver:
-        apt, fleet = StandInApt(Path(place, "apt")), hangar.empty()
+        apt = StandInApt(Path(place, "apt"))
         apt.offer(PENDING)
-        fleet.env |= apt.env
         for size in sizes:
-            fleet.boot(size)
-            _prepare(fleet.home, size, site, receiver)
+            fleet = hangar.empty()
+            fleet.env |= apt.env
+            pids = [agent.pid for agent in fleet.boot(size)]
+            _prepare(fleet.home, size, pids, site, receiver)
             time.sleep(hangar.runs(30, 10))
             sent = _sent(fleet, hangar.runs(40, 10))
-            found.append([*_looks(fleet.home, "n00", size, [agent.pid for agent in fleet.running()]), *sent])
+            found.append([*_looks(fleet.home, "n00", size, pids), *sent])
         hangar.clear()
     yield from _compared("agents", sizes, found)
 
@@ -67,7 +68,7 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                _prepare(home, size, site, receiver)
+                _prepare(home, size, [player.pid], site, receiver)
                 time.sleep(hangar.runs(20, 5))
                 window_s, before, used_s = hangar.runs(60, 10), _count(player), run_time_s(player.pid)
                 time.sleep(window_s)
@@ -119,15 +120,30 @@ def _count(player: subprocess.Popen[bytes]) -> int:
     return int(player.stdout.readline())
 
 
-def _prepare(home: Home, size: int, site: WebSite, receiver: AlertReceiver) -> None:
+def _prepare(home: Home, size: int, pids: Sequence[int], site: WebSite, receiver: AlertReceiver) -> None:
     """Gives the mesh a contact and a check for each host, and has each host read its packages."""
     spec = Path(str(home.root), "spec.toml")
     spec.write_text("".join(f'[[check]]\nname = "site-{n}"\nurl = "{site.url}/{n}"\n' for n in range(size)))
     via = home.running()[0].name
     for words in (["contacts", "add", "phone", receiver.url, "--no-test"], ["apply", str(spec), "--yes"]):
         argv = [str(BIN / "qd"), "--home", str(home.root), "--via", via, *words]
-        subprocess.run(argv, env=environment(home), check=True, capture_output=True)
+        _wait_until_calm(pids)
+        run = partial(subprocess.run, argv, env=environment(home), capture_output=True)
+        wait_for(lambda run=run: run().returncode == 0, f"qd {words[0]} succeeds")  # type: ignore[misc]
+    _wait_until_calm(pids)
     wait_for(lambda: asyncio.run(_fetch(home, via, "patches"))[1] >= size, "each host has read its packages")
+
+
+def _wait_until_calm(pids: Sequence[int]) -> None:
+    """Waits until the agents leave one core free. A hundred of them take a minute to open their links."""
+
+    def is_calm() -> bool:
+        before = sum(map(run_time_s, pids))
+        time.sleep(1)
+        return sum(map(run_time_s, pids)) - before < 1
+
+    with contextlib.suppress(AssertionError):  # then the figures show it
+        wait_for(is_calm, "calm", 90)
 
 
 async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:

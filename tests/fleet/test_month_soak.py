@@ -1,7 +1,8 @@
 """Gives five hosts a month's events in a quarter of an hour, and tests that what they take levels off.
 
 Each day has the events of `month.days`, at their real speed. Each night the date and the time since the boot jump by a day
-in all processes, so limits by age and hourly work act as in a real month. The journals are full from the start.
+in all processes, so limits by age and hourly work act as in a real month. Only gossip takes a night for a pause
+of its process, and so remembers former members for longer. The journals are full from the start.
 
 MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` shows the figures.
 """
@@ -18,13 +19,22 @@ import pytest
 
 from tests.fleet.month import readings
 from tests.fleet.month.days import HOSTS, Month
-from tests.fleet.month.readings import DESCRIPTORS, FOLDER, LIST, MEMORY, THREADS, Reading
+from tests.fleet.month.readings import DESCRIPTORS, FILES, LIST, MEMORY, RECORDS, THREADS, Reading
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 
 DAYS = int(os.environ.get("MONTH_DAYS", "30"))
-GROWTH = {MEMORY: (1.0, 1.5), DESCRIPTORS: (1.0, 3), THREADS: (1.0, 1), FOLDER: (1.03, 0), LIST: (1.5, 10)}
-"""Factor and amount by which a figure of the last third may exceed that of the second."""
+GROWTH = {
+    MEMORY: (1.0, 3),
+    DESCRIPTORS: (1.0, 3),
+    THREADS: (1.0, 1),
+    RECORDS: (1.1, 0),
+    FILES: (1.0, 0.5),
+    LIST: (1.5, 10),
+}
+"""Factor and amount by which a figure of the last third may exceed that of the second. Two things are not at their
+limits after a month. The events and jobs in memory add 1 MB in ten days. And a page of `chains.db` has three copied records
+at first, but two or three once they were replaced, which takes 50 days."""
 
 
 def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -17,13 +18,8 @@ from tui.client.client import Client
 
 Reading = dict[tuple[str, str], float]
 """Figures by their unit and their subject."""
-MEMORY, DESCRIPTORS, THREADS, FOLDER, LIST = (
-    "MB of memory",
-    "descriptors",
-    "threads",
-    "MB on disk",
-    "ms of CPU",
-)
+MEMORY, DESCRIPTORS, THREADS, LIST = "MB of memory", "descriptors", "threads", "ms of CPU"
+RECORDS, FILES = "MB in databases and copies", "MB in other files"
 REST_S = 3.0
 """Time for the agents to delete what has expired at night."""
 OF_ONE_HOST = ("du", "usage")
@@ -38,17 +34,19 @@ def read(month: Month) -> Reading:
         found[DESCRIPTORS, name] = process.num_fds()
         found[THREADS, name] = process.num_threads()
     for name in HOSTS:
-        found[FOLDER, name] = _size(month.fleet.home / "state/alpha" / name) / 1e6
+        sizes = _sizes(month.fleet.home / "state/alpha" / name)
+        found |= {(unit, name): sizes[unit] / 1e6 for unit in (RECORDS, FILES)}
     return found | month.fleet.ask(month.fleet.agents["a"], lambda client: _time_lists(month, client))
 
 
-def _size(folder: Path) -> int:
-    size = 0
+def _sizes(folder: Path) -> Counter[str]:
+    sizes = Counter[str]()
     for parent, _, names in os.walk(folder):
         for name in names:
+            unit = RECORDS if ".db" in name or "last_copies" in parent else FILES
             with contextlib.suppress(FileNotFoundError):
-                size += Path(parent, name).lstat().st_size
-    return size
+                sizes[unit] += Path(parent, name).lstat().st_size
+    return sizes
 
 
 async def _time_lists(month: Month, client: Client) -> Reading:
