@@ -122,8 +122,7 @@ class LogPoll:
         """Returns True if earlier lines of a service are still missing, however long ago its log was opened."""
         backlogs = (self._backlogs.get(source.key) for source in self.sources if source.daemon)
         return any(
-            each is not None and each.came < (1 if each.expected is None else each.expected)
-            for each in backlogs
+            each is None or each.came < (1 if each.expected is None else each.expected) for each in backlogs
         )
 
     async def _follow(self, client: Any, source: LogSource) -> None:
