@@ -57,6 +57,8 @@ class MeshMembership:
         self._silent = False
         """True if no agent has answered, and none was started since. Asking again would only cost time."""
         self._bundle: asyncio.Task[bytes] | None = None
+        self._is_ending = False
+        """True once `others_stay` has found that all hosts leave. A host that this machine still stores has left before."""
         self.is_apart = False
         """True if new hosts were admitted while no other one answered. They know nothing of the mesh yet."""
         self.failure: QuarterdeckError | None = None
@@ -305,7 +307,7 @@ class MeshMembership:
         while True:
             try:
                 if (client := await self.find()) is None:
-                    return f"no node of {self.mesh} answers" if self._hosts() else ""
+                    return f"no node of {self.mesh} answers" if self._hosts() and not self._is_ending else ""
                 found = await resolve_missing(client, node)
                 fields = {"node": node, "name": found["name"], "incarnation": found["incarnation"]}
                 result = await self._act(client, "forget", client.id, fields)
@@ -332,7 +334,8 @@ class MeshMembership:
     async def others_stay(self, leaving: Collection[str]) -> bool:
         """Returns True if the mesh has a host, running or away, besides the nodes with these ids."""
         ids = {str(row["id"]) for row in await self.rows() if is_host(row)}
-        return bool((ids or {host.id for host in self._hosts()}) - set(leaving))
+        self._is_ending = not (ids or {host.id for host in self._hosts()}) - set(leaving)
+        return not self._is_ending
 
     # --- which hosts this machine knows
 
