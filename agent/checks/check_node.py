@@ -66,7 +66,7 @@ class CheckNode:
         self.has_unsaved_runs = False
         self._outboxes: dict[str, Outbox] = {}
         self._reported: set[str] = set()
-        """As in `News`."""
+        """Heartbeats of which a run has ended on this host since its start."""
         self._sent = 0
         self._serials: dict[str, tuple[int, int]] = {}
         self._answered_s: dict[str, float] = {}

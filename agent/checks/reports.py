@@ -55,7 +55,7 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
     unable: bool = False
     """True if the host couldn't make the probe, as when a secret is missing."""
     step: str = ""
-    """As in `Fault`, if it has failed there."""
+    """The step at which the probe has failed, if that was before any request was sent."""
 
     @property
     def counts(self) -> bool:

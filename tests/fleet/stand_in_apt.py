@@ -19,7 +19,7 @@ class StandInApt:
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         self.pending = folder / "pending"
-        """What `apt-get --simulate` prints."""
+        """File with the output of `apt-get --simulate`."""
         self.env = {"PATH": f"{folder}:{os.environ['PATH']}", "QD_REFRESH_PATCHES": "false"}
         (folder / "stable_Packages").touch()
         for name in ("apt-get", "apt-cache"):

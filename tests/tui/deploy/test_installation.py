@@ -1,4 +1,4 @@
-"""What a deploy reads about the agent on its host."""
+"""Tests how a deploy reads the state of the agent on its host."""
 
 from __future__ import annotations
 
