@@ -25,6 +25,7 @@ from agent.process.home.heartbeat_spool import (
     socket_path,
 )
 from agent.process.home.host_home import GROUP, USER_HOME
+from agent.process.home.last_options import LastOptions
 from agent.process.system.small_files import write_file
 from agent.process.systemd_unit import CODE, HOME
 from tui.exit_codes import FAILED, NOT_AUTHORISED, UNREACHABLE, USAGE, Fail
@@ -57,7 +58,7 @@ def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Ag
     for each in [Home.open(home)] if home else _homes():
         with contextlib.suppress(OSError):
             for place in (key.parent for key in sorted(each.state.glob("*/*/identity_ed25519"))):
-                if place.name.startswith(f"{place.parent.name}.console."):  # it would never take a report
+                if (LastOptions.read(place).kind or place.name) == "console":  # it takes no report
                     continue
                 folder = heartbeat_folder(each, place)
                 found[folder] = Agent(place.parent.name, place.name, folder, each)

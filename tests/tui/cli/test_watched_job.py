@@ -121,7 +121,7 @@ def test_program_is_started_as_by_a_shell(mode: int | None, status: int, tail: P
     ],
 )
 def test_job_runs_whatever_is_wrong(words: list[str], before: str, said: str, tmp_path: Path) -> None:
-    former_console = tmp_path / "state" / "lab" / "lab.console.63196c"
+    former_console = tmp_path / "state" / "lab" / "console"
     former_console.mkdir(parents=True)
     (former_console / "identity_ed25519").touch()
     argv = [sys.executable, "-c", before + QD, "heartbeat", "--home", str(tmp_path), *words]
