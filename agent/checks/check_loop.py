@@ -61,7 +61,7 @@ class CheckLoop:
         self._swim = swim
         self._inventory = inventory
         self._fanout = fanout
-        self.me, self.name = id_text(context.id), context.name
+        self.me, self.name, self.mesh = id_text(context.id), context.name, context.mesh
         self.node = CheckNode(self.me, context.start_ms)
         self.files = CheckFiles(context.place.path / "checks")
         self._tasks = Tasks("checks")
@@ -182,6 +182,7 @@ class CheckLoop:
             contains=check.contains or "",
             headers=tuple(headers),
             verify=check.verify,
+            if_untrusted="if that is intended, set verify = false",
             redirects=REDIRECTS_MAX,
         )
         return await probe(target.endpoint, timeout_ms(check) / 1000, expected)

@@ -22,6 +22,8 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     headers: tuple[tuple[str, str | bytes], ...] = ()
     """Sent to the origin of the first URL only."""
     verify: bool = True
+    if_untrusted: str = ""
+    """Advice that follows the detail if this host doesn't trust the certificate's issuer."""
     redirects: int = 0
     """Number of redirects that are followed; one more is a failure. With 0 the first answer is judged."""
 

@@ -23,6 +23,10 @@ class ProbeFailed(QuarterdeckError):
         self.detail = detail
 
 
+class Untrusted(ProbeFailed):
+    """Raised for a certificate that is signed by no authority which this host trusts."""
+
+
 def socket_failure(why: OSError) -> ProbeFailed:
     """Returns the failure that an error of a socket stands for."""
     words = os.strerror(why.errno) if why.errno else str(why)

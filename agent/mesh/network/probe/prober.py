@@ -15,7 +15,7 @@ from agent.core.ops.endpoint import Endpoint, redirect_target
 from agent.core.ops.probe_result import Expectation, ProbeResult, Result
 from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, at_any, connect
-from agent.mesh.network.probe.failure import ProbeFailed
+from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
 from agent.process.event_log import plain
 
@@ -58,6 +58,8 @@ class _Probe:
             result, detail = self._if_late
         except ProbeFailed as why:
             result, detail = why.result, why.detail
+            if isinstance(why, Untrusted) and self._expected.if_untrusted:
+                detail = f"{detail}; {self._expected.if_untrusted}"
         if self._redirects and result not in ("open", "http", "content"):
             detail = f"after a redirect: {detail}"
         ends_at_ms = min((each.ends_at_ms for each in self._lifetimes), default=None)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from agent.mesh.network.probe.certificates import Lifetime, names_host
 from agent.mesh.network.probe.connection import Connection
-from agent.mesh.network.probe.failure import ProbeFailed
+from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.process.system.addresses import is_numeric
 from agent.process.system.path_calls import call_on_path
 from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, roots_of_curl
@@ -20,6 +20,8 @@ from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, ro
 ROOTS_FRESH_S = 2.0
 """Time after which the files of the root certificates are looked at again."""
 CERTIFICATES_KEPT = 512
+UNTRUSTED_CODES = (18, 19, 20)
+"""OpenSSL's codes for a self-signed certificate, a self-signed root and an unknown issuer."""
 
 
 class _Roots:
@@ -88,7 +90,8 @@ async def shake_hands(connection: Connection, host: str, verify: bool, lifetimes
         await connection.when_ready(secured.do_handshake)
     except ssl.SSLCertVerificationError as why:
         lifetimes += [each.lifetime for each in _chain(secured, verified=False)]
-        raise ProbeFailed("tls", f"certificate: {why.verify_message}") from why
+        failure = Untrusted if why.verify_code in UNTRUSTED_CODES else ProbeFailed
+        raise failure("tls", f"certificate: {why.verify_message.removeprefix('certificate ')}") from why
     except (OSError, ValueError) as why:
         raise ProbeFailed("tls", _handshake_text(why)) from why
     chain = _chain(secured, verified=verify)

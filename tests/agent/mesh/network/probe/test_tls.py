@@ -110,6 +110,22 @@ def test_certificate_is_accepted_or_refused(case: str, trusted: Path) -> None:
     assert probed(url, OK, server, verify=False).ok
 
 
+@pytest.mark.parametrize(
+    ("case", "end"),
+    [
+        ("self-signed", "signed certificate; ADVICE"),
+        ("intermediate missing", "issuer certificate; ADVICE"),
+        ("expired", "certificate: has expired"),
+        ("another name", "it is for another host"),
+    ],
+)
+def test_only_an_unknown_issuer_gets_the_advice(case: str, end: str, trusted: Path) -> None:
+    url, chain, _, _ = CASES[case]
+    assert str(probed(url, OK, server_with(trusted.parent, *chain), if_untrusted="ADVICE").detail).endswith(
+        end
+    )
+
+
 @needs("curl")
 @pytest.mark.parametrize("case", CASES)
 def test_curl_judges_the_same(case: str, trusted: Path) -> None:
