@@ -75,7 +75,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_unknown_name_and_wrong_host_are_one_line_and_the_job_runs(site: Site) -> None:
-    done = site.refusal("bakup", "--", "echo", "ran")
+    done = site.refusal("bakup", "echo", "-e", "ran")
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (
         0,
         "ran\n",

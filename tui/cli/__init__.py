@@ -13,8 +13,9 @@ def main(argv: list[str] | None = None) -> int:
     words = sys.argv[1:] if argv is None else argv
     if argv is None and words == ["--version"] and _print_version():
         return 0
-    if "--" in words[:-1] and _is_heartbeat(words[: words.index("--")]):
-        return _run_in_any_case(words)
+    own, job = split_heartbeat(words)
+    if job:
+        return _run_in_any_case(own, job)
     return _main(argv)
 
 
@@ -31,19 +32,31 @@ def _print_version() -> bool:
         return False
 
 
-def _is_heartbeat(words: list[str]) -> bool:
-    while words and words[0].partition("=")[0] in ("--home", "--mesh", "--via"):
-        words = words[1:] if "=" in words[0] else words[2:]
-    return words[:1] == ["heartbeat"]
+def split_heartbeat(words: list[str]) -> tuple[list[str], list[str]]:
+    """Returns the own words of `qd heartbeat`, and its job; no job for other commands. The job begins behind `--`, or
+    with the first word behind NAME that is no option. The launcher of `qd deploy` has the same rule."""
+    end = words.index("--") if "--" in words else len(words)
+    at, found = 0, list[str]()
+    while at < end and found[:1] in ([], ["heartbeat"]):
+        if words[at].partition("=")[0] in ("--home", "--mesh", "--via"):
+            at += "=" not in words[at]
+        elif words[at].startswith("-"):
+            break  # it may have a value, which must not be run
+        elif len(found) == 2:
+            return words[:at], words[at:]
+        else:
+            found.append(words[at])
+        at += 1
+    return (words[:end], words[end + 1 :]) if found[:1] == ["heartbeat"] else (words, [])
 
 
-def _run_in_any_case(words: list[str]) -> int:
+def _run_in_any_case(own: list[str], job: list[str]) -> int:
     """Runs the job of `qd heartbeat`, also after a wrong option or with a damaged library. Once that command has started
     the job, it doesn't return."""
     from tui.cli.watched_job import exec_job
 
     try:
-        if (status := _main(words)) > 128:  # interrupted
+        if (status := _main([*own, "--", *job])) > 128:  # interrupted
             return status
     except Exception as why:
         import contextlib
@@ -53,7 +66,7 @@ def _run_in_any_case(words: list[str]) -> int:
                 f"qd: heartbeat: this run is not reported: {why!r}; run `qd deploy` for this host",
                 file=sys.stderr,
             )
-    exec_job(words[words.index("--") + 1 :])
+    exec_job(job)
 
 
 def _main(argv: list[str] | None) -> int:

@@ -36,9 +36,17 @@ LAUNCHER_HEAD = "#!/bin/sh\n# Written by qd deploy. Runs the job of `qd heartbea
 _LAUNCHER = """\
 if [ "$1" = heartbeat ] && ! {qd} heartbeat --help </dev/null >/dev/null 2>&1; then
     echo "qd: heartbeat $2: not reported, as Quarterdeck is damaged or gone; run qd deploy for this host" >&2
-    while [ $# -gt 0 ] && [ "$1" != -- ]; do shift; done
-    [ $# -gt 1 ] || exit 1
-    shift
+    next=name
+    while shift && [ $# -gt 0 ]; do
+        case $1 in
+            --) shift; break ;;
+            --home|--mesh|--via) [ $# -eq 1 ] || shift ;;
+            --home=*|--mesh=*|--via=*) ;;
+            -*) next=dashes ;;
+            *) case $next in name) next=job ;; job) break ;; esac ;;
+        esac
+    done
+    [ $# -gt 0 ] || exit 1
     exec "$@"
 fi
 exec {qd} "$@"

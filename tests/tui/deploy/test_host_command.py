@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tui.cli import split_heartbeat
 from tui.deploy import host_command
 from tui.deploy.host_command import jobs_with_heartbeat, link_command, unlink_command, write_launcher
 
@@ -58,6 +59,30 @@ def test_launcher_runs_the_job_also_without_quarterdeck(
     assert (tmp_path / "qd").readlink() == program, (
         "a new deploy replaces the launcher, which leaves others alone"
     )
+
+
+@pytest.mark.parametrize(
+    ("line", "job"),
+    [
+        ("backup echo -n a --via b -- c", "echo -n a --via b -- c"),
+        ("--via n1 backup --mesh=lab echo --help", "echo --help"),
+        ("backup --home h -- echo -- a", "echo -- a"),
+        ("backup --typo echo -- echo a", "echo a"),
+        ("-- echo a", "echo a"),
+        ("backup --typo echo a", ""),
+        ("backup --via", ""),
+        ("backup --", ""),
+    ],
+)
+def test_launcher_and_qd_find_the_same_job(line: str, job: str, tmp_path: Path) -> None:
+    words = ["heartbeat", *line.split()]
+    assert split_heartbeat(words)[1] == split_heartbeat(["--mesh", "lab", *words])[1] == job.split()
+    assert split_heartbeat(["run", *words])[1] == []
+    write_launcher(tmp_path / "gone", tmp_path)
+    (tmp_path / "echo").write_text('#!/bin/sh\nprintf %s "echo $*"')
+    (tmp_path / "echo").chmod(0o755)
+    done = subprocess.run([tmp_path / "qd", *words], env={"PATH": tmp_path}, capture_output=True, timeout=60)
+    assert (done.returncode, done.stdout.decode()) == (0 if job else 1, job)
 
 
 def test_jobs_that_need_the_launcher_are_found(tmp_path: Path) -> None:
