@@ -8,7 +8,6 @@ from typing import Any
 
 from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
-from agent.alerts.check_matches import with_line_row
 from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
 from agent.core.lists.checks import CHECKS
@@ -20,17 +19,16 @@ from agent.core.lists.services import SERVICES
 from agent.core.spec.alert_rules import AlertRule
 from agent.core.spec.builtin_alerts import BUILTIN
 from agent.core.unanswered import Unanswered
+from agent.core.views.checks import with_line_row
 from agent.core.views.meshes import mesh_rows
-from agent.core.views.registry import VIEWS
+from agent.core.views.registry import SECOND_NAMES, VIEWS
 from agent.core.views.services import with_services
 from agent.mesh.federation.federation import Federation
 
-ANNOUNCED = frozenset({"failures", "daemons", "disks", "hardware", "checks"})
-"""Views for which hosts announce what the built-in conditions look at."""
-
 
 class RemoteRows:
-    """Fetches the same rows as `qd view`, for one mesh. `meshes` knows all other meshes."""
+    """Fetches the same rows as `qd view`, for one mesh. `meshes` knows all other meshes. `announced`: the conditions
+    for which hosts announce every change."""
 
     def __init__(
         self,
@@ -38,12 +36,14 @@ class RemoteRows:
         federation: Federation,
         sources: DetailSources,
         rules: Callable[[], Iterable[AlertRule]],
+        announced: Iterable[str],
     ) -> None:
         self._mesh = mesh
         self._federation = federation
         self._sources = sources
         self._gather = sources.gather
         self._rules = rules
+        self._announced = frozenset(announced)
 
     async def with_details(self, alert: Alert) -> Alert:
         """Returns an alert that begins, with what other nodes know of its cause. Takes a few seconds at most."""
@@ -51,12 +51,15 @@ class RemoteRows:
 
     def is_announced(self, view: str) -> bool:
         """Returns True if hosts announce every change that the rules about a view look at."""
-        return view in ANNOUNCED and self._is_brief(view)
+        return set() < self._conditions(view) <= self._announced
 
     def _is_brief(self, view: str) -> bool:
         """Returns True if only built-in conditions use a view. They are in force all day, and need no costly columns."""
-        built_in = {rule.when for rule in BUILTIN.values()}
-        return all(rule.when in built_in for rule in self._rules() if rule.when.split()[:1] == [view])
+        return self._conditions(view) <= {rule.when for rule in BUILTIN.values()}
+
+    def _conditions(self, view: str) -> set[str]:
+        names = [[view], *([second] for second, name in SECOND_NAMES.items() if name == view)]
+        return {rule.when for rule in self._rules() if rule.when.split()[:1] in names}
 
     async def _services(self, brief: bool) -> Listing:
         """Returns the services of all hosts. Only the brief list keeps the failed ones while systemd or a container engine
@@ -99,7 +102,7 @@ class RemoteRows:
                 row for row in found.rows if row.get("node") not in unjudged or row["state"] != "running"
             ]
         if spec is CHECKS:
-            found.rows = with_line_row(found, self._mesh)
+            found = with_line_row(found)
         rows = VIEWS[view].items(found.rows, now)
         if spec is FAILURES:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()

@@ -7,11 +7,15 @@ fetches the lists often for a while (`agent.alerts.poll_schedule`).
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Mapping
 from math import inf
+from typing import TYPE_CHECKING
 
 from agent.core.lists.disks import OK
-from agent.node.parts import Parts
-from agent.node.workload import Workload
+
+if TYPE_CHECKING:
+    from agent.node.parts import Parts
+    from agent.node.workload import Workload
 
 APART_S = 60.0
 """Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
@@ -31,23 +35,47 @@ class Announcements:
         alerts = parts.api.methods.alerts
         if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
             return
-        if (state := _watched_state(parts.workload)) != self._announced:
+        state = {read: read(parts.workload) for read in set(ANNOUNCED.values())}
+        if state != self._announced:
             self._announced, self._announced_s = state, now
             parts.gossip.swim.update_self(now)
             parts.gossip.pool.flush()
             alerts.members_changed()
 
 
-def _watched_state(workload: Workload) -> object:
-    """Returns a value that changes whenever a built-in alert about this node's rows may begin or end."""
-    snapshot = workload.engine.loop.snapshot
-    daemons = snapshot.daemons
+def _daemons(workload: Workload) -> object:
+    daemons = workload.engine.loop.snapshot.daemons
     return (
         [(name, each.intent, each.state, each.health, each.restarts) for name, each in daemons.items()],
-        snapshot.recent_failures[-1:],
+        workload.engine.loop.snapshot.recent_failures[-1:],
         workload.failed_services.states(),
-        workload.host_failures.last_event_ms(),
-        [(each.row.mount, each.row.state) for each in workload.disks.disks if each.row.state != OK],
-        workload.hardware.states(),
-        workload.checks.verdicts(),
     )
+
+
+def _events(workload: Workload) -> object:
+    return workload.host_failures.last_event_ms()
+
+
+def _disks(workload: Workload) -> object:
+    return [(each.row.mount, each.row.state) for each in workload.disks.disks if each.row.state != OK]
+
+
+def _hardware(workload: Workload) -> object:
+    return workload.hardware.states()
+
+
+def _checks(workload: Workload) -> object:
+    return workload.checks.verdicts()
+
+
+ANNOUNCED: Mapping[str, Callable[[Workload], object]] = {
+    "failures source:boot": _events,
+    "failures source:oom": _events,
+    "daemons failing:yes": _daemons,
+    "disks state:full,read_only,hanging": _disks,
+    "hardware state:failing": _hardware,
+    "checks state:down": _checks,
+    "checks expiring:yes": _checks,
+}
+"""For each condition, a value that changes whenever an alert about this node's rows may begin or end. A view with any other
+condition is fetched often all day."""

@@ -38,6 +38,7 @@ from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
 from agent.mesh.network.ssh_join import answer_join
+from agent.node.announcements import ANNOUNCED
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.network import Network
@@ -349,7 +350,11 @@ class NodeMethods:
 
         sources = DetailSources(self._lists.gather, self._pages.last_seen, last_line)
         return RemoteRows(
-            self._context.mesh, self._network.federation, sources, lambda: self.alerts.spec.values()
+            self._context.mesh,
+            self._network.federation,
+            sources,
+            lambda: self.alerts.spec.values(),
+            ANNOUNCED,
         )
 
     def exporter(self) -> Exporter:

@@ -77,10 +77,13 @@ class CheckHistory(msgspec.Struct, frozen=True):
 
 
 class LineDown(msgspec.Struct, frozen=True):
-    """Names the hosts that get no answer from any public address, and the checks that they can't judge."""
+    """Names the hosts that fail all their checks of public addresses, and the checks that they can't judge."""
 
     hosts: list[CheckHost]
     checks: list[str]
+    detail: str = ""
+    """The most frequent failure."""
+    mesh: str = ""
 
 
 class ListedCheck(Listed, frozen=True, kw_only=True):

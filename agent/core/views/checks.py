@@ -6,8 +6,21 @@ from collections.abc import Mapping
 from itertools import groupby
 from typing import Any
 
-from agent.core.lists.checks import CHECKS, DOWN, PARTIAL, PENDING, UNKNOWN, UP, CheckHost
+import msgspec
+
+from agent.core.lists.checks import (
+    CHECKS,
+    DOWN,
+    LINE_DOWN,
+    PARTIAL,
+    PENDING,
+    UNKNOWN,
+    UP,
+    CheckHost,
+    LineDown,
+)
 from agent.core.lists.checks import STATES as STATE_WORDS
+from agent.core.lists.listing import Listing
 from agent.core.views import formatting
 from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.core.views.formatting import mappings
@@ -16,13 +29,15 @@ from agent.core.views.list_view import Fields, States, list_view
 from agent.core.views.safe_text import clean, shorten
 from agent.core.views.spans import Line
 from agent.core.views.table import CellContext, hidden
-from discovery.wording import span_text
+from discovery.wording import counted, some_names, span_text
 
 STATES = States(
     {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
     counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
 )
 DAY_MS = 86_400_000
+LINE = "(line)"
+"""Kind and id of the row that stands for a line which is down. No check can have this name."""
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 """Height and colour of each letter of a bar. The height alone tells them apart, too."""
 
@@ -75,6 +90,8 @@ class CheckRow(ReportedRow):
 
     def detail(self, now: float) -> str:
         """Returns the line that explains its trouble; empty without any."""
+        if self.has_expired and self.state in (DOWN, PARTIAL):
+            return self.reason  # mostly that is the reason, and the column `CERT` has it, too
         return "; ".join(filter(None, (self.reason, self.expiry * self.is_expiring)))
 
     def paragraph(self, now: float) -> str:
@@ -94,6 +111,22 @@ class CheckRow(ReportedRow):
             self.text("target"),
             *(host.node for host in self.hosts),
         ]
+
+
+def with_line_row(found: Listing) -> Listing:
+    """Adds one row for all hosts whose line is down, so that alerts and `qd status` report that as they do a check."""
+    try:
+        line = msgspec.convert(found.more.get(LINE_DOWN), LineDown)
+    except msgspec.ValidationError:
+        return found
+    hosts = some_names((host.node for host in line.hosts), 3)
+    reason = (
+        f"all checks of public addresses fail on {hosts} ({line.detail}), so the line is probably down. "
+        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
+    )
+    row = {"id": LINE, "kind": LINE, "name": f"line of {hosts}", "mesh": line.mesh, "state": DOWN}
+    found.rows = [*found.rows, {**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
+    return found
 
 
 def took_text(ms: float | None) -> str:

@@ -1,0 +1,34 @@
+"""The program of an agent that fetches the lists for alerts only after news: `python calm_agent.py FOLDER FLAGS…`.
+
+FOLDER has the file `calm` while the sender of alerts plans no fetch. Only the host with the first name keeps the checks.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+if __name__ == "__main__":
+    from agent.alerts import alert_manager, candidacy, evaluator, poll_schedule
+    from agent.checks import probers
+    from agent.cli import main
+    from agent.node import announcements, upkeep
+
+    marker, fetched = Path(sys.argv.pop(1)) / "calm", poll_schedule.PollSchedule.fetched
+
+    def note_calm(polls: poll_schedule.PollSchedule, *args: Any, notifies: bool, **more: Any) -> None:
+        fetched(polls, *args, notifies=notifies, **more)
+        if notifies and polls.next_s > time.monotonic() + 600:
+            marker.touch()
+        elif notifies:
+            marker.unlink(missing_ok=True)
+
+    poll_schedule.PollSchedule.fetched = note_calm  # type: ignore[method-assign, assignment]
+    poll_schedule.CALM_AFTER_S, poll_schedule.CALM_EVERY_S = 2.0, 86_400.0
+    poll_schedule.EVERY_S["checks"] = upkeep.UPKEEP_S = 0.5
+    announcements.APART_S = evaluator.ENDS_WAIT_S = 0.0
+    alert_manager.SETTLE_S = candidacy.AGREE_S = 1.0
+    probers.KEEPERS, probers._weight = 1, lambda subject, host: host.name.encode()
+    main()
