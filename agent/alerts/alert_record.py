@@ -104,6 +104,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Causes that `cause` doesn't say. Read them with `causes_of`."""
     is_event: bool = False
     """True if it happened once and doesn't last: one message, and none for an end."""
+    planned: bool = False
+    """True while it is `quiet` because its node is in planned work."""
 
     @property
     def key(self) -> AlertKey:

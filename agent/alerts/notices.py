@@ -137,8 +137,9 @@ class Round:
         is_muted = self._evaluator.is_muted(alert, now)
         if not alert.owed and not is_muted and self._evaluator.is_confirmed(alert):
             alert = replace(self._evaluator.as_of_now(alert), owed=True)
-        if alert.quiet != is_muted:
-            alert = replace(alert, quiet=is_muted)
+        is_planned = self._evaluator.is_planned(alert.name, alert.node_id)
+        if (alert.quiet, alert.planned) != (is_muted, is_planned):
+            alert = replace(alert, quiet=is_muted, planned=is_planned)
         current, covered, is_open = self._evaluator.as_of_now(alert), set(alert.covered), False
         for receiver in self.receivers(alert.name) if alert.owed else ():
             name = name_of(receiver)

@@ -164,7 +164,8 @@ class Exporter:
     def _alert_rows(self) -> list[Row]:
         alerts, now_ms = self._alerts, wall_ms()
         return [
-            alert_row(a, self._context.mesh, (), alerts.admin_state, now_ms) | {"cause": a.cause}
+            alert_row(a, self._context.mesh, (), alerts.admin_state, now_ms)
+            | {"cause": a.cause, "planned": a.planned}
             for a in alerts.known_alerts.alerts.values()
         ]
 

@@ -74,7 +74,7 @@ class Snapshot(NamedTuple):
     """Rows as in `qd nodes`, without consoles and workstations."""
     checks: Sequence[ListedCheck]
     alerts: Sequence[Row]
-    """Rows as in `qd alerts`, of those that haven't ended, each with `cause` as in `Alert`."""
+    """Rows as in `qd alerts`, of those that haven't ended, each with `cause` and `planned` as in `Alert`."""
 
 
 class _Card(NamedTuple):
@@ -145,9 +145,10 @@ def _alert_card(row: Row, check_names: set[str]) -> _Card:
     name = f"{row.get('name')}: {about}" if about else row.get("name")
     if row.get("cause") == CUT_OFF:
         name = f"{about} lost contact to its mesh"
-    return _Card(
-        BAD if row.get("state") == "firing" else WARN, name, row.get("state"), _since(row.get("since_ms"))
-    )
+    state = row.get("state")
+    if state == "silenced" and row.get("planned"):  # one that was sent is older than the work
+        state = "planned work" if row.get("told_at_ms") is None else "firing"
+    return _Card(BAD if state == "firing" else WARN, name, state, _since(row.get("since_ms")))
 
 
 def _host_card(row: Row) -> _Card:

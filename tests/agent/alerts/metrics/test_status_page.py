@@ -101,6 +101,22 @@ def test_busy_host_is_no_trouble_and_a_lost_contact_is_one_alert() -> None:
     ]
 
 
+def test_alert_is_silenced_only_by_an_operator() -> None:
+    alerts = [
+        {"name": name, "state": "silenced", "planned": planned, "told_at_ms": told_at_ms}
+        for name, planned, told_at_ms in (
+            ("earlier", True, 1),
+            ("meanwhile", True, None),
+            ("muted", False, 1),
+        )
+    ]
+    assert words_of(render_status(SEEN._replace(hosts=[], checks=[], alerts=alerts))) == [
+        "earlier firing | ",
+        "meanwhile planned work | ",
+        "muted silenced | ",
+    ]
+
+
 def test_page_has_nothing_private_and_text_stays_text() -> None:
     page = render_status(
         SEEN._replace(mesh=HOSTILE, node=HOSTILE, hosts=[*SEEN.hosts, host(HOSTILE, HOSTILE)])
