@@ -6,43 +6,18 @@ import msgspec
 
 from agent.alerts.alert_record import Alert, Match
 from agent.alerts.causes import same_row
-from agent.core.lists.checks import CHECKS, CONNECT, DOWN, LINE_DOWN, PARTIAL, TLS, Fault, LineDown
+from agent.core.lists.checks import CHECKS, CONNECT, DOWN, PARTIAL, TLS, Fault
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing
-from agent.core.views.checks import CheckRow
+from agent.core.views.checks import LINE, CheckRow
 from agent.core.views.formatting import list_of, mappings
 from agent.core.views.safe_text import clean, shorten
-from discovery.wording import counted, some_names
+from discovery.wording import some_names
 
-LINE = "(line)"
-"""Kind and id of the row that stands for a line which is down. No check can have this name."""
 LINE_STATE, EXPIRING = "line down", "expiring"
 """Values of `Alert.state`, beside the states of checks."""
 OUTPUT_LINES, OUTPUT_CHARS = 6, 140
 LAG_PERIODS = 3
 """Periods of a check within which its row shows a change: two failures in a row, or three sights of a new certificate."""
-
-
-def with_line_row(found: Listing, mesh: str) -> list[Row]:
-    """Returns the rows of the checks, and one for all hosts whose line is down, so that the same rules report that."""
-    try:
-        line = msgspec.convert(found.more.get(LINE_DOWN), LineDown)
-    except msgspec.ValidationError:
-        return found.rows
-    hosts = some_names((host.node for host in line.hosts), 3)
-    reason = (
-        f"no public address answers on {hosts}, so the line is probably down. "
-        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
-    )
-    row = {
-        "id": LINE,
-        "kind": LINE,
-        "name": f"line of {hosts}",
-        "mesh": mesh,
-        "state": DOWN,
-        "reason": reason,
-    }
-    return [*found.rows, {**row, "hosts": msgspec.to_builtins(line.hosts)}]
 
 
 def match_of_check(row: CheckRow, now: float) -> Match:

@@ -60,10 +60,8 @@ class CheckMethods:
         await loop.greet(loop.members(node.unconfirmed_hosts()))
         found = Listing.of(node.rows(query, now()))
         if (line := line_down(node.keeper)) is not None:
-            found.more[LINE_DOWN] = msgspec.to_builtins(line)
-            text = (
-                "no public address answers there, so the line counts as down, and those results don't count"
-            )
+            found.more[LINE_DOWN] = msgspec.to_builtins(msgspec.structs.replace(line, mesh=loop.mesh))
+            text = "all its checks of public addresses fail, so its line counts as down, and those results don't count"
             found.notes += [Note(host.node, text, LINE_DOWN) for host in line.hosts]
         return found
 

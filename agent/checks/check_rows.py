@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
 
@@ -161,9 +162,13 @@ def _last_lines(keeper: Keeper, standing: Standing) -> list[str] | None:
 def line_down(keeper: Keeper) -> LineDown | None:
     """Returns the present hosts that say that their line is down; None if none does."""
     hosts, found, names = keeper.roster.hosts, set[str](), []
+    details = Counter[str]()
     for name, standing in keeper.standings.items():
-        if cut_off := [heard.host for heard in standing.heard if heard.result.line_down]:
-            found.update(cut_off)
+        if cut_off := [heard for heard in standing.heard if heard.result.line_down]:
+            found.update(heard.host for heard in cut_off)
+            details.update(heard.result.detail for heard in cut_off)
             names.append(name)
     present = sorted((hosts[key].name, key) for key in found if key in hosts and hosts[key].present)
-    return LineDown([CheckHost(*each) for each in present], names) if present else None
+    if not present:
+        return None
+    return LineDown([CheckHost(*each) for each in present], names, details.most_common(1)[0][0])

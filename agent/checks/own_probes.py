@@ -1,8 +1,8 @@
 """The probes of one host: when each is due, its failures in a row, and whether the host's own line is down. Pure.
 
-If a public address stays silent, the cause may be the line. So that failure counts only if it comes again after
-something else in the internet has answered: another check, or a node with a public address. If nothing does, the line is
-down.
+If the check of a public address fails, the cause may be the line: a proxy or a captive portal answers even then. So that
+failure counts only if it comes again after something else in the internet has worked: another check, or a node with a public
+address. If nothing does, the line is down.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ class _Duty:
     last: Probed | None = None
     last_s: float = 0.0
     silent: int = 0
-    """Failures in a row without an HTTP status, of a target that needs the line."""
+    """Failures in a row of a target that needs the line."""
     silent_since_s: float = 0.0
     was_first: bool = False
-    """True if this host had no verdict of its own when the silence began."""
+    """True if this host had no verdict of its own when these failures began."""
     began_with_line: bool = False
-    """True if, before the running probe began, the line was seen to work during the silence."""
+    """True if, before the running probe began, the line was seen to work since the first of these failures."""
     is_proven: bool = False
     """True once such a probe has failed."""
     certificate_missed: int = 0
@@ -61,7 +61,7 @@ class OwnProbes:
         """The results as others get them, each with its time."""
         self._changed: dict[str, bool] = {}
         self._answered_s = -inf
-        """Start of the last request that something in the internet answered."""
+        """Start of the last request to the internet that has succeeded."""
         self._no_witness_s = -inf
         """Start of the last request that no node with a public address answered."""
         self._witness_due_s = inf
@@ -138,10 +138,9 @@ class OwnProbes:
             return
         began_s, duty.began_s = duty.began_s, None
         is_unable = result.result == "unable"
-        has_answer = result.ok or result.status is not None
-        if has_answer and duty.public:
+        if result.ok and duty.public:
             self._answered_s = max(self._answered_s, began_s)
-        duty.silent = 0 if has_answer or is_unable or not duty.outward else duty.silent + 1
+        duty.silent = 0 if result.ok or is_unable or not duty.outward else duty.silent + 1
         before = duty.last if duty.last is not None and not duty.last.unable else None
         if before is not None and before.line_down and not result.ok:
             before = None  # failures that the line has caused don't count towards two in a row

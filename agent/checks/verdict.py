@@ -55,5 +55,5 @@ def _details(results: Sequence[NamedResult]) -> str:
 
 def _why_unknown(results: Sequence[NamedResult]) -> str:
     if cut_off := [each for each in results if each[1].line_down]:
-        return f"the line of {_names(cut_off)} is down"
+        return f"the line of {_names(cut_off)} is down, or all public targets are: {_details(cut_off)}"
     return f"{_names(results)} can't probe: {_details(results)}" if results else ""

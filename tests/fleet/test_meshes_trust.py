@@ -109,6 +109,10 @@ def test_mesh_that_lists_nobody_shows_counts_until_it_lists_us(ours: Fleet, thei
     (theirs.home / "config" / "authorized_meshes").write_text(f'environment="QD_ROLE=observe" {key}')
     wait_for(lambda: "dum" in ours.rows("gate"), "delta's rows")
     assert mesh_row(ours, "gate", "delta")["listed"] is True
+    wait_for(
+        lambda: "mesh delta: its checks are left out" in ours.qd("checks", "--via", "gate").stderr,
+        "`qd checks` names the mesh",
+    )
     done = ours.qd("kill", "dum", "--via", "gate", "--yes")
     assert done.returncode == 4, done.stderr
 

@@ -71,13 +71,15 @@ def test_name_with_another_address_on_one_host_is_partial_and_says_so() -> None:
     )
 
 
-def test_lost_line_is_reported_once_and_no_check_is_ever_down() -> None:
+@pytest.mark.parametrize("has_proxies", [False, True])
+def test_lost_line_is_reported_once_and_no_check_is_ever_down(has_proxies: bool) -> None:
     checks = check("fast", "shop.example", every="2s"), check("slow", "203.0.113.2", every="1h")
     world, states = started(HOME, *checks, check("router", "192.168.1.1")), set[str]()
 
     def note() -> None:
         states.update(row.state for keeper in world.keepers() for row in world.rows(keeper).values())
 
+    world.has_proxies = has_proxies
     world.lost_lines.add("192.168.1")
     world.run(40, note)
     assert world.cut_off_hosts() == sorted(HOME)
@@ -86,6 +88,8 @@ def test_lost_line_is_reported_once_and_no_check_is_ever_down() -> None:
         "slow": "unknown",
         "router": "up",
     }
+    how = "502" if has_proxies else "no answer"
+    assert world.rows()["slow"].reason == f"the line of nas, pi, tv is down, or all public targets are: {how}"
     world.lost_lines.clear()
     world.run(15, note)
     assert not world.cut_off_hosts() and {row.state for row in world.rows().values()} == {"up"}
@@ -96,10 +100,10 @@ def test_lost_line_is_reported_once_and_no_check_is_ever_down() -> None:
     ("addresses", "statuses"),
     [
         (HOME, (None, 200)),
-        (HOME, (502, 502)),
+        (HOME, (502, 200)),
         ({"nas": "192.168.1.2", "a": "198.51.100.2", "b": "192.0.2.2"}, (None, None)),
     ],
-    ids=["another answers", "they answer with an error", "a public node answers"],
+    ids=["no answer beside a good one", "an error beside a good one", "a public node answers"],
 )
 def test_failing_targets_are_not_taken_for_the_line(
     addresses: dict[str, str], statuses: tuple[int | None, ...]
@@ -199,8 +203,11 @@ def play(seed: int) -> None:
         check(address, address, count=5 if at < 2 else rng.choice((1, 3)))
         for at, address in enumerate(addresses)
     ]
-    world, changed_s, log = World(SITES, checks, seed), dict.fromkeys(addresses, 0.0), []
-    world.loss = rng.choice((0.0, 0.1))
+    checks.append(
+        check("203.0.113.9", "203.0.113.9", count=5)
+    )  # it never fails, so only a lost line fails all
+    world, changed_s, log = World(SITES, checks, seed), {each.name: 0.0 for each in checks}, []
+    world.loss, world.has_proxies = rng.choice((0.0, 0.1)), seed % 2 == 1
     brief = Query(brief=True)
 
     def watch() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -31,7 +31,7 @@ from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.exit_codes import FAILED, OK
-from tui.model.list_troubles import WATCHED
+from tui.model.list_troubles import WATCHED, dead_hosts
 from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
@@ -107,15 +107,16 @@ async def read_status(scope: Scope) -> Status:
             *(_read_mesh(scope, client, mesh) for mesh in sorted(set(running.values())))
         )
 
-    def rows(name: str) -> list[Row]:
-        return [row for mesh in meshes for row in mesh.lists.get(name, Listing()).rows]
+    def rows(name: str, complete: Callable[[Listing], Listing] = lambda found: found) -> list[Row]:
+        return [row for mesh in meshes for row in complete(mesh.lists.get(name, Listing())).rows]
 
     found = [trouble for mesh in meshes for trouble in mesh.unknown]
     silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
     if names := sorted(silent & running.keys()):
         found.append(Trouble(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
     for each in WATCHED:
-        found += each.troubles(LIST_VIEWS[each.spec.name].items(rows(each.spec.name), 0.0), 0.0)
+        items = LIST_VIEWS[each.spec.name].items(rows(each.spec.name, each.complete), 0.0)
+        found += each.troubles(items, 0.0, dead_hosts(fleet))
     troubles = overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,

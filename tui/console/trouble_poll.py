@@ -30,7 +30,7 @@ from agent.core.views.services import gaps_of, with_services
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.model.last_seen import short_text
-from tui.model.list_troubles import WATCHED
+from tui.model.list_troubles import WATCHED, WatchedList, dead_hosts
 from tui.model.overview import Trouble
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class TroublePoll:
         )
         self._watched = {each: LIST_VIEWS[each.spec.name].model() for each in WATCHED}
         self._list_polls = [
-            FleetPoll(app, view, model, partial(ask_list, app, spec=each.spec, query=Query()), fresh)
+            FleetPoll(app, view, model, partial(self._ask_watched, each), fresh)
             for each, model in self._watched.items()
         ]
         self._elder: asyncio.Task[None] | None = None
@@ -148,13 +148,17 @@ class TroublePoll:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
+    async def _ask_watched(self, watched: WatchedList, client: Any) -> Listing:
+        return watched.complete(await ask_list(self._app, client, watched.spec, Query()))
+
     def list_troubles(self, mesh: str | None, now: float) -> list[Trouble]:
         """Returns the troubles of disks, hardware, checks and jobs in one mesh, or in all."""
+        dead = dead_hosts(self._app.fleet)
         return [
             trouble
             for each, model in self._watched.items()
             for trouble in each.troubles(
-                (row for row in model.rows.values() if mesh in (None, row.mesh)), now
+                (row for row in model.rows.values() if mesh in (None, row.mesh)), now, dead
             )
         ]
 

@@ -6,9 +6,10 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.check_matches import owned_lines, with_line_row
+from agent.alerts.check_matches import owned_lines
 from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
 from agent.core.lists.listing import Listing
+from agent.core.views.checks import with_line_row
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import START_MS, Mesh
 
@@ -90,9 +91,9 @@ def test_check_that_stays_down_after_its_host_is_back_is_reported() -> None:
 def test_check_of_a_drained_host_is_muted_until_the_work_is_over() -> None:
     mesh = watched()
     mesh.planned, mesh.checks = {id_text(2)}, [check("down", hosts=on(2))]
-    assert mesh.titles(120) == []
+    assert mesh.titles(120) == [] and [alert.planned for alert in mesh.known_alerts.all_firing()] == [True]
     mesh.planned = set()
-    assert mesh.titles(60) == ["a: check failed: shop"]
+    assert mesh.titles(60) == ["a: check failed: shop"] and not mesh.known_alerts.all_firing()[0].planned
 
 
 def test_checks_with_one_certificate_give_one_message_beside_that_about_a_failure() -> None:
@@ -159,9 +160,12 @@ def test_expired_certificate_is_one_message_for_all_its_checks_also_after_a_warn
 
 def test_line_that_is_down_is_one_message_for_all_its_hosts_and_checks() -> None:
     mesh, rows = watched(), [check("unknown"), check("unknown", "api")]
-    line = LineDown([CheckHost(f"n{node}", id_text(node)) for node in (1, 2)], ["shop", "api"])
-    mesh.checks = with_line_row(Listing(rows, more={LINE_DOWN: msgspec.to_builtins(line)}), "alpha")
+    line = LineDown(
+        [CheckHost(f"n{node}", id_text(node)) for node in (1, 2)], ["shop", "api"], "502", "alpha"
+    )
+    mesh.checks = with_line_row(Listing(rows, more={LINE_DOWN: msgspec.to_builtins(line)})).rows
     ((_, message),) = mesh.notifications()
     assert message.title == "check failed: line of n1, n2 is down" and "2 checks: shop, api" in message.text
-    mesh.checks = with_line_row(Listing(rows), "alpha")
+    assert "fail on n1, n2 (502)" in message.text
+    mesh.checks = with_line_row(Listing(rows)).rows
     assert mesh.messages() == [("a", "over", "the line of n1, n2 is back after 20 s")]

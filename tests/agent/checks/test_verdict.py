@@ -33,7 +33,7 @@ RESULTS = {
         ("xx+", False, "down", "down from 2 of 3: 502"),
         ("xtx", False, "down", "down from 3 of 3: 502; from b: no answer"),
         ("ll+", False, "up", ""),
-        ("ll", True, "unknown", "the line of a, b is down"),
+        ("ll", True, "unknown", "the line of a, b is down, or all public targets are: no answer"),
         ("u", False, "unknown", "a can't probe: no right to ping"),
         ("xff", False, "pending", ""),
         ("xff", True, "down", "down from 1 of 1: 502"),

@@ -72,6 +72,8 @@ class World:
         self.statuses: dict[str, int | None] = {}
         """HTTP status of each address that doesn't answer 200; None if it is silent."""
         self.lost_lines: set[str] = set()
+        self.has_proxies = False
+        """True if a proxy answers 502 to every request while its line is lost."""
         self.split_off: set[str] = set()
         """Hosts that reach the targets, but not the other hosts."""
         self.loss = 0.0
@@ -203,6 +205,8 @@ class World:
         address = self._resolve(me, target.host) if target.is_name else target.host
         if address is None:
             return ProbeResult(result="no_name", detail="no such name", took_ms=1)
+        if self.has_proxies and me.site in self.lost_lines and is_public(address):
+            return ProbeResult(result="http", detail="502", status=502, address=address, took_ms=1)
         status = self.statuses.get(address, 200)
         if (
             status is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from agent.core.lists.listing import Listing
 from agent.core.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
@@ -48,6 +49,35 @@ def test_check_that_nobody_probes_is_noted() -> None:
     [checks] = [each for each in WATCHED if each.noun == "checks"]
     [found] = checks.troubles(LIST_VIEWS["checks"].items([unknown], 0.0), 0.0)
     assert found.is_note and sentence(found) == "api unknown: secret tok is missing"
+
+
+def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:
+    [checks] = [each for each in WATCHED if each.noun == "checks"]
+    rows = [
+        {"name": name, "state": "down", "hosts": [{"node": each, "node_id": each} for each in hosts]}
+        for name, hosts in (("files", "a"), ("shop", "ab"), ("far", ""))
+    ]
+    found = checks.troubles(LIST_VIEWS["checks"].items(rows, 0.0), 0.0, dead={"a"})
+    assert [(sentence(each), each.is_note) for each in found] == [
+        ("files down with a dead host", True),
+        ("shop down", False),
+        ("far down", False),
+    ]
+
+
+def test_line_that_is_down_is_one_trouble() -> None:
+    [checks] = [each for each in WATCHED if each.noun == "checks"]
+    line = {"hosts": [ON_NAS], "checks": ["api", "shop"], "detail": "502", "mesh": "alpha"}
+    [said] = sentences("checks", *checks.complete(Listing(more={"line_down": line})).rows)
+    assert said.startswith("line of nas down: all checks of public addresses fail on nas (502)")
+
+
+def test_certificate_is_named_once_and_without_the_age_of_the_state() -> None:
+    ending = {"name": "shop", "expiring": True, "since_ms": 120_000, "cert_expires_at_ms": 10**12}
+    [said] = sentences("checks", {**ending, "state": "up", "cert_left_ms": 3 * 86_400_000})
+    assert said.startswith("shop expiring: the certificate expires in 3 days")
+    expired = {**ending, "state": "down", "cert_left_ms": -1, "reason": "certificate: has expired"}
+    assert LIST_VIEWS["checks"].items([expired], 0.0)[0].detail(0.0) == "certificate: has expired"
 
 
 def test_many_rows_with_one_trouble_share_a_line() -> None:
