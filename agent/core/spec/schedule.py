@@ -27,6 +27,8 @@ def check_schedule(schedule: str) -> None:
     """Raises ValueError(`why; what to do`) for a text that is no schedule, or one whose time never comes."""
     from cronsim import CronSimError
 
+    if schedule.strip() == "@reboot":
+        raise ValueError(f"@reboot names no time; {EXAMPLE}")
     try:
         first = next_time(schedule, "UTC", 0)
     except CronSimError as why:

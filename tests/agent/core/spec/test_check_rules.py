@@ -57,6 +57,8 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         ('url = "tcp://db:1"\ncontains = "ok"', 8, "means nothing for tcp://"),
         ('url = "dns://shop.example"\ncontains = "ok"', 8, "no address"),
         ('heartbeat = "0 25 * * *"', 7, "as in a crontab"),
+        ('heartbeat = "@reboot"', 7, "@reboot names no time"),
+        (URL + 'on = "web-1 web-2"', 8, "node=web-1,web-2"),
         ('heartbeat = "4s"', 7, "5s at least"),
         ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
         ('heartbeat = "1d"\nevery = "1m"', 8, "only for a check with a `url`"),
