@@ -66,7 +66,7 @@ class CheckMethods:
         return found
 
     def verdicts(self) -> object:
-        """Returns the verdicts of a keeper, the certificates that expire, and if a line is down; None on other hosts."""
+        """Returns a value that changes whenever an alert about a keeper's checks may begin or end; None on other hosts."""
         keeper, now_ms = self.loop.node.keeper, now().ms
         if not self.loop.node.is_keeper:
             return None
@@ -74,6 +74,7 @@ class CheckMethods:
         return (
             [(each.verdict.state, each.verdict.hosts) for each in keeper.standings.values()],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
+            self.loop.node.excused_checks(now().s),
             line_down(keeper) is None,
         )
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -286,16 +287,25 @@ class CheckNode:
     def _is_unconfirmed(self, host: str, standing: Standing) -> bool:
         return host != self._me and self._answered_s.get(host, -inf) < standing.since_s
 
+    def _is_absent(self, host: str, standing: Standing, now_s: float) -> bool:
+        wait_s = SETTLE_S if standing.target is None else BACK_S + standing.target.every_s
+        back_s = self._back_s.get(host, self._restarted_s)
+        return self._is_unconfirmed(host, standing) or now_s < back_s + wait_s
+
+    def excused_checks(self, now_s: float) -> list[str]:
+        """Returns the names of the checks that are down, and whose hosts don't answer or are only just back."""
+        return [
+            name
+            for name, standing in self.keeper.standings.items()
+            if standing.verdict.state == DOWN
+            and standing.verdict.hosts
+            and all(self._is_absent(host, standing, now_s) for host in standing.verdict.hosts)
+        ]
+
     def rows(self, query: Query, now: Now) -> list[ListedCheck]:
         """Returns the rows of a keeper."""
-
-        def is_absent(host: str, standing: Standing) -> bool:
-            wait_s = SETTLE_S if standing.target is None else BACK_S + standing.target.every_s
-            back_s = self._back_s.get(host, self._restarted_s)
-            return self._is_unconfirmed(host, standing) or now.s < back_s + wait_s
-
         self.keeper.judge_due(now)
-        return check_rows(self.keeper, query, is_absent, now)
+        return check_rows(self.keeper, query, partial(self._is_absent, now_s=now.s), now)
 
     # --- files
 

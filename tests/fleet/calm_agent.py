@@ -12,7 +12,7 @@ from typing import Any
 
 if __name__ == "__main__":
     from agent.alerts import alert_manager, candidacy, evaluator, poll_schedule
-    from agent.checks import probers
+    from agent.checks import check_methods, probers
     from agent.cli import main
     from agent.node import announcements, upkeep
 
@@ -30,5 +30,6 @@ if __name__ == "__main__":
     poll_schedule.EVERY_S["checks"] = upkeep.UPKEEP_S = 0.5
     announcements.APART_S = evaluator.ENDS_WAIT_S = 0.0
     alert_manager.SETTLE_S = candidacy.AGREE_S = 1.0
+    check_methods.KEEPER_S = 60.0  # without an answer on a busy machine, the calm would begin too early
     probers.KEEPERS, probers._weight = 1, lambda subject, host: host.name.encode()
     main()
