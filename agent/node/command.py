@@ -88,6 +88,7 @@ def run(settings: Settings, home: Home) -> int:
 
     gc.freeze()
     gc.enable()
+    heap.put_bursts_on_heap()
     _raise_descriptor_limit()
     return asyncio.run(Node(settings, home).run())
 
