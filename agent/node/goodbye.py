@@ -56,7 +56,7 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     journal.flush()
     if reason == "update":
         federation.backbone.announce_update(UPDATE_DEADLINE_MS)
-        context.place.save_events(context.events.recent())
+        context.place.save_events(list(context.events.recent()))
         return
     await _leave(parts)
 

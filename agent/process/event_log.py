@@ -13,14 +13,15 @@ import threading
 import time
 import unicodedata
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from itertools import islice
 from typing import Any, BinaryIO
 
 import msgspec
 
+from agent.process.event_ring import Event as Event
+from agent.process.event_ring import EventRing
 from agent.process.host_text import host_text
-
-Event = dict[str, Any]
 
 RING_EVENTS = 4096
 BACKLOG_EVENTS = 1024
@@ -78,7 +79,7 @@ class EventLog:
         self._clock_ms = clock_ms
         self._form = form
         self._writer = writer
-        self._ring: deque[Event] = deque(maxlen=ring)
+        self._ring = EventRing(ring)
         self._subscribers: list[Subscription] = []
         self.total = 0
         """Count of all events since the start."""
@@ -87,7 +88,7 @@ class EventLog:
         """Records an event now and returns it. Use `from_` for the key `from`. `node`, `id` and `mesh` are those of this
         node unless given; other keys are kept as they are."""
         event = self._event(kind, fields)
-        self._ring.append(event)
+        self._ring.add([event])
         self.total += 1
         for subscriber in self._subscribers:
             subscriber.offer(event)
@@ -109,27 +110,23 @@ class EventLog:
 
     def restore(self, events: list[Event]) -> None:
         """Puts the events of this node's last process first. They are not published again."""
-        self._ring = deque([*events, *self._ring], self._ring.maxlen)
+        self._ring.add_earlier(events)
 
-    def recent(self, limit: int | None = None) -> list[Event]:
-        """Returns the last `limit` events of the ring, oldest first; all of them without a limit."""
-        if limit is None or limit >= len(self._ring):
-            return list(self._ring)
-        return [self._ring[i] for i in range(len(self._ring) - max(0, limit), len(self._ring))]
+    def recent(self, limit: int | None = None) -> Iterator[Event]:
+        """Yields the last `limit` events of the ring, oldest first; all of them without a limit."""
+        return self._ring.last(limit)
 
     def about(
         self, node_id: str, limit: int, only: tuple[str, ...] = ("",), exclude: tuple[str, ...] = ()
     ) -> list[Event]:
         """Returns the last `limit` events about the node with this id (16 hex digits), oldest first. Their kinds start with
         one of `only`, and with none of `exclude`."""
-        found: list[Event] = []
-        for event in reversed(self._ring):
-            if len(found) >= limit:
-                break
-            kind = event["kind"]
-            if event["id"] == node_id and kind.startswith(only) and not kind.startswith(exclude):
-                found.append(event)
-        return found[::-1]
+        found = (
+            event
+            for event in self._ring.about(node_id)
+            if event["kind"].startswith(only) and not event["kind"].startswith(exclude)
+        )
+        return list(islice(found, max(0, limit)))[::-1]
 
     def subscribe(self, recent: int = 0, backlog: int = BACKLOG_EVENTS) -> Subscription:
         """Subscribes to the last `recent` events and all later ones: none comes twice, and lost ones are reported."""

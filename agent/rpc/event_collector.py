@@ -7,7 +7,6 @@ requested while a user looks at the events of the fleet, each time only the new 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from typing import Any
 
 import msgspec
@@ -17,6 +16,7 @@ from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping
 from agent.process.event_log import KEYS, Event, wall_ms
+from agent.process.event_ring import EventRing
 from discovery.identity import id_text
 from discovery.member import Member
 
@@ -43,7 +43,7 @@ class EventCollector:
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._context = context
         self._fanout = fanout
-        self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._events = EventRing(EVENTS_MAX)
         self._total = 0
         self._positions: dict[int, Position] = {}
         """Place up to which the events of each node have been read."""
@@ -71,8 +71,7 @@ class EventCollector:
         missing = (await asyncio.shield(self._collect_task)).fields()
         after = mapping(params).get("after")
         new = self._total - after if isinstance(after, int) and 0 <= after <= self._total else EVENTS_MAX
-        count = min(new, EVENTS_PER_FRAME, len(self._events))
-        events = [self._events[at] for at in range(len(self._events) - count, len(self._events))]
+        events = list(self._events.last(min(new, EVENTS_PER_FRAME)))
         return {"events": events, "next": self._total, **missing, "answered_by": self._context.name}
 
     async def _collect(self) -> Unanswered:
@@ -84,7 +83,7 @@ class EventCollector:
         )
         fresh = [event for member, answer in answers.given for event in self._new_events(member, answer)]
         fresh.sort(key=lambda event: event["at_ms"])
-        self._events.extend(fresh)
+        self._events.add(fresh)
         self._total += len(fresh)
         return answers.missing
 
@@ -102,7 +101,7 @@ class EventCollector:
             if _is_event(event)
         ]
         if before is None or before[0] != position[0]:
-            held = {_identity(event) for event in self._events if event["id"] == identity_fields["id"]}
+            held = set(map(_identity, self._events.about(identity_fields["id"])))
             events = [event for event in events if _identity(event) not in held]
         return _clamp_times(events, wall_ms())
 

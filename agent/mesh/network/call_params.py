@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any
 
 from discovery.errors import RemoteError
@@ -43,7 +44,9 @@ def limit_of(params: Any, default: int, key: str = "limit", most: int = LIMIT_MA
     return value
 
 
-def chunked(items: list[Any], size: int) -> Iterator[list[Any]]:
+def chunked(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
     """Yields the items in lists of at most `size`; one empty list when there are none."""
-    for start in range(0, max(1, len(items)), size):
-        yield items[start : start + size]
+    rest = iter(items)
+    yield list(islice(rest, size))
+    while chunk := list(islice(rest, size)):
+        yield chunk

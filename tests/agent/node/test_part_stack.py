@@ -61,7 +61,7 @@ def test_part_that_outlives_the_event_log_is_reported_on_stderr(capsys: pytest.C
 
     asyncio.run(run())
     assert capsys.readouterr().err == "qd: closing Broken: OSError: disk gone\n"
-    assert events.recent() == []
+    assert list(events.recent()) == []
 
 
 def test_error_of_the_start_is_raised_after_all_parts_are_closed() -> None:

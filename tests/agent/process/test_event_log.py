@@ -48,7 +48,7 @@ def test_full_ring_drops_the_oldest_event() -> None:
         events.emit("k", reason=str(n))
     assert [event["reason"] for event in events.recent()] == ["2", "3", "4"]
     assert [event["reason"] for event in events.recent(2)] == ["3", "4"]
-    assert events.recent(0) == []
+    assert list(events.recent(0)) == []
     assert events.total == 5
 
 
@@ -57,8 +57,16 @@ def test_ring_keeps_the_documented_number_of_events() -> None:
     for _ in range(4096):
         events.emit("k")
     events.emit("last")
-    assert len(events.recent()) >= 4096
-    assert events.recent(1)[0]["kind"] == "last"
+    assert len(list(events.recent())) >= 4096
+    assert next(events.recent(1))["kind"] == "last"
+
+
+@pytest.mark.parametrize("value", [{"steps": [1, 2.5, None, b"\0"]}, "caf\udce9", 2**70, range(3)])
+def test_ring_returns_any_value_as_it_was(value: object) -> None:
+    events = log()
+    mine, other = events.emit("k", value=value), events.emit("k", id="00ff", reason="000000000011c3a0")
+    assert list(events.recent()) == [mine, other]
+    assert (events.about(mine["id"], 5), events.about("00ff", 5)) == ([mine], [other])
 
 
 def test_about_gives_the_last_events_of_one_node_in_order() -> None:
