@@ -2,6 +2,7 @@
 
 A new request continues the previous list and reads only new records. The list is built again if a record
 arrived late, or if a cut or a fork voided earlier ones. The index is dropped when nobody has asked for a while.
+Only the numbers of the listed journal records stay, so that no journal is searched twice.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from array import array
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
@@ -48,6 +51,19 @@ OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_
 """Verbs whose ops a node accepts without a record on the admin chain."""
 
 
+class _Searched:
+    """Numbers of the records that the audit lists, among those of a journal after `base` and up to `last`."""
+
+    def __init__(self, base: int) -> None:
+        self.base = self.last = base
+        self.numbers = array("Q")
+
+    def forget(self, base: int) -> None:
+        """Forgets the records that the journal has deleted."""
+        del self.numbers[: bisect_right(self.numbers, base)]
+        self.base, self.last = base, max(base, self.last)
+
+
 class AuditReader:
     """Lists and reads the audit of a node: the admin chain, this node's `journal` (the chain `own`), and the
     copies of other nodes' journals."""
@@ -71,6 +87,8 @@ class AuditReader:
         self._listing = asyncio.Lock()
         self._used_at: float | None = None
         """Time of the last use; None if the index is empty."""
+        self._searched: dict[tuple[str, int], _Searched] = {}
+        """By chain and node."""
         self._reset()
 
     def _reset(self) -> None:
@@ -117,9 +135,9 @@ class AuditReader:
         async with self._listing:
             self._used_at = self._clock()
             self._journal.flush()
-            last = self._journal.committed.id
-            after = max(self._journal.base.id, self._local_read)
-            async for record in self._search(self._own, self._me, after, last):
+            base, last = self._journal.base.id, self._journal.committed.id
+            after = max(base, self._local_read)
+            async for record in self._listed(self._own, self._me, base, after, last):
                 if record.kind != ACCEPTED_KIND or (record.body or {}).get("op") in OFF_ADMIN_CHAIN:
                     self._local_index.add_record(self._own, self._me, record)
             self._local_read = max(after, last)
@@ -200,15 +218,42 @@ class AuditReader:
         for chain in self._store.chains():
             if chain.startswith(NODE_CHAIN) and chain != self._own:
                 feeds += [(chain, f.node, f.base.id, f.head.id) for f in self._store.feeds(chain)]
+        for gone in self._searched.keys() - {feed[:2] for feed in feeds}:
+            del self._searched[gone]
         for chain, node, base, head in feeds:
             after = max(base, self._read.get((chain, node), 0))
-            async for record in self._search(chain, node, after, head):
+            async for record in self._listed(chain, node, base, after, head):
                 self._index.add_record(chain, node, record)
             self._read[chain, node] = max(after, head)
 
+    async def _listed(self, chain: str, node: int, base: int, after: int, last: int) -> AsyncIterator[Record]:
+        """Yields the records of a journal that the audit lists. What an earlier search has found is read by number, unless
+        records were damaged or missing: they may have come back since."""
+        searched = self._searched.pop((chain, node), None)
+        is_own = chain == self._own
+        is_whole = not (
+            self._journal.problems if is_own else self._store.problems or self._store.missing(chain)
+        )
+        if searched is None or not is_whole or not searched.base <= base <= after <= searched.last:
+            searched = _Searched(after)
+            is_whole = is_whole and after == base and not (is_own and self._journal.missing())
+        searched.forget(base)
+        for count, number in enumerate(searched.numbers[bisect_right(searched.numbers, after) :], 1):
+            for record in self._journal_records(chain, node, number, number):
+                yield record
+            if count % RECORDS_PER_STEP == 0:
+                await asyncio.sleep(0)
+        async for record in self._search(chain, node, searched.last, last):
+            if record.kind.encode().startswith(CONTROL):
+                searched.numbers.append(record.id)
+                yield record
+        searched.last = max(searched.last, last)
+        if is_whole:
+            self._searched[chain, node] = searched
+
     async def _search(self, chain: str, node: int, after: int, last: int) -> AsyncIterator[Record]:
-        """Yields the records of a journal that the audit lists, in short steps. Numbers jump by millions where a file was
-        lost, and a peer can claim any, so the number of steps is limited."""
+        """Yields the records of a journal that have CONTROL in them, in short steps. Numbers jump by millions where a
+        file was lost, and a peer can claim any, so the number of steps is limited."""
         step = max(SEARCHED_PER_STEP, (last - after) // 1_000)
         for first in range(after + 1, last + 1, step):
             records = self._journal_records(chain, node, first, min(last, first + step - 1))

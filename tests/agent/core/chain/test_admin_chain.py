@@ -422,3 +422,30 @@ def test_audit_finds_each_refusal_among_records_of_the_load(
         await store.close()
 
     asyncio.run(scenario())
+
+
+def test_audit_after_a_pause_searches_only_new_records_unless_some_were_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_reader, "FORGET_AFTER_S", -1)
+
+    async def scenario() -> None:
+        store = await filled(tmp_path, [])
+        with Journal(tmp_path / "journal.db", READER) as journal:
+            audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
+            numbers, searched, rows = [], set[int](), journal.rows
+            monkeypatch.setattr(
+                journal, "rows", lambda a, b, *more: searched.update(range(a, b + 1)) or rows(a, b, *more)
+            )
+            for is_damaged in (False, False, False, True):
+                journal.problems += ["journal record 1: missing"] * is_damaged
+                load = journal.append("node.vitals", {"top": ["control.service"]})
+                numbers.append(journal.append("control.refused", {"op": "kill"}, Gated("no")))
+                audit.drop_idle_index()
+                searched.clear()
+                assert [entry.number for entry in await audit.entries()] == numbers
+                assert len(await audit.local_rows(100, lambda row: row)) == len(numbers)
+                assert searched == ({*range(1, numbers[-1] + 1)} if is_damaged else {load, *numbers})
+        await store.close()
+
+    asyncio.run(scenario())
