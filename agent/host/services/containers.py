@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Set
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -46,6 +47,8 @@ EVENTS_BEFORE_S = 600
 EVENTS_AFTER_S = 5
 """Time before and after the end of a container from which its events are read."""
 EVENTS_TIMEOUT_S = 0.5
+NAMES_FRESH_S = 60.0
+"""Time for which the list of processes may show the old name of a container that was renamed."""
 RESTART_CHECK_S = 2.0
 """Interval of checks for a restart, while the log of an ended container is followed."""
 VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
@@ -155,6 +158,7 @@ class Containers:
         """Image of each container in the last list, by the container's name."""
         self.names: dict[str, str] = {}
         """Name of each container in the last list, by its id."""
+        self._listed_at = float("-inf")
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Commands that the engines carry out now, by container and verb."""
 
@@ -189,8 +193,16 @@ class Containers:
                 notes.append(f"{engine.name}: no answer yet, so its containers are not shown; try again")
         self.needs_polling = any(row.health is not None for row in rows.values())
         self._ends = {id_: end for id_, end in self._ends.items() if id_ in ids}
-        self.images, self.names = images, ids
+        self.images, self.names, self._listed_at = images, ids, time.monotonic()
         return HostContainers(list(rows.values()), ids, notes, complete)
+
+    async def learn_names(self, ids: Set[str]) -> list[str]:
+        """Has `names` hold these containers, and returns notes on the engines if one stays unknown. A question starts
+        Podman's service, so none is asked while the last list will do."""
+        if not ids or (ids <= self.names.keys() and time.monotonic() - self._listed_at < NAMES_FRESH_S):
+            return []
+        found = await self.rows()
+        return [] if ids <= found.names.keys() else found.notes
 
     async def failed(self) -> list[Service]:
         """Returns the containers that crashed, or whose health check fails. Unreachable if that is not certain yet."""

@@ -135,14 +135,15 @@ class HostServices:
     async def processes(self, query: Query) -> Report[ListedProcess]:
         """Lists the processes that use most CPU time or memory."""
         limit = min(LIMIT if query.limit is None else query.limit, LIMIT_MAX)
-        scan, (_, ids, notes, _) = await asyncio.gather(self._processes.sample(), self._containers.rows())
-        owners = self.owners(scan)
+        scan = await self._processes.sample()
 
         def weight(process: Process) -> tuple[float, float]:
             cpu, memory = scan.cpu.get(process.pid, 0.0), process.private + process.shared
             return (memory, cpu) if query.by == "mem" else (cpu, memory)
 
         largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
+        notes = await self._containers.learn_names({each.container for each in largest if each.container})
+        owners = self.owners(scan)
         rows = [
             ListedProcess(
                 pid=process.pid,
@@ -156,9 +157,8 @@ class HostServices:
             )
             for process in largest
         ]
-        unnamed = any(process.container is not None and process.container not in ids for process in largest)
         cut = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
-        return Report(rows, [*(notes if unnamed else ()), *([] if 1 in scan.processes else [HIDDEN])], cut)
+        return Report(rows, [*notes, *([] if 1 in scan.processes else [HIDDEN])], cut)
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Returns the service of each process. It asks no engine: containers have their names of the last list."""

@@ -78,6 +78,28 @@ def test_requests_name_the_version_of_the_engine(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+def test_engine_is_asked_only_for_names_that_are_unknown_or_old(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        async def asks(*ids: str) -> bool:
+            there.targets.clear()
+            await containers.learn_names(set(ids))
+            return bool(there.targets)
+
+        assert [await asks(), await asks(ID), await asks(ID), await asks(ID, "cd")] == [
+            False,
+            True,
+            False,
+            True,
+        ]
+        assert containers.names == {ID: "box"}
+        monkeypatch.setattr(containers_module, "NAMES_FRESH_S", 0)
+        assert [await asks(), await asks(ID)] == [False, True]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
 @pytest.mark.parametrize(("verb", "state"), [("stop", "stopping"), ("restart", "restarting")])
 def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch, verb: str, state: str
