@@ -36,9 +36,9 @@ Sign = Callable[[bytes], bytes]
 Verify = Callable[[bytes, bytes, bytes], bool]
 
 _MAX_ADDRS_TRIED = 4
-_CACHE_MIN = 512
-"""Least number of verified records per cache generation (there are two generations); twice the number of members if
-that is more. A record is about 1 KiB."""
+_CACHE_MIN = 64
+"""Least number of verified records per cache generation (there are two generations); twice the number of members
+and tombstones if that is more. A record is about 1 KiB."""
 _MIN_MEMBERS_FOR_MEAN = 5
 """With fewer members than this, the mean round trip says nothing about this host."""
 _RECORD_KEY = Pack(">QQQ")
@@ -315,7 +315,7 @@ class MemberTable:
             record = open_record(signed, self.verify)
         except RemoteError:
             record = None
-        if len(self._verified) >= max(_CACHE_MIN, 2 * len(self.members)):
+        if len(self._verified) >= max(_CACHE_MIN, 2 * (len(self.members) + len(self.tombstones))):
             self._verified_before, self._verified = self._verified, {}
         self._verified[key] = (signed.blob, record)
         return record

@@ -18,8 +18,8 @@ from discovery.errors import LocalError
 
 T = TypeVar("T")
 
-CACHE_PRAGMA = "PRAGMA cache_size=-512"
-"""Limits the page cache of a connection to 512 KiB. The system caches the pages that are read often."""
+CACHE_PRAGMA = "PRAGMA cache_size=-128"
+"""Limits the page cache of a connection to 128 KiB. The system caches the pages that are read often."""
 PAGE_PRAGMA = "PRAGMA page_size=1024"
 """Gives a new file small pages. A commit writes each page that it touches, three or four for a record of 200 bytes, and an
 idle agent commits four times a minute. A file that exists keeps its size of pages."""

@@ -13,7 +13,6 @@ import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from difflib import get_close_matches
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -336,6 +335,8 @@ def check_columns(locator: Locator, schema: Schema) -> None:
 
 
 def _no_column(column: str, schema: Schema) -> str:
+    from difflib import get_close_matches  # late: the agents that send alerts load this module
+
     near = get_close_matches(column, schema, 1)
     return f'no column "{column}"' + (
         f"; did you mean {near[0]}?" if near else "; quote it to search for the text"

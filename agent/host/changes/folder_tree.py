@@ -172,35 +172,36 @@ def _list_folder(folder: str, real: str, shares: Container[str], links: Links, d
     folders, linked = [], []
     try:
         changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
-        entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
+        names = sorted(os.listdir(folder))  # noqa: PTH208 - each entry of scandir would keep its status
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
-    for entry in entries:
-        if f"{real}/{entry.name}" in shares or entry.name in SKIPPED:
+    for name in names:
+        path = os.path.join(folder, name)  # noqa: PTH118
+        if f"{real}/{name}" in shares or name in SKIPPED:
             continue
         with contextlib.suppress(OSError):
-            status = entry.stat(follow_symlinks=False)
+            status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
-                folders += [entry.path] if depth != LINKED_DEPTH else []
+                folders += [path] if depth != LINKED_DEPTH else []
                 continue
-            if not is_listed(entry.name):
+            if not is_listed(name):
                 continue
             changed_ns = status.st_ctime_ns
-            if stat.S_ISLNK(status.st_mode) and (target := links.target(entry.path)) is not None:
+            if stat.S_ISLNK(status.st_mode) and (target := links.target(path)) is not None:
                 with contextlib.suppress(OSError):
                     behind = os.stat(target)  # noqa: PTH116
                     if stat.S_ISREG(behind.st_mode):
                         status, changed_ns = behind, max(changed_ns, behind.st_ctime_ns)
                         linked += [target] if os.access(target, os.R_OK) else []
                     elif stat.S_ISDIR(behind.st_mode) and depth is None:
-                        folders.append(entry.path)
+                        folders.append(path)
             mtime_ns, ctime_ns = (
                 at if at in _STORED_NS else at % 2**64 for at in (status.st_mtime_ns, changed_ns)
             )
-            files[entry.name] = FileState(
+            files[name] = FileState(
                 mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid, ctime_ns
             )
-            changed[entry.name] = host_time_ms(changed_ns, 10**9) or changed_ms
+            changed[name] = host_time_ms(changed_ns, 10**9) or changed_ms
     return Listing(files, changed, folders, changed_ms, linked_files=tuple(linked))
 
 

@@ -22,7 +22,7 @@ from agent.core.chain.verify import Feed, Head, Link, RecordRun, Row, Span, feed
 from discovery.errors import RemoteError
 from discovery.identity import id_text
 
-READ_ROWS = 512
+READ_ROWS = 128
 _NO_FEEDS: Mapping[bytes, Feed] = {}
 RECORD_BYTES_MIN = 64
 """Minimum size of a record. If a feed counts more records than fit into its bytes, some of them are not there."""

@@ -32,7 +32,7 @@ REPLICATED_EVERYWHERE = frozenset({ADMIN, ALERTS, JOBS})
 ALERT_PUSH_ALL_MAX, ALERT_PUSH_MEMBERS = 48, 16
 """Up to ALERT_PUSH_ALL_MAX members get an alert record at once. In a larger mesh only ALERT_PUSH_MEMBERS get it
 at once and the others by push/pull, because an alert is no reason to open a thousand connections."""
-PULL_BYTES = 192 * 1024
+PULL_BYTES = 64 * 1024
 """Maximum size of the records in one frame (a single larger record also fits). Reading them takes a few
 milliseconds. A frame may have 1 MiB."""
 HEADS_PER_FRAME = 5000

@@ -10,7 +10,7 @@ from agent.core.chain.record import record_hash
 from agent.core.chain.replication.feed_reader import FetchRequest, FetchResult, take_rows, vector_checksum
 from agent.core.chain.verify import Feed, Head, Link, RecordRun, Span
 
-READ_ROWS = 512
+READ_ROWS = 128
 
 
 class JournalFeed:
