@@ -2,7 +2,7 @@
 
 Each day has the events of `month.days`, at their real speed. Each night the date and the time since the boot jump by a day
 in all processes, so limits by age and hourly work act as in a real month. Only gossip takes a night for a pause
-of its process, and so remembers former members for longer. The journals are full from the start.
+of its process, and so remembers former members for longer. 53 calm days before the month fill the journals.
 
 MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` shows the figures.
 """
@@ -18,23 +18,23 @@ from statistics import median
 import pytest
 
 from tests.fleet.month import readings
+from tests.fleet.month.clock import DAY_S
 from tests.fleet.month.days import HOSTS, Month
-from tests.fleet.month.readings import DESCRIPTORS, FILES, LIST, MEMORY, RECORDS, THREADS, Reading
+from tests.fleet.month.readings import DESCRIPTORS, FILES, LIST, MEMORY, OWN_MEMORY, RECORDS, THREADS, Reading
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 
 DAYS = int(os.environ.get("MONTH_DAYS", "30"))
 GROWTH = {
-    MEMORY: (1.0, 3),
+    MEMORY: (1.0, 1.5),
+    OWN_MEMORY: (1.0, 1),
     DESCRIPTORS: (1.0, 3),
     THREADS: (1.0, 1),
-    RECORDS: (1.1, 0),
+    RECORDS: (1.03, 0),
     FILES: (1.0, 0.5),
     LIST: (1.5, 10),
 }
-"""Factor and amount by which a figure of the last third may exceed that of the second. Two things are not at their
-limits after a month. The events and jobs in memory add 1 MB in ten days. And a page of `chains.db` has three copied records
-at first, but two or three once they were replaced, which takes 50 days."""
+"""Factor and amount by which a figure of the last third may exceed that of the second."""
 
 
 def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_path: Path) -> None:
@@ -44,9 +44,10 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
         month.begin()
         for _ in range(DAYS):
             month.live_day()
-            month.pass_night()
+            month.pass_time(DAY_S)
             mornings.append(readings.read(month))
-            print(f"day {month.day} after {time.monotonic() - began:.0f} s", flush=True)
+            of_a = [f"{value:.1f} {unit}" for (unit, name), value in mornings[-1].items() if name == "a"]
+            print(f"day {month.day} after {time.monotonic() - began:.0f} s:", "; ".join(of_a), flush=True)
         defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
     print(dict(month.counts), len(month.receiver.received), "messages")
     third, grown = DAYS // 3, []

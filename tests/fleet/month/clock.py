@@ -26,15 +26,15 @@ class Clock:
     def now_ms(self) -> int:
         return round((time.time() - self._behind_s + self._skipped_s) * 1000)
 
-    def skip_day(self, folder: Path) -> None:
-        """Dates the files that were written below `folder` today, and moves all clocks by a day."""
+    def skip(self, seconds: int, folder: Path) -> None:
+        """Dates the files that were written below `folder` today, and moves all clocks ahead."""
         today_s = self.now_ms() / 1000
         for parent, _, names in os.walk(folder):
             for path in (Path(parent, name) for name in names):
                 with contextlib.suppress(FileNotFoundError):
                     if path.stat().st_mtime > today_s:
                         os.utime(path, (today_s, today_s))
-        self._skipped_s += DAY_S
+        self._skipped_s += seconds
         self._publish()
 
     def _publish(self) -> None:

@@ -18,7 +18,7 @@ from agent.host.patches.package_state import REFRESH_FILE
 from agent.process.nursery import Nursery
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, ROOT, Agent, Fleet, wait_for
-from tests.fleet.month.clock import Clock
+from tests.fleet.month.clock import DAY_S, Clock
 from tests.fleet.stand_in_apt import StandInApt
 from tests.fleet.terminal import Terminal
 from tests.fleet.web_site import WebSite
@@ -26,6 +26,8 @@ from tests.fleet.web_site import WebSite
 STEADY, UNSTEADY = ("a", "b"), ("c", "d", "e")
 HOSTS = (*STEADY, *UNSTEADY)
 CHECKS, FLAPPING = 10, 3
+AGE_DAYS = 53
+"""Calm days before the month. They fill the journals."""
 SPEC = """
 [[daemon]]
 name = "app-{version}"
@@ -64,7 +66,7 @@ class Month:
 
     def __init__(self, folder: Path, days: int, stack: contextlib.ExitStack) -> None:
         self.folder = folder
-        self.clock, self._apt = Clock(folder / "clock", days), StandInApt(folder / "apt")
+        self.clock, self._apt = Clock(folder / "clock", AGE_DAYS + days), StandInApt(folder / "apt")
         self._site, self.receiver = stack.enter_context(WebSite()), stack.enter_context(AlertReceiver())
         self.fleet = stack.enter_context(Fleet(folder / "home", **self.clock.env, **self._apt.env))
         self._nursery = Nursery([sys.executable, "-m", "tests.fleet.preloaded"], self.fleet.env, folder=ROOT)
@@ -83,6 +85,15 @@ class Month:
             agent.start().wait("node.ready", 600)
         self._wait_for_hosts()
         self._qd("contacts", "add", "phone", self.receiver.url)
+        self._apply_spec()
+        self.pass_time(AGE_DAYS * DAY_S)
+        copies, sizes = list(self.fleet.home.glob("state/alpha/?/chains.db")), [0]
+
+        def are_copied() -> bool:
+            sizes.append(sum(file.stat().st_size for file in copies))
+            return sizes[-1] == sizes[-2] > len(HOSTS) * 50e6
+
+        wait_for(are_copied, "the journals are full and copied", 1200, step_s=4)
 
     def live_day(self) -> None:
         self.day += 1
@@ -99,8 +110,8 @@ class Month:
             self._rent_host()
         self._apply_spec()
 
-    def pass_night(self) -> None:
-        self.clock.skip_day(self.fleet.home / "state")
+    def pass_time(self, seconds: int) -> None:
+        self.clock.skip(seconds, self.fleet.home / "state")
         self._wait_for_hosts()
 
     def rows(self, name: str) -> list[dict[str, Any]]:

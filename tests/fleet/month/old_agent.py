@@ -1,8 +1,5 @@
-"""Runs an agent that has been there for months: `python -m tests.fleet.month.old_agent ARGUMENT...`.
-
-It writes its record of the load for each minute that the clock has skipped. At its first start it writes as many as its
-journal keeps.
-"""
+"""Runs an agent that writes a record of its load for each minute that the clock has skipped:
+`python -m tests.fleet.month.old_agent ARGUMENT...`."""
 
 from __future__ import annotations
 
@@ -10,25 +7,39 @@ import functools
 from typing import Any
 
 from agent.process.code_archive import open_archive
+from agent.process.startup_interrupt import StartupInterrupt
 
 MINUTE_MS = 60_000
+LOAD = {
+    "cpu": 0.1,
+    "mem": 0.4,
+    "disk": 0.5,
+    "top": [60, 6, 7, [[service, 200, 2000] for service in range(7)]],
+    "running": 2,
+    "total": 2,
+}
+"""Body of such a record, of the usual size."""
 
 
 def main() -> None:
-    open_archive()
-    from agent.core.chain.journal.journal_log import KEEP_RECORDS, PRUNE_SLACK_RECORDS, JournalLog
-    from agent.core.chain.journal.postmortem import VITALS_KIND
-    from agent.engine import engine
-    from agent.node import command
+    """Starts as `agent.cli` does. With another order of the imports an agent takes more memory."""
+    with StartupInterrupt():
+        open_archive()
+        from agent.node import command, node  # noqa: F401
 
-    append = JournalLog.append
+        # isort: split
+        from agent.core.chain.journal.journal_log import JournalLog
+        from agent.core.chain.journal.load_records import FIGURES_KEY
+        from agent.core.chain.journal.postmortem import VITALS_KIND
+        from agent.core.host_figures import FIGURES
+        from agent.engine import engine
+
+    append, load = JournalLog.append, LOAD | {FIGURES_KEY: [1000] * len(FIGURES)}
 
     def append_each_minute(journal: JournalLog, kind: str, *words: Any, **options: Any) -> int:
-        if kind == VITALS_KIND:
-            now_ms, last = options["at_ms"], journal.newest_of([kind], 1)
-            first_ms = now_ms - (KEEP_RECORDS + 2 * PRUNE_SLACK_RECORDS) * MINUTE_MS
-            for at_ms in range(last[0].emitted_at_ms if last else first_ms, now_ms, MINUTE_MS)[1:-1]:
-                append(journal, kind, *words, at_ms=at_ms)
+        for last in journal.newest_of([kind], 1) if kind == VITALS_KIND else ():
+            for at_ms in range(last.emitted_at_ms, options["at_ms"], MINUTE_MS)[1:-1]:
+                append(journal, kind, load, at_ms=at_ms)
         return append(journal, kind, *words, **options)
 
     JournalLog.append = append_each_minute

@@ -19,6 +19,7 @@ from tui.client.client import Client
 Reading = dict[tuple[str, str], float]
 """Figures by their unit and their subject."""
 MEMORY, DESCRIPTORS, THREADS, LIST = "MB of memory", "descriptors", "threads", "ms of CPU"
+OWN_MEMORY = "MB of memory not from files"
 RECORDS, FILES = "MB in databases and copies", "MB in other files"
 REST_S = 3.0
 """Time for the agents to delete what has expired at night."""
@@ -27,10 +28,13 @@ OF_ONE_HOST = ("du", "usage")
 
 def read(month: Month) -> Reading:
     time.sleep(REST_S)
+    month.pass_time(2 * 60)  # an agent gives memory back once a minute
+    time.sleep(REST_S / 2)
     found: Reading = {}
     for name in STEADY:
         process = psutil.Process(month.fleet.agents[name].pid)
-        found[MEMORY, name] = process.memory_info().rss / 1e6
+        memory = process.memory_info()
+        found[MEMORY, name], found[OWN_MEMORY, name] = memory.rss / 1e6, (memory.rss - memory.shared) / 1e6
         found[DESCRIPTORS, name] = process.num_fds()
         found[THREADS, name] = process.num_threads()
     for name in HOSTS:
@@ -50,7 +54,8 @@ def _sizes(folder: Path) -> Counter[str]:
 
 
 async def _time_lists(month: Month, client: Client) -> Reading:
-    """Returns the processor time that all agents together take for the day's first call of each list."""
+    """Returns the processor time that all agents together take for the day's first call of each list. The audit lists
+    every command that the mesh ever had, so its time is that of 100 rows."""
     now_ms = month.clock.now_ms()
     questions: dict[str, Callable[[], Awaitable[Any]]] = {
         "nodes": client.nodes,
@@ -68,6 +73,6 @@ async def _time_lists(month: Month, client: Client) -> Reading:
     found: Reading = {}
     for name, ask in questions.items():
         before = used_ms()
-        await ask()
-        found[LIST, name] = used_ms() - before
+        answer = await ask()
+        found[LIST, name] = (used_ms() - before) / (len(answer["rows"]) / 100 if name == "audit" else 1)
     return found
