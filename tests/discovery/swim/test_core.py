@@ -615,4 +615,4 @@ def test_a_member_that_changes_for_ever_costs_no_more_memory() -> None:
         tell(swim, 2, update(2, version=version))
     assert swim.members[IDS[2].id].record.version == 1_499
     view = swim.view
-    assert len(view._verified) + len(view._verified_before) <= 1_024
+    assert len(view._verified) + len(view._verified_before) <= 128
