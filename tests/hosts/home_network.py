@@ -9,7 +9,7 @@ VPN    100.64.0.0/24, a switch that stands in for the tunnels of WireGuard or Ta
 from __future__ import annotations
 
 from tests.hosts.downloads import debian_template, run
-from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
+from tests.hosts.nspawn_hosts import ADD_SWITCH, HostNetwork, NspawnHost
 
 ROUTER = """
 table ip router {
@@ -35,7 +35,7 @@ class Site(HostNetwork):
         ip(
             self,
             "link set lo up",
-            "link add br0 type bridge",
+            ADD_SWITCH,
             f"addr add {prefix}.1/24 dev br0",
             "link set br0 up",
         )

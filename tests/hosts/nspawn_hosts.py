@@ -23,6 +23,9 @@ USER = "ann"
 ADD_USER = (
     f"id {USER} || {{ useradd -m -s /bin/bash {USER} && cp -r ~/.ssh ~{USER} && chown -R {USER}: ~{USER}; }}"
 )
+ADD_SWITCH = "link add br0 address 02:00:00:00:00:01 type bridge"
+"""Without an address of its own a bridge takes that of a port. When that host leaves, the others lose their router for a
+minute."""
 
 
 class NspawnHost:
@@ -181,7 +184,7 @@ class HostNetwork:
         subprocess.run(["ip", "netns", "add", self.name], check=True)
         for words in (
             "link set lo up",
-            "link add br0 type bridge",
+            ADD_SWITCH,
             "addr add 10.98.0.1/24 dev br0",
             "link set br0 up",
         ):
