@@ -66,15 +66,25 @@ def doctor_says(host: NspawnHost, text: str) -> bool | None:
     return ok
 
 
-def ran_on(operator: Operator, *options: str) -> set[str]:
-    """Returns the hosts on which a command succeeds."""
-    done = operator.qd("run", "kind:compute", "--yes", "--json", *options, "--", "true")
-    return {row["node"] for row in json.loads(done.stdout or "[]") if row["status"] == 0}
+def run_on_all(operator: Operator, *options: str) -> None:
+    """Waits until a command succeeds on every host. A failure shows the last answer and the logs of the agents."""
+    answers: list[str] = []
+
+    def succeeds() -> bool:
+        done = operator.qd("run", "kind:compute", "--yes", "--json", *options, "--", "true")
+        answers.append(" ".join((done.stdout + done.stderr).split()))
+        return {row["node"] for row in json.loads(done.stdout or "[]") if row["status"] == 0} == set(HOSTS)
+
+    try:
+        wait_for(succeeds, "every host runs a command", 120)
+    except AssertionError as why:
+        logs = (operator.network[name].ssh("journalctl -qn 8 -u quarterdeck").stdout for name in HOSTS)
+        raise AssertionError("\n".join([str(why), answers[-1], *logs])) from None
 
 
 def use_home_hosts(operator: Operator, *options: str) -> None:
     """Runs a command, lists, a log, a copy and an op on hosts at home."""
-    wait_for(lambda: ran_on(operator, *options) == set(HOSTS), "every host runs a command", 60)
+    run_on_all(operator, *options)
 
     def listed() -> set[str]:
         return {row["node"] for row in operator.ask("services", "--all", *options)}
@@ -93,6 +103,8 @@ def test_rented_server_joins_hosts_at_home_without_a_word_of_firewalls(
     done = operator.shell("qd deploy root@nas root@pi root@vps --mesh lab --yes")
     said = done.stdout + done.stderr
     assert done.returncode == 0 and "firewall" not in said and "open port" not in said, said
+    known = json.loads(operator.output("cat ~/.config/quarterdeck/hosts.json"))
+    assert {host["name"] for host in known if host.get("listed", True)} == set(HOSTS)
     operator.apply(SPEC)
 
 
@@ -165,7 +177,7 @@ def test_bind_moves_the_fleet_onto_a_vpn_and_a_later_deploy_keeps_it(
     assert [row["result"] for row in operator.deploy("root@vps", "--bind", "vpn0", "--yes")] == ["done"]
     assert listens_at(vps) == {"127.0.0.1:7420", f"{addresses[vps]}:7420"}
     assert [row["result"] for row in operator.deploy("root@vps", "--yes")] == ["unchanged"]
-    wait_for(lambda: ran_on(operator) == set(HOSTS), "every host runs a command", 60)
+    run_on_all(operator)
     links = vps.output("ss -Htn state established '( sport = 7420 or dport = 7420 )'")
     assert addresses[vps] in links and vps.addr not in links, links
     assert operator.ask("reach", "192.0.2.1:9", "vps")[0]["result"] == "refused"

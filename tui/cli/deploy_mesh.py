@@ -228,7 +228,7 @@ class MeshMembership:
         return [host for host in self._hosts() if host.name != node.name]
 
     async def _attach(self, hosts: Sequence[KnownHost]) -> Client:
-        return await attach_any(self._scope.home, hosts, self._scope.operator_key)
+        return await attach_any(self._scope.home, hosts, self._scope.operator_key, is_new=True)
 
     async def _answers(self, hosts: Sequence[KnownHost]) -> bool:
         try:

@@ -125,10 +125,12 @@ async def attach_any(
     operator_key: Path | None,
     meshes: Collection[str] = (),
     advice: str = "",
+    *,
+    is_new: bool = False,
 ) -> HostClient:
-    """Returns a client of the first host that answers and accepts the operator's key, and remembers the hosts that it
-    knows. `meshes`, unless empty, are those that it may belong to. Raises a host's refusal, else NoHostAnswers, with
-    `advice` if that is given."""
+    """Returns a client of the first host that answers and accepts the operator's key. Remembers the hosts that it knows,
+    unless it `is_new` and may know only some. `meshes`, unless empty, are those that it may belong to. Raises a host's
+    refusal, else NoHostAnswers, with `advice` if that is given."""
     keys = await login_keys(home, operator_key)
     routes = [Route(host, addr) for host in hosts for addr in host.addrs][:ADDRS_TRIED]
     routes += [Route(host, None) for host in hosts if host.login and host.addr][:LOGINS_TRIED]
@@ -148,7 +150,8 @@ async def attach_any(
             failures |= dict.fromkeys(same, why)
             continue
         if not meshes or client.mesh in meshes:
-            await _remember(home, client)
+            if not is_new:
+                await _remember(home, client)
             return client
         await client.close()
         failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} answers there")
