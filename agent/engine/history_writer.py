@@ -92,18 +92,20 @@ class HistoryWriter:
 
     def _store_hours(self, now_ms: int) -> None:
         """Stores the average load of each complete hour that is not stored yet."""
-        count, since_ms = RECORDS_AN_HOUR, 0
-        while True:
-            found = self._journal.tail(count)
-            if self._last_rollup is None:
-                kept = [parse_rollup(record.body) for record in found if record.kind == ROLLUP_KIND]
-                self._last_rollup = kept[-1] if kept else None
+        for count in (RECORDS_AN_HOUR, MAX_RECORDS_READ):
+            times_ms, loads, newest = [], [], None
+            for record in self._journal.each_of_tail(count):
+                times_ms.append(record.emitted_at_ms)
+                if record.kind == VITALS_KIND:
+                    loads.append(sample_of(record))
+                elif record.kind == ROLLUP_KIND:
+                    newest = record
+            if self._last_rollup is None and newest is not None:
+                self._last_rollup = parse_rollup(newest.body)
             since_ms = self._last_rollup.hour * HOUR_MS if self._last_rollup is not None else 0
-            all_there = len(found) < count or (since_ms and found[0].emitted_at_ms < since_ms)
-            if all_there or count == MAX_RECORDS_READ:
+            if len(times_ms) < count or times_ms[0] < since_ms:
                 break
-            count = MAX_RECORDS_READ
-        loads = [sample_of(r) for r in found if r.kind == VITALS_KIND and r.emitted_at_ms >= since_ms]
+        loads = [load for load in loads if load[0] >= since_ms]
         rolled = extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
         if rolled is not None:
             self._last_rollup = rolled
@@ -126,7 +128,7 @@ class HistoryWriter:
         gone = self._daemons.keys() - present
         if complete and not self._compared:
             self._compared = True
-            stored = fold_postmortem(self._journal.tail(MAX_RECORDS_READ)).daemons
+            stored = fold_postmortem(self._journal.each_of_tail(MAX_RECORDS_READ)).daemons
             gone |= {daemon["name"] for daemon in stored} - present
         for name in sorted(gone):
             self._daemons.pop(name, None)

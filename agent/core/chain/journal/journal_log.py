@@ -23,7 +23,7 @@ import asyncio
 import contextlib
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -137,6 +137,10 @@ class JournalLog:
 
     def tail(self, count: int) -> list[Record]:
         """Returns the newest `count` records, oldest first, without those that don't decode."""
+        return list(self.each_of_tail(count))
+
+    def each_of_tail(self, count: int) -> Iterator[Record]:
+        """Yields the records of `tail`. Each is decoded when its turn comes, because it then takes five times the memory."""
         pending = [blob for _, blob, _ in self._pending[-count:]] if count > 0 else []
         wanted = count - len(pending)
         stored: list[bytes] = []
@@ -146,11 +150,12 @@ class JournalLog:
                     "SELECT blob FROM records ORDER BY id DESC LIMIT ?", (wanted,)
                 ).fetchall()
                 stored = [row[0] for row in reversed(rows)]
-        found = []
         for blob in stored + pending:
-            with contextlib.suppress(RemoteError, TypeError):
-                found.append(decode(blob))
-        return found
+            try:
+                record = decode(blob)
+            except (RemoteError, TypeError):
+                continue
+            yield record
 
     def newest_of(self, kinds: Sequence[str], count: int) -> list[Record]:
         """Returns the newest `count` committed records of these kinds, oldest first, however far back they are."""

@@ -285,7 +285,7 @@ class FeedServer:
         head = feeds[0].head
         cached = self._postmortems.get(node)
         if cached is None or cached[0] != head:
-            records = self.store.tail(chain, feeds[0].writer, POSTMORTEM_RECORDS)
+            records = self.store.records(chain, feeds[0].writer, max(0, head.id - POSTMORTEM_RECORDS))
             cached = self._postmortems[node] = (head, fold_postmortem(stored.record for stored in records))
             if len(self._postmortems) > CACHED_POSTMORTEMS_MAX:
                 del self._postmortems[next(iter(self._postmortems))]
