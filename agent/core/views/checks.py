@@ -84,8 +84,8 @@ class CheckRow(ReportedRow):
             self.figure("cert_left_ms") or 0.0,
             formatting.date(self.figure("cert_expires_at_ms"))[:16],
         )
-        if left_ms >= 2 * DAY_MS:
-            left_ms -= left_ms % DAY_MS  # whole days, as in the column
+        for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
+            left_ms -= left_ms % unit_ms if left_ms >= 2 * unit_ms else 0
         return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
 
     def detail(self, now: float) -> str:

@@ -76,6 +76,7 @@ def test_certificate_is_named_once_and_without_the_age_of_the_state() -> None:
     ending = {"name": "shop", "expiring": True, "since_ms": 120_000, "cert_expires_at_ms": 10**12}
     [said] = sentences("checks", {**ending, "state": "up", "cert_left_ms": 3 * 86_400_000})
     assert said.startswith("shop expiring: the certificate expires in 3 days")
+    assert "expires in 13 h" in sentences("checks", {**ending, "state": "up", "cert_left_ms": 50_000_000})[0]
     expired = {**ending, "state": "down", "cert_left_ms": -1, "reason": "certificate: has expired"}
     assert LIST_VIEWS["checks"].items([expired], 0.0)[0].detail(0.0) == "certificate: has expired"
 
