@@ -32,6 +32,8 @@ from tui.client.connect import attach_entry
 REAL, SIMULATED = (25, 100), (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
+FOUNDERS = 3
+CALM_S = 0.5
 RUNS = 5
 SPREAD = 1.25
 """Factor by which a figure may grow faster than the number of hosts before that is more than noise."""
@@ -50,8 +52,10 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
         for size in sizes:
             fleet = hangar.empty()
             fleet.env |= apt.env
-            pids = [agent.pid for agent in fleet.boot(size)]
-            _prepare(fleet.home, size, pids, site, receiver)
+            fleet.boot(FOUNDERS)
+            _give_checks(fleet.home, size, site, receiver)
+            pids = _grow(fleet, size)
+            _wait_for_packages(fleet.home, size)
             time.sleep(hangar.runs(30, 10))
             sent = _sent(fleet, hangar.runs(40, 10))
             found.append([*_looks(fleet.home, "n00", size, pids), *sent])
@@ -68,7 +72,9 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                _prepare(home, size, [player.pid], site, receiver)
+                _wait_until_calm([player.pid])
+                _give_checks(home, size, site, receiver)
+                _wait_for_packages(home, size)
                 time.sleep(hangar.runs(20, 5))
                 window_s, before, used_s = hangar.runs(60, 10), _count(player), run_time_s(player.pid)
                 time.sleep(window_s)
@@ -120,30 +126,41 @@ def _count(player: subprocess.Popen[bytes]) -> int:
     return int(player.stdout.readline())
 
 
-def _prepare(home: Home, size: int, pids: Sequence[int], site: WebSite, receiver: AlertReceiver) -> None:
-    """Gives the mesh a contact and a check for each host, and has each host read its packages."""
+def _give_checks(home: Home, size: int, site: WebSite, receiver: AlertReceiver) -> None:
+    """Gives the mesh a contact, and a check for each of its future hosts."""
     spec = Path(str(home.root), "spec.toml")
     spec.write_text("".join(f'[[check]]\nname = "site-{n}"\nurl = "{site.url}/{n}"\n' for n in range(size)))
     via = home.running()[0].name
     for words in (["contacts", "add", "phone", receiver.url, "--no-test"], ["apply", str(spec), "--yes"]):
         argv = [str(BIN / "qd"), "--home", str(home.root), "--via", via, *words]
-        _wait_until_calm(pids)
         run = partial(subprocess.run, argv, env=environment(home), capture_output=True)
         wait_for(lambda run=run: run().returncode == 0, f"qd {words[0]} succeeds")  # type: ignore[misc]
-    _wait_until_calm(pids)
-    wait_for(lambda: asyncio.run(_fetch(home, via, "patches"))[1] >= size, "each host has read its packages")
+
+
+def _grow(fleet: Fleet, size: int) -> list[int]:
+    """Starts agents one by one, and returns the pids of all. With fifty agents to a core, work that all do at once makes
+    their logins time out."""
+    for number in range(len(fleet.agents), size):
+        fleet.start(f"n{number:02d}")
+        _wait_until_calm([agent.pid for agent in fleet.running()])
+    fleet.settled(120)
+    return [agent.pid for agent in fleet.running()]
+
+
+def _wait_for_packages(home: Home, size: int) -> None:
+    via = home.running()[0].name
+    wait_for(
+        lambda: asyncio.run(_fetch(home, via, "patches"))[1] >= size, "all have read their packages", 180
+    )
 
 
 def _wait_until_calm(pids: Sequence[int]) -> None:
-    """Waits until the agents leave one core free. A hundred of them take a minute to open their links."""
-
-    def is_calm() -> bool:
+    """Waits until the agents leave one core free; after 90 s the figures show that they didn't."""
+    for _ in range(int(90 / CALM_S)):
         before = sum(map(run_time_s, pids))
-        time.sleep(1)
-        return sum(map(run_time_s, pids)) - before < 1
-
-    with contextlib.suppress(AssertionError):  # then the figures show it
-        wait_for(is_calm, "calm", 90)
+        time.sleep(CALM_S)
+        if sum(map(run_time_s, pids)) - before < CALM_S:
+            return
 
 
 async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:
