@@ -110,7 +110,7 @@ class FailedServices:
                 self._containers_changed_ns = changed_ns
         is_unchanged = units_ns is not None and units_ns == self._units_changed_ns
         if asked or self._units or not is_unchanged or now - self._units_at >= UNITS_EVERY_S:
-            self._units = await self._host_services.failed_units()
+            self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not asked)
             self._units_changed_ns, self._units_at = units_ns, now
         found = [*self._units, *self._containers]
         return [

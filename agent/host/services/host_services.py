@@ -166,9 +166,9 @@ class HostServices:
             scan, self._containers.names, [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         )
 
-    async def failed_units(self) -> list[Service]:
-        """Returns the systemd services that have failed."""
-        return await self._units.failed()
+    async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
+        """Returns the systemd services that have failed, as `SystemdServices.failed` does."""
+        return await self._units.failed(is_unchanged=is_unchanged)
 
     async def failed_containers(self) -> list[Service]:
         """Returns the containers that ended badly."""

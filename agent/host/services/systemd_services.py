@@ -63,6 +63,8 @@ LIST_TIMEOUT_S = 4.5
 """Time for the list of units. Without an answer the rest of the host is still shown."""
 STOP_CHECK_S = 1.0
 """Interval of checks for the end of a service whose stop takes longer than that."""
+SETTLED_MS = 60_000
+"""Age of a failure at which all its lines are in the journal."""
 UNSET_COUNT = 2**63
 FAILED_STATES = ("failed", "auto-restart", "auto-restart-queued")
 JOB_METHODS = {"start": "StartUnit", "stop": "StopUnit", "restart": "RestartUnit"}
@@ -101,6 +103,7 @@ class SystemdServices:
         self._late_stops: set[asyncio.Task[None]] = set()
         self._failed: dict[Bus, list[Service]] = {}
         """Failed services of each manager, when it last answered."""
+        self._failed_at_ms: dict[Bus, int] = {}
 
     async def rows(self, every: bool) -> tuple[list[Service], list[str]]:
         """Returns the active or failed services, with `every` also those that are only installed, and notes on managers
@@ -137,9 +140,10 @@ class SystemdServices:
                         found.setdefault(unit.name, Service(name=unit.name, kind="unit", state=state))
         return list(found.values())
 
-    async def failed(self) -> list[Service]:
+    async def failed(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the services that have failed, also those that are about to be restarted or just were. Of a manager
-        without an answer they are those of its last one.
+        without an answer they are those of its last one. `is_unchanged`: no unit has started or ended since the last call,
+        so old failures aren't read again. Each takes ten questions, and hosts collect hundreds.
         """
         found: dict[str, Service] = {}
         for bus in await find_buses():
@@ -148,12 +152,22 @@ class SystemdServices:
                     units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
                     if crashes := await self._crashes.recent(manager):
                         units += [unit for unit in await manager.services() if unit.name in crashes]
-                    rows = [await self._row(manager, unit, None) for unit in units]
+                    old, now_ms = self._old_failures(bus) if is_unchanged else {}, _monotonic_ms()
+                    rows = [old.get(unit.name) or await self._row(manager, unit, None) for unit in units]
                     rows = [with_crash(row, crashes.get(row.name)) for row in rows]
-                    self._failed[bus] = [row for row in rows if row.bad]
+                    self._failed[bus], self._failed_at_ms[bus] = [row for row in rows if row.bad], now_ms
             for row in self._failed.get(bus, ()):
                 found.setdefault(row.name, row)
         return list(found.values())
+
+    def _old_failures(self, bus: Bus) -> dict[str, Service]:
+        """Returns the failed units of a manager's last answer that won't change by themselves, with their present age."""
+        passed_ms = _monotonic_ms() - self._failed_at_ms.get(bus, 0)
+        return {
+            row.name: msgspec.structs.replace(row, since_ms=row.since_ms + passed_ms)
+            for row in self._failed.get(bus, ())
+            if row.state == "failed" and row.since_ms is not None and row.since_ms > SETTLED_MS
+        }
 
     async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
         adopted = self._wanted_as()
@@ -221,9 +235,7 @@ class SystemdServices:
                 reason = "; ".join(filter(None, (reason, job.status(wall_ms()))))
             elif state == "stopped" and (condition := await unmet_condition(manager, unit.path)):
                 reason = f"{condition} does not hold"
-            since_ms = (
-                round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000) if changed else None
-            )
+            since_ms = _monotonic_ms() - changed // 1000 if changed else None
             enabled = await starts_with_host(manager, unit.path)
             return msgspec.structs.replace(
                 row,
@@ -247,7 +259,7 @@ class SystemdServices:
                 unit.path, "Unit.StateChangeTimestampMonotonic", f"{kind}.Result"
             )
             message = await self._failure_messages.message_of(unit.name, changed, own=manager.bus.own)
-            since_ms = round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000)
+            since_ms = _monotonic_ms() - changed // 1000
             return msgspec.structs.replace(
                 row, reason=message or unit_reason(result, 1, 1), since_ms=max(0, since_ms)
             )
@@ -458,3 +470,8 @@ async def _run_job(
         return "failed", state, None
     ended = verb != "stop" and state == "stopped"
     return "done", state, f"{name} finished its work and exited" if ended else None
+
+
+def _monotonic_ms() -> int:
+    """Returns the time by the clock of systemd's timestamps."""
+    return round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000)

@@ -58,7 +58,7 @@ def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_
     in_systemd: list[Service] = []
 
     class Host(HostServices):
-        async def failed_units(self) -> list[Service]:
+        async def failed_units(self, is_unchanged: bool) -> list[Service]:
             return [*in_systemd]
 
     host = Host({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.daemons.log_query import LogQuery
-from agent.host.services import unit_crashes
+from agent.host.services import systemd_services, unit_crashes
 from agent.host.services.journalctl import JournalLine
 from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_crashes import crash_reason
@@ -94,4 +94,25 @@ def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
         there.add("web.service", "activating", SubState="auto-restart", Result="exit-code", ExecMainStatus=3)
         assert [row.name for row in await SystemdServices(dict).failed()] == ["web.service"]
 
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@needs("dbus-daemon")
+def test_old_failure_is_read_again_only_after_a_unit_has_started_or_ended(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        async def reasons(*, is_unchanged: bool) -> list[str | None]:
+            return [row.reason for row in await units.failed(is_unchanged=is_unchanged)]
+
+        units = SystemdServices(dict)
+        there.add("job.service", "failed", Result="exit-code", ExecMainStatus=3, ExecMainCode=1)
+        assert await reasons(is_unchanged=False) == ["exit status 3"]
+        there.add("job.service", "failed", Result="exit-code", ExecMainStatus=4, ExecMainCode=1)
+        assert await reasons(is_unchanged=True) == ["exit status 3"]
+        assert await reasons(is_unchanged=False) == ["exit status 4"]
+        there.add("job.service", "inactive")  # `systemctl reset-failed` starts and ends nothing
+        assert await reasons(is_unchanged=True) == []
+
+    monkeypatch.setattr(systemd_services, "SETTLED_MS", 0)
     run_scenario(socket_folder, monkeypatch, scenario)
