@@ -63,7 +63,7 @@ def _measure(fleet: Fleet, site: WebSite, what: str) -> Iterator[Figure]:
     requests = site.requests.total() - asked
     memory = [memory_mb(pid)["Rss"] - before for pid, before in zip(pids, idle_mb, strict=True)]
     up = sum(row["state"] == "up" for row in json.loads(_qd(fleet, "checks", "--json")))
-    note = f"{requests:,} requests in that minute; {up} checks are up"
+    note = f"{requests:,} requests in that minute; {up} checks are up; {ssl.OPENSSL_VERSION}"
     more_cpu = [now - before for now, before in zip(cpu, idle_cpu, strict=True)]
     yield Figure(f"{what}: processor time", "% of a core", more_cpu, BAR_CPU, note=note)
     yield Figure(f"{what}: RSS", "MB", memory, BAR_MB)
