@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import ssl
 import subprocess
 import time
@@ -27,25 +26,23 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     for scheme in ("http", "https")[: hangar.runs(2, 1)]:
         hangar.clear()
         with Fleet() as fleet:
-            tls = _trusted_server(Path(str(fleet.home.root))) if scheme == "https" else None
-            try:
-                fleet.boot(HOSTS)
-            finally:
-                os.environ.pop("CURL_CA_BUNDLE", None)
+            tls = _trusted_server(fleet) if scheme == "https" else None
+            fleet.boot(HOSTS)
             with WebSite(tls=tls) as site:
                 yield from _measure(
                     fleet, site, f"{CHECKS} {scheme} checks a minute, on each of {HOSTS} hosts"
                 )
 
 
-def _trusted_server(folder: Path) -> ssl.SSLContext:
+def _trusted_server(fleet: Fleet) -> ssl.SSLContext:
     """Returns the context of a server that agents which start now trust, beside the host's usual authorities."""
+    folder = Path(str(fleet.home.root))
     certificate, key = self_signed(folder, "localhost")
     usual = ssl.get_default_verify_paths().cafile
     (folder / "roots.pem").write_bytes(
         certificate.read_bytes() + (Path(usual).read_bytes() if usual else b"")
     )
-    os.environ["CURL_CA_BUNDLE"] = str(folder / "roots.pem")
+    fleet.env["CURL_CA_BUNDLE"] = str(folder / "roots.pem")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
     return context
@@ -55,18 +52,21 @@ def _measure(fleet: Fleet, site: WebSite, what: str) -> Iterator[Figure]:
     pids, url = [agent.pid for agent in fleet.running()], site.url.replace("127.0.0.1", "localhost")
     _apply(fleet, ALERTS)
     time.sleep(8)
-    idle_cpu, idle_mb = _cpu(pids, 10.0), [memory_mb(pid)["Rss"] for pid in pids]
+    idle_cpu, idle_mb = _cpu(pids, 10.0), list(map(memory_mb, pids))
     _apply(fleet, ALERTS + "".join(f'[[check]]\nname = "c{n}"\nurl = "{url}/{n}"\n' for n in range(CHECKS)))
     time.sleep(2 * PERIOD_S)
     asked = site.requests.total()
     cpu = _cpu(pids, PERIOD_S)
     requests = site.requests.total() - asked
-    memory = [memory_mb(pid)["Rss"] - before for pid, before in zip(pids, idle_mb, strict=True)]
+    memory = list(zip(map(memory_mb, pids), idle_mb, strict=True))
     up = sum(row["state"] == "up" for row in json.loads(_qd(fleet, "checks", "--json")))
-    note = f"{requests:,} requests in that minute; {up} checks are up; {ssl.OPENSSL_VERSION}"
+    if up < CHECKS:
+        raise RuntimeError(f"{what}: only {up} checks are up, so their cost says nothing")
+    note = f"{requests:,} requests in that minute; {ssl.OPENSSL_VERSION}"
     more_cpu = [now - before for now, before in zip(cpu, idle_cpu, strict=True)]
     yield Figure(f"{what}: processor time", "% of a core", more_cpu, BAR_CPU, note=note)
-    yield Figure(f"{what}: RSS", "MB", memory, BAR_MB)
+    for key, name in (("Rss", "RSS"), ("Anonymous", "memory not from files")):
+        yield Figure(f"{what}: {name}", "MB", [now[key] - before[key] for now, before in memory], BAR_MB)
 
 
 def _cpu(pids: list[int], window_s: float) -> list[float]:
