@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import NamedTuple
 
@@ -87,6 +87,7 @@ class CheckNode:
         self.keeper.set_checks(checks, now)
         self._outboxes.clear()  # the others may have dropped what came before their spec
         self._prune_due_s = now.s + SWEEP_S
+        self._plan_again(now.s)
         self._roles_changed(now)
 
     def set_hosts(self, hosts: Iterable[Host], now: Now) -> None:
@@ -105,12 +106,23 @@ class CheckNode:
         if self.is_keeper and self._me not in roster.keepers:
             self.keeper.resign(now)
         self.is_keeper = self._me in roster.keepers
+        if self.is_keeper or self._candidates(roster) != self._candidates(before):
+            self._plan_again(now.s)
         self._roles_changed(now)
+
+    def _candidates(self, roster: Roster) -> list[object]:
+        """Returns the part of a roster that decides what this host probes. In a large mesh it seldom changes."""
+        selections = sorted({(target.check.on, target.check.count or COUNT) for target in self._targets()})
+        return [
+            roster.candidates(*each) if roster.may_probe(self._me, *each) else None for each in selections
+        ]
+
+    def _plan_again(self, now_s: float) -> None:
+        self._plan_due_s, self._views_until_s = now_s, now_s + VIEWS_WAIT_S
 
     def _roles_changed(self, now: Now) -> None:
         """Sends everything to the hosts that have a new role or have restarted."""
-        roster, before = self.keeper.roster, self._outboxes
-        self._plan_due_s, self._views_until_s, self._outboxes = now.s, now.s + VIEWS_WAIT_S, {}
+        roster, before, self._outboxes = self.keeper.roster, self._outboxes, {}
         if self._needs_look():
             self._look_due_s = now.s
         for key in {*roster.keepers, *self._pool()} - {self._me}:
@@ -122,9 +134,11 @@ class CheckNode:
             self._outboxes[key] = outbox
 
     def _pool(self) -> set[str]:
-        """Returns the ids of the hosts that may probe a check without `on`."""
+        """Returns the ids of the hosts that may probe a check without `on`; none if this host isn't among them, because
+        they then don't need its view."""
         counts = [t.check.count or COUNT for t in self._targets() if not t.check.on.strip()]
-        return {host.key for host in self.keeper.roster.pool("", max(counts))} if counts else set()
+        pool = {host.key for host in self.keeper.roster.pool("", max(counts))} if counts else set()
+        return pool if self._me in pool else set()
 
     def _targets(self) -> list[Target]:
         return [each.target for each in self.keeper.standings.values() if each.target is not None]
@@ -176,11 +190,10 @@ class CheckNode:
 
     def _own_targets(self) -> list[Target]:
         """Returns the checks for which this host may be chosen."""
-        roster, found = self.keeper.roster, dict[tuple[str, int], bool]()
-        for target in (targets := self._targets()):
-            if (key := (target.check.on, target.check.count or COUNT)) not in found:
-                found[key] = any(host.key == self._me for host in roster.pool(*key))
-        return [target for target in targets if found[target.check.on, target.check.count or COUNT]]
+        may_probe = cache(partial(self.keeper.roster.may_probe, self._me))
+        return [
+            target for target in self._targets() if may_probe(target.check.on, target.check.count or COUNT)
+        ]
 
     def _needs_look(self) -> bool:
         view = self.views.get(self._me)
@@ -237,12 +250,14 @@ class CheckNode:
         return Work(probes, names, witness, messages, min(times))
 
     def _plan(self, now_s: float) -> None:
-        """Chooses the probers of each check again."""
+        """Chooses the probers again: a keeper those of each check, another host where it may be one of them."""
         roster, mine, self._plan_due_s = self.keeper.roster, [], inf
         owners = Owners(roster, self.views) if self.is_keeper else None
-        for standing in self.keeper.standings.values():
+        own = {target.check.name for target in self._own_targets()}
+        for name, standing in self.keeper.standings.items():
             standing.due_s = -inf
-            if (target := standing.target) is None:
+            if (target := standing.target) is None or not (self.is_keeper or name in own):
+                standing.probers = ()
                 continue
             standing.is_planned = now_s >= self._views_until_s or not roster.lacks_views(target, self.views)
             if standing.is_planned:

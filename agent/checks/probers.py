@@ -168,6 +168,14 @@ class Roster:
             self._pools[key] = _spread("pool", able, key[1])
         return self._pools[key]
 
+    def may_probe(self, host: str, on: str, count: int) -> bool:
+        """Returns True if the host with this id is in the `pool`."""
+        return any(each.key == host for each in self.pool(on, count))
+
+    def candidates(self, on: str, count: int) -> object:
+        """Returns a value that is equal for two rosters if they choose the same probers from the same views."""
+        return [(host.id, _site(host)) for host in self.pool(on, count)], {host.id for host in self._away}
+
     def lacks_views(self, target: Target, views: Mapping[str, HostView]) -> bool:
         """Returns True if the choice of the probers depends on a view that hasn't come yet."""
         if target.check.on.strip() or not (target.is_name or (target.host and not is_public(target.host))):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from agent.checks.probers import POOL
 from agent.checks.reports import Runs
 from agent.core.lists.checks import Fault
 from agent.core.lists.listing import Query
@@ -258,3 +259,22 @@ def test_verdicts_are_true_through_deaths_splits_and_lost_lines(seed: int) -> No
 def test_verdicts_are_true_in_many_more_histories(rng: random.Random) -> None:
     for _ in range(300):
         play(rng.getrandbits(32))
+
+
+def test_large_mesh_keeps_three_probers_and_its_other_hosts_talk_only_to_keepers() -> None:
+    addresses = {f"h{n}": f"192.168.1.{n + 2}" for n in range(POOL + 8)}
+    world = World(addresses, [check("shop", "shop.example"), check("router", "192.168.1.1")])
+    world.dns["shop.example"] = "203.0.113.1"
+    receivers: dict[str, set[str]] = {name: set() for name in addresses}
+    send = world._send
+    world._send = lambda me, to, *news: (receivers[me.name].add(to.name), send(me, to, *news))  # type: ignore[method-assign]
+    world.start()
+    world.run(8)
+    keepers = {machine.name for machine in world.keepers()}
+    assert sum(names <= keepers for names in receivers.values()) == 8
+    for name in probers(world, "shop") | probers(world, "router"):
+        world.kill(name)
+    world.run(20)
+    world.probed.clear()
+    world.run(5)
+    assert [(len(probers(world, name)), row.state) for name, row in world.rows().items()] == [(3, "up")] * 2
