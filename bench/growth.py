@@ -33,7 +33,7 @@ REAL, SIMULATED = (25, 100), (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
 FOUNDERS = 3
-CALM_S = 0.5
+CALM_S, CALM_PERCENT = 0.5, 40
 RUNS = 5
 SPREAD = 1.25
 """Factor by which a figure may grow faster than the number of hosts before that is more than noise."""
@@ -72,7 +72,7 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                _wait_until_calm([player.pid])
+                _wait_until_calm()
                 _give_checks(home, size, site, receiver)
                 _wait_for_packages(home, size)
                 time.sleep(hangar.runs(20, 5))
@@ -142,7 +142,7 @@ def _grow(fleet: Fleet, size: int) -> list[int]:
     their logins time out."""
     for number in range(len(fleet.agents), size):
         fleet.start(f"n{number:02d}")
-        _wait_until_calm([agent.pid for agent in fleet.running()])
+        _wait_until_calm()
     fleet.settled(120)
     return [agent.pid for agent in fleet.running()]
 
@@ -154,12 +154,10 @@ def _wait_for_packages(home: Home, size: int) -> None:
     )
 
 
-def _wait_until_calm(pids: Sequence[int]) -> None:
-    """Waits until the agents leave one core free; after 90 s the figures show that they didn't."""
+def _wait_until_calm() -> None:
+    """Waits until the machine is mostly idle; after 90 s the figures show that it wasn't."""
     for _ in range(int(90 / CALM_S)):
-        before = sum(map(run_time_s, pids))
-        time.sleep(CALM_S)
-        if sum(map(run_time_s, pids)) - before < CALM_S:
+        if psutil.cpu_percent(CALM_S) < CALM_PERCENT:
             return
 
 
