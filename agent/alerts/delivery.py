@@ -22,8 +22,6 @@ from agent.alerts.send_attempt import SendFailure
 from agent.core.spec.alert_rules import AlertRule
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0
-LONG_OUTAGE_S, LONG_OUTAGE_RETRY_S = 3600.0, 120.0
-"""A receiver that has failed for this long is tried less often, because each attempt starts a Python."""
 BUSY_S = 20.0
 """Seconds for which a slow receiver gets one message after the other, before it gets the rest as one."""
 DIGEST_MAX = 30
@@ -162,8 +160,6 @@ class Delivery:
         written."""
         queue = self._queues[message.queue]
         pause_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(queue.tries, 20))
-        if now.s - queue.failing_since_s > LONG_OUTAGE_S:
-            pause_s = LONG_OUTAGE_RETRY_S
         queue.sending, queue.failure, queue.has_waited = None, failure, True
         queue.tries, queue.failing_since_s = queue.tries + 1, min(queue.failing_since_s, now.s)
         queue.again_s = max(queue.tried_s + pause_s, now.s + max(RETRY_FIRST_S, failure.retry_after_s or 0.0))

@@ -250,16 +250,6 @@ def test_receiver_that_has_hung_for_a_minute_is_tried_again_at_once() -> None:
     assert mesh.titles(1) == [DOWN]
 
 
-def test_receiver_that_is_down_for_hours_is_tried_every_two_minutes() -> None:
-    mesh = after_death(a=NO_ROUTE)
-    mesh.run(3700)
-    mesh.attempts.clear()
-    mesh.run(600)
-    assert len(mesh.attempts) == 5
-    mesh.failing.clear()
-    assert mesh.titles(120) == [DOWN]
-
-
 def test_service_that_failed_before_its_host_died_has_an_end_of_its_own() -> None:
     mesh = Mesh(contacts="a")
     mesh.run_daemons(2, "mail", state="failed")
