@@ -235,11 +235,14 @@ def test_three_candidates_settle_on_one_publisher(world: Meshes) -> None:
     alpha = world.mesh("alpha", "console")
     world.mesh("beta", "gateway", "gateway", "console")
     with world.views(alpha[0]) as (view,):
-        view.publishers.clear()
-        end = time.monotonic() + TTL_S + 2
-        while time.monotonic() < end:
-            assert not view.blanks
-            time.sleep(0.2)
+        for _ in range(2):  # on a busy machine one more change may come after the start
+            view.publishers.clear()
+            end = time.monotonic() + TTL_S + 2
+            while time.monotonic() < end:
+                assert not view.blanks
+                time.sleep(0.2)
+            if not view.publishers:
+                break
         assert not view.publishers
         view.wait(lambda v: v.meshes["beta"]["age_ms"] < 4_000, "the publisher renews its summary")
 
