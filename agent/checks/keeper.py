@@ -169,8 +169,8 @@ class Keeper:
         return min((standing.due_s for standing in self.standings.values()), default=inf)
 
     def count_time(self, standing: Standing, now: Now) -> None:
-        """Brings the summaries of a check up to date."""
-        passed_ms = int(min(now.s - standing.counted_s, 2 * SWEEP_S) * 1000)
+        """Brings the summaries of a check up to date. They include a state that has begun at this very moment."""
+        passed_ms = max(1, int(min(now.s - standing.counted_s, 2 * SWEEP_S) * 1000))
         standing.counted_s = now.s
         standing.history.spend(
             standing.verdict.state, passed_ms, standing.took_ms, len(standing.heard), now.ms

@@ -112,6 +112,7 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
 @pytest.mark.slow
 def test_job_waits_until_a_check_that_was_up_succeeds_again(watched: Watched, tmp_path: Path) -> None:
     fleet, go_on = watched.fleet, tmp_path / "go-on"
+    watched.site.statuses.pop("/shop", None)
     watched.wait("shop", "up", 3)
     script = f"until test -e {go_on}; do sleep 0.1; done"
     with ThreadPoolExecutor() as background:

@@ -61,6 +61,13 @@ def test_probers_are_spread_over_networks_or_are_those_that_can_reach_the_target
     assert (local.state, local.reason) == ("unknown", "the hosts that can reach it are away")
 
 
+def test_bar_has_a_state_from_its_first_moment() -> None:
+    world, bars = started(HOME, check("shop", "shop.example")), {}
+    world.statuses["203.0.113.1"] = 502
+    world.run(20, lambda: bars.setdefault((row := world.rows()["shop"]).state, row.recent))
+    assert bars["up"].endswith("u") and bars["down"].endswith("d")
+
+
 def test_name_with_another_address_on_one_host_is_partial_and_says_so() -> None:
     world = started(HOME, check("shop", "shop.example"), nas={"shop.example": "192.168.1.9"})
     world.statuses["192.168.1.9"] = 404
