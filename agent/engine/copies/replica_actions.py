@@ -66,7 +66,7 @@ reported only once.
 
 class NoSuitableNode(DispatchError):
     """Error for a placement without any eligible node: the mesh is too small for the count, or too many of its nodes
-    are drained.
+    are drained or full.
     """
 
 
@@ -306,17 +306,21 @@ class ReplicaActions:
         order.sort(key=lambda node: node == overdue)
         outdated = [node for node in self._context.holdings.outdated_holders(key) if node in order]
         last_error: QuarterdeckError | None = None
+        no_room = ""
         for node in [*outdated, *(n for n in order if n not in outdated)][:CANDIDATES_ASKED_MAX]:
             try:
                 await self._context.call(node, "place", self._request_params(key), CALL_TIMEOUT_S)
             except QuarterdeckError as why:
-                last_error = why
+                if isinstance(why, Refused) and why.code == "disk_full":
+                    no_room = f"; {self._context.node_name(node)} has no room ({why.sentence})"
+                else:
+                    last_error = why
                 continue
             self._pending_placements[key] = (node, self._context.clock() + PLACEMENT_WAIT_S)
             self.counters["placed"] += 1
             return True
         if last_error is None:
-            raise NoSuitableNode(f"{name}: no node can take a copy", NO_NODE_RETRY_MS)
+            raise NoSuitableNode(f"{name}: no node can take a copy{no_room}", NO_NODE_RETRY_MS)
         raise DispatchError(f"{name}: {last_error}", RETRY_LATER_MS)
 
     async def _evict(self, action: RequestEviction) -> None:

@@ -254,6 +254,22 @@ def test_node_without_disk_space_is_skipped(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+def test_lack_of_room_is_reported_once_with_the_name_of_the_node(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running_nodes(tmp_path, 2) as (low, high):
+            low.data.store.reserve_bytes = 2**60
+            await high.take("model", DATA, replicas=2)
+            await until(lambda: high.failed)
+            await high.data.dispatch(RequestPlacement("model", (high.id,)))
+            [told] = high.failed
+            assert f"no node can take a copy; {low.name} has no room (" in told
+            low.data.store.reserve_bytes = 0
+            await high.data.dispatch(RequestPlacement("model", (high.id,)))
+            await wait_for_holders([low, high], "model", 2)
+
+    asyncio.run(run())
+
+
 def test_pull_that_fills_disk_is_postponed_and_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
