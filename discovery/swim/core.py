@@ -154,6 +154,11 @@ class Swim:
         return self.view.awareness
 
     @property
+    def slowness(self) -> float:
+        """Factor by which timeouts grow while all members answer slowly; 1 otherwise."""
+        return self.view.slowness_factor()
+
+    @property
     def udp_unreachable(self) -> Mapping[int, float]:
         """Ids of live members that exchange no datagrams with this node, and since when. Most likely a firewall drops
         UDP."""

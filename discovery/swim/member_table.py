@@ -249,14 +249,12 @@ class MemberTable:
     def broadcast(self, subject: Hashable, message: wire.AnyMessage) -> None:
         """Queues a message for all members; gossip starts at once."""
         if self.ring and self.broadcasts.put(subject, wire.encode(message)):
-            at = max(self.now, self._gossiped_at + self.config.gossip_spacing_s)
-            self.timers.set_sooner("gossip", at)
+            self._gossip_after(self.config.gossip_spacing_s)
 
     def broadcast_note(self, note: AgingNote) -> None:
         """Queues a note for all members. A newer note about the same subject replaces it."""
         if self.ring and self.broadcasts.put((note.topic, note.subject), note):
-            at = max(self.now, self._gossiped_at + self.config.gossip_spacing_s)
-            self.timers.set_sooner("gossip", at)
+            self._gossip_after(self.config.gossip_spacing_s)
 
     def gossip(self) -> None:
         """Sends broadcasts to a few random members. Repeats after an interval while the queue isn't empty."""
@@ -266,7 +264,14 @@ class MemberTable:
                 return
             self.send_to_member(node, [])
         if len(self.broadcasts) and self.ring:
-            self.timers.set_sooner("gossip", self.now + self.config.gossip_interval_s)
+            self._gossip_after(self.config.gossip_interval_s)
+
+    def _gossip_after(self, pause_s: float) -> None:
+        """Sets the timer of the next round. While all members are slow the pause grows as the timeouts do: else the gossip
+        about their late answers keeps them slow."""
+        if self.slow:
+            pause_s = self.slowness_factor() * self.config.gossip_interval_s
+        self.timers.set_sooner("gossip", max(self.now, self._gossiped_at + pause_s))
 
     def random_members(self, count: int, *, exclude: tuple[int, ...] = ()) -> list[int]:
         """Returns up to `count` different present members at random."""

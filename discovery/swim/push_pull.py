@@ -39,9 +39,8 @@ class StateSync:
         """Starts a push/pull with a random member, and sets the timer of the next. Most times it is a member to which a
         link is open, because a new link costs both ends more than the push/pull itself."""
         view = self.view
-        view.timers.set(
-            "push_pull", view.now + view.config.push_pull_interval_s * (0.9 + view.rng.random() / 5)
-        )
+        interval_s = view.slowness_factor() * view.config.push_pull_interval_s
+        view.timers.set("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
         linked = [node for node in view.ring if view.contacts[node].link_answer_at > view.now - _LINK_OPEN_S]
         nodes = linked if linked and view.rng.random() < _LINKED_SHARE else view.ring
         if nodes:

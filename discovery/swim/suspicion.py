@@ -106,7 +106,8 @@ class FailureDetector:
             and len(suspicion.accusations) <= self.view.config.confirmations
         ):
             self._accuse(member, suspicion, [])
-            self.ping_over_link(member.id)
+            if not self.view.slow:  # a new link is much work, so it waits for its turn
+                self.ping_over_link(member.id)
         if self._conclude_exited(member, suspicion):
             return
         if (
@@ -159,7 +160,8 @@ class FailureDetector:
         )
         if suspicion.link_ping_at == -inf:
             turn_s = view.config.probe_interval_s + suspicion.link_ping_share * view.n / _LINK_PINGS_PER_S
-            at = min(suspicion.expires - view.config.link_patience_s, suspicion.started + turn_s)
+            turn_at = suspicion.started + view.slowness_factor() * turn_s
+            at = min(suspicion.expires - view.config.link_patience_s, turn_at)
             view.timers.set_sooner(("ask", member.id), max(view.now, at))
         if suspicion.final_probe_at == inf:
             at = max(view.now, suspicion.expires - view.scale_timeout(view.config.probe_interval_s))

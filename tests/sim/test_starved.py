@@ -50,3 +50,18 @@ def test_death_is_noticed_as_ever_once_the_host_is_well_again() -> None:
     net.crash_host(net.nodes[3])
     bound_s = suspicion_timeout_s(len(net.nodes), 0, net.config) + 3 * net.config.probe_interval_s
     assert net.run_until(lambda: net.all_hold(net.nodes[3], State.DEAD, Evidence.SILENT), bound_s)
+
+
+def test_burst_of_news_is_passed_on_slowly_by_a_starved_pool_and_still_reaches_all() -> None:
+    net = starved()
+    before = sum(net.packets.values())
+    for version in range(20):
+        for node in net.nodes[:5]:
+            net.call(node, "update_self", reason=f"news {version}")
+        net.run(0.5)
+    assert (sum(net.packets.values()) - before) / 10 / len(net.nodes) < 10, "datagrams a second"
+    net.run(30)
+    first = {node.id for node in net.nodes[:5]}
+    assert {m.record.reason for n in net.nodes for m in n.swim.members.values() if m.id in first} == {
+        "news 19"
+    }

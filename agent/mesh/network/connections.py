@@ -112,6 +112,11 @@ class ConnectionPool:
         connections.serve(self.methods, {})
         return connections
 
+    def patient(self, seconds: float) -> float:
+        """Returns a timeout, or a head start before another attempt, stretched while all members answer slowly. An
+        overloaded host that gives up early only does the same work again, and so stays overloaded."""
+        return seconds * self._pool.swim.slowness
+
     def add_link(self, link: Link) -> None:
         """Adds a link whose other end is a member. The link proves that the member is alive, and carries calls to
         it."""
@@ -225,15 +230,20 @@ class ConnectionPool:
 
         async def over_new_link() -> None:
             link = await self._dial_once(member)
-            await self.call_over(member.id, link, "gossip", params, DIAL_TIMEOUT_S)
+            await self.call_over(member.id, link, "gossip", params, self.patient(DIAL_TIMEOUT_S))
 
         attempts: list[Callable[[], Coroutine[Any, Any, None]]] = [over_new_link] if dial else []
         link, sent_at = self.open_link(member.id), time.monotonic()
         if link is not None:
-            attempts.insert(0, lambda: self.call_over(member.id, link, "gossip", params, GOSSIP_TIMEOUT_S))
+            attempts.insert(
+                0, lambda: self.call_over(member.id, link, "gossip", params, self.patient(GOSSIP_TIMEOUT_S))
+            )
         with contextlib.suppress(QuarterdeckError, AllFailed):
             await first_success(
-                attempts, head_start_s=GOSSIP_HEAD_START_S, dispose=lambda none: None, final=is_refusal
+                attempts,
+                head_start_s=self.patient(GOSSIP_HEAD_START_S),
+                dispose=lambda none: None,
+                final=is_refusal,
             )
         if link is not None and link.last_answer_at < sent_at:
             self.links.mark_unresponsive(link, sent_at)
@@ -278,7 +288,7 @@ class ConnectionPool:
                 username=self._username,
                 expect_pub=member.record.pub,
                 methods=self.methods,
-                timeout_s=DIAL_TIMEOUT_S,
+                timeout_s=self.patient(DIAL_TIMEOUT_S),
             )
         except Refused as why:
             if why.code == "login":
@@ -355,7 +365,9 @@ class ConnectionPool:
             request = swim.push_pull_request(time.monotonic())
             params = {"body": request, **{name: notes.note() for name, notes in self.notes.items()}}
             link = await self._queued_link(member)
-            answer = await self.call_over(member.id, link, "push_pull", params, PUSH_PULL_TIMEOUT_S)
+            answer = await self.call_over(
+                member.id, link, "push_pull", params, self.patient(PUSH_PULL_TIMEOUT_S)
+            )
             swim.push_pull_merge(answer["body"], member.id, time.monotonic())
             self.push_pull_done.publish()
             if link.dialled and isinstance(host := answer.get("seen_at"), str):

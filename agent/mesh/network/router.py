@@ -39,6 +39,9 @@ DIRECT_TIMEOUT_S = 2.0
 """For all addresses of a node together."""
 DIRECT_RETRY_S = 30.0
 """Time for which relays are tried first after a slow direct failure."""
+RELAYS_RETRY_S = 30.0
+"""Time for which other hosts aren't asked again to relay to a node that has answered datagrams, after it was too slow
+for every route. Such a node is overloaded or stopped, and each relay would be one more connection to it."""
 SLOW_FAILURE_S = 0.5
 """A direct attempt that fails faster than this costs little, and is repeated for each new link."""
 NEW_LINK_HEAD_START_S = 1.0
@@ -92,6 +95,7 @@ class Router:
         self._mesh = mesh
         self._identity = identity
         self._connections = connections
+        self._patient = connections.patient
         self._mesh_identity = mesh_identity
         self._relays = relays
         self._members = members
@@ -104,6 +108,8 @@ class Router:
         self._incoming_relayed: set[Link] = set()
         """Links that members opened to this node through a relay."""
         self._direct_retry_at: dict[int, float] = {}
+        self._relays_retry_at: dict[tuple[int, int], float] = {}
+        """By id and incarnation of the target."""
         self._dialling: dict[int, asyncio.Task[Link]] = {}
         self._connecting: dict[int, asyncio.Task[tuple[Link, Via]]] = {}
         self._keepalive_at = time.monotonic()
@@ -145,7 +151,7 @@ class Router:
         first = asyncio.create_task(self._call_over(target, link, via, method, params, timeout_s))
         again: asyncio.Task[tuple[Any, Via]] | None = None
         try:
-            silent_since = await _silent_since(link, first)
+            silent_since = await _silent_since(link, first, self._patient)
             if silent_since is None:
                 return await first
             self.mark_unresponsive(link, silent_since)
@@ -217,6 +223,7 @@ class Router:
                 if link.in_use:
                     self._tasks.spawn(self._send_keepalive(link))
         self._direct_retry_at = {node: at for node, at in self._direct_retry_at.items() if at > now}
+        self._relays_retry_at = {node: at for node, at in self._relays_retry_at.items() if at > now}
 
     async def close(self) -> None:
         """Closes every link and ends every task."""
@@ -245,7 +252,7 @@ class Router:
         try:
             return await first_success(
                 [lambda: self._direct_link(target), lambda: links.wait_responsive(target.id, LATE_ANSWER_S)],
-                head_start_s=NEW_LINK_HEAD_START_S,
+                head_start_s=self._patient(NEW_LINK_HEAD_START_S),
                 dispose=lambda made: None,  # the link stays open
                 final=is_refusal,
             )
@@ -259,9 +266,9 @@ class Router:
         """Returns a direct link within DIRECT_TIMEOUT_S. A slow failure is remembered for DIRECT_RETRY_S."""
         if link := self._open_direct_link(target):
             return link
-        started_at = time.monotonic()
+        started_at, timeout_s = time.monotonic(), self._patient(DIRECT_TIMEOUT_S)
         try:
-            async with asyncio.timeout(DIRECT_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 if target.record.mesh == self._mesh:
                     return await self._connections.link_to(target)
                 return await self._dial_other_mesh(target)
@@ -269,7 +276,7 @@ class Router:
             if time.monotonic() - started_at > SLOW_FAILURE_S:
                 self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
             if isinstance(why, TimeoutError):
-                raise Unreachable(f"{target.record.name}: no answer within {DIRECT_TIMEOUT_S:g} s") from why
+                raise Unreachable(f"{target.record.name}: no answer within {timeout_s:.0f} s") from why
             raise
 
     async def _dial_other_mesh(self, target: Member) -> Link:
@@ -324,9 +331,12 @@ class Router:
         self._credentials(target)
         tried: list[str] = []
         errors: list[QuarterdeckError] = []
-        direct_first = self._direct_allowed(target)
+        incarnation = target.id, target.record.incarnation
+        is_near = target.addr is not None and not is_behind_nat(target)
+        relays_failed = is_near and time.monotonic() < self._relays_retry_at.get(incarnation, 0.0)
+        direct_first = relays_failed or self._direct_allowed(target)
         # A node that has answered directly is more likely slow than out of reach: other hosts are only asked in the end.
-        any_relay = not direct_first or target.addr is None or is_behind_nat(target)
+        any_relay = not (direct_first and is_near)
 
         async def direct() -> tuple[Link, Via]:
             try:
@@ -348,13 +358,13 @@ class Router:
                     [direct, relayed] if direct_first else [relayed, direct],
                     head_start_s=NAT_HEAD_START_S
                     if direct_first and is_behind_nat(target)
-                    else ROUTE_HEAD_START_S,
+                    else self._patient(ROUTE_HEAD_START_S),
                     dispose=lambda made: None,  # the link stays open until it is idle
                     final=lambda why: isinstance(why, _TargetRefused),
                 )
             except AllFailed as none:
                 errors.extend(none.errors)
-                if any_relay or target.suspect_since is not None:
+                if any_relay or relays_failed or target.suspect_since is not None:
                     raise describe_failure(errors) from none
             return await self._dial_by_relays(self._further_relays(target), target, tried), "relay"
 
@@ -370,6 +380,8 @@ class Router:
             errors.append(why)
         except TimeoutError:
             tried.append(f"given up after {CONNECT_TIMEOUT_S:g} s")
+        if not (relays_failed or self._direct_allowed(target)):
+            self._relays_retry_at[incarnation] = time.monotonic() + RELAYS_RETRY_S
         refusal = describe_failure(errors) if errors else None
         if isinstance(refusal, Refused):
             raise refusal
@@ -409,7 +421,7 @@ class Router:
         try:
             link = await first_success(
                 attempts,
-                head_start_s=RELAY_HEAD_START_S,
+                head_start_s=self._patient(RELAY_HEAD_START_S),
                 dispose=lambda made: made.abort(),
                 final=lambda why: isinstance(why, _TargetRefused),
             )
@@ -504,16 +516,18 @@ def _attempt_text(route: str, why: QuarterdeckError, dialled: str) -> str:
     return f"{route}: {str(why).removeprefix(f'{dialled}: ')[:REASON_CHARS]}"
 
 
-async def _silent_since(link: Link, call: asyncio.Task[Any]) -> float | None:
+async def _silent_since(
+    link: Link, call: asyncio.Task[Any], patient: Callable[[float], float]
+) -> float | None:
     """Waits for a call over this link. Returns None when the call is done, or the time since when the link is silent as
     soon as it fails to answer a probe."""
-    wait_s = PROBE_AFTER_S
+    wait_s = patient(PROBE_AFTER_S)
     while True:
         await asyncio.wait({call}, timeout=wait_s)
         if call.done():
             return None
         probed_at = time.monotonic()
-        probe = asyncio.create_task(link.call("hello", {}, PROBE_TIMEOUT_S))
+        probe = asyncio.create_task(link.call("hello", {}, patient(PROBE_TIMEOUT_S)))
         try:
             await asyncio.wait({call, probe}, return_when=asyncio.FIRST_COMPLETED)
         finally:

@@ -32,6 +32,7 @@ class Gossip:
 
     def __init__(self) -> None:
         self.swim = self
+        self.slowness = 1.0
         self.members: dict[int, Member] = {}
         self.counters: Counter[str] = Counter()
         self.link_messages: Topic[[object]] = Topic()

@@ -6,15 +6,19 @@ import asyncio
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
+from agent.mesh.network import connections
 from agent.mesh.network import open_links as openlinks
 from agent.mesh.network import router as reach
 from agent.mesh.network.open_links import OpenLinks
 from agent.mesh.network.relay_choice import relays_among
 from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State
+from discovery.links import Limits
 from tests.agent.mesh.network.relay_nodes import answer_of, network
 from tests.discovery.links.loopback_links import bound, until
+from tests.discovery.links.test_slow_login import LATE_S, slow_way
 
 
 def test_reachable_member_is_called_direct() -> None:
@@ -109,6 +113,48 @@ def test_member_that_once_answered_directly_is_called_through_another_host_in_th
                 await caller.reach.call(known, "who", {}, 60.0)
             between.level = 4
             assert (await caller.reach.call(known, "who", {}, 60.0))[1] == "relay"
+
+    asyncio.run(run())
+
+
+def test_member_that_was_too_slow_for_every_route_gets_no_more_connections_from_relays(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reach, "SLOW_FAILURE_S", 0.0)
+
+    async def run() -> None:
+        async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, between, target):
+            w.part(("alpha-node", "alpha-far"), ("alpha-between", "alpha-far"))
+            known = target.member
+            known.addr = target.addr
+            for _ in range(3):
+                with pytest.raises(Unreachable):
+                    await caller.reach.call(known, "who", {}, 60.0)
+            assert between.relay.counters == {"relay_no_route": 1}
+            w.apart.remove(("alpha-between", "alpha-far"))
+            known.record = replace(known.record, incarnation=2)
+            assert (await caller.reach.call(known, "who", {}, 60.0))[1] == "relay"
+
+    asyncio.run(run())
+
+
+def test_overloaded_node_waits_for_its_logins_at_both_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reach, "DIRECT_TIMEOUT_S", LATE_S / 2)
+    monkeypatch.setattr(connections, "DIAL_TIMEOUT_S", LATE_S / 2)
+
+    async def run() -> None:
+        async with network("alpha-node", "alpha-far") as (w, caller, target), slow_way(target.addr) as slow:
+            w.wrong["alpha-node", "alpha-far"] = [slow]
+            target.listener.limits = Limits(login_timeout_s=LATE_S / 2)
+            target.listener.patient = target.contacts.patient
+            caller.gossip.slowness = 1000
+            with pytest.raises(Unreachable, match="closed the connection"):
+                await answer_of(caller, target)
+            caller.gossip.slowness, target.gossip.slowness = 1, 1000
+            with pytest.raises(Unreachable, match="no answer"):
+                await caller.contacts.link_to(target.member)
+            caller.gossip.slowness = 1000
+            assert (await answer_of(caller, target))[1] == "direct"
 
     asyncio.run(run())
 
