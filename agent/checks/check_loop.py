@@ -39,6 +39,8 @@ DEBOUNCE_S = 0.05
 STALL_S = 3.0
 """Delay from which on this process counts as stopped meanwhile."""
 JOINING_S = 0.25
+ROSTER_PAUSE_S = 0.01
+"""Least time between two readings of all members, for each member: a large mesh has more changes, and each costs more."""
 SEND_S, GREET_S, LOOKUP_S = 5.0, 2.0, 5.0
 LOOKUPS_MAX = 16
 """Lookups at a time; each has a thread."""
@@ -67,6 +69,9 @@ class CheckLoop:
         self._tasks = Tasks("checks")
         self._wake = asyncio.Event()
         self._hosts_changed = True
+        self._hosts_from_s = -inf
+        self._present: dict[int, tuple[Record, Host]] = {}
+        """The present members as hosts, each with the record that it was made from."""
         self._next_s = inf
         self._whole_due_s = inf
         self._recent_from_s = -inf
@@ -81,8 +86,9 @@ class CheckLoop:
         self._wake.set()
 
     def members_changed(self) -> None:
-        self._hosts_changed = True
-        self._wake.set()
+        if not self._hosts_changed:
+            self._hosts_changed = True
+            self._wake.set()
 
     def receive(self, sender: str, news: News) -> None:
         self.node.receive(sender, news, now())
@@ -138,8 +144,9 @@ class CheckLoop:
         node, moment = self.node, now()
         if moment.s > self._next_s + STALL_S:
             node.keeper.unsettle(moment, is_gap=True)
-        if self._hosts_changed:
+        if self._hosts_changed and moment.s >= self._hosts_from_s:
             self._hosts_changed = False
+            self._hosts_from_s = moment.s + ROSTER_PAUSE_S * len(self._swim.ring) * self._swim.slowness
             node.set_hosts(self._hosts(), moment)
         work = node.turn(moment)
         for target in work.probes:
@@ -150,7 +157,9 @@ class CheckLoop:
             self._tasks.spawn(self._witness())
         for key, outbox, news in work.messages:
             self._tasks.spawn(self._send(key, outbox, msgspec.msgpack.encode(news)))
-        self._next_s = min(work.next_s, self._write_due(moment.s))
+        self._next_s = min(
+            work.next_s, self._write_due(moment.s), self._hosts_from_s if self._hosts_changed else inf
+        )
         return self._next_s
 
     def _hosts(self) -> list[Host]:
@@ -158,10 +167,18 @@ class CheckLoop:
         # after a start, hosts that were here before count as away only once they have had time to return
         reported = {*node.views, *(key for runs in node.keeper.runs.values() for key in runs)}
         entries = [*inventory.away(), *filter(None, (inventory.entry(int(key, 16)) for key in reported))]
-        gone = [entry.record for entry in entries if not inventory.is_forgotten(entry.record)]
-        hosts = {record.id: _host(record, None) for record in gone}
-        hosts |= {member.id: _host(member.record, member) for member in (*swim.present.values(), swim.local)}
-        return list(hosts.values())
+        before, self._present = self._present, {}
+        for key, member in (*swim.present.items(), (swim.local.id, swim.local)):
+            known = before.get(key)
+            record = member.record
+            self._present[key] = (
+                known if known and known[0] is record else (record, _host(record, present=True))
+            )
+        gone = {entry.id: entry.record for entry in entries if entry.id not in self._present}
+        away = [
+            _host(record, present=False) for record in gone.values() if not inventory.is_forgotten(record)
+        ]
+        return [*away, *(host for _, host in self._present.values())]
 
     def members(self, keys: Iterable[str]) -> list[Member]:
         """Returns the other present members with these ids."""
@@ -257,18 +274,17 @@ class CheckLoop:
                 self._wake.set()
 
 
-def _host(record: Record, member: Member | None) -> Host:
-    """Returns a host that is present as `member`, or away."""
+def _host(record: Record, *, present: bool) -> Host:
     return Host(
         id=record.id,
         name=record.name,
         kind=record.kind,
         tags=record.tags,
         workstation=record.workstation,
-        present=member is not None,
+        present=present,
         limited=record.limit > 0,
         is_old=not supports(record, CHECKS),
-        planned=is_planned(record, State.DEAD if member is None else member.state),
+        planned=is_planned(record, record.state if present else State.DEAD),
         incarnation=record.incarnation,
         addresses=tuple(host for host, _ in record.addrs),
         outside=str(ipaddress.ip_address(record.outside)) if len(record.outside) == 4 else "",

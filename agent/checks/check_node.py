@@ -17,7 +17,7 @@ from agent.checks.history import History
 from agent.checks.keeper import SETTLE_S, SWEEP_S, Heard, Keeper, Now, Standing
 from agent.checks.outbox import VIEW, Item, News, Outbox
 from agent.checks.own_probes import OwnProbes
-from agent.checks.probers import Host, Owners, Roster, Target
+from agent.checks.probers import POOL, Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
@@ -30,6 +30,8 @@ LOOK_PERIODS, LOOK_MIN_S, LOOK_MAX_S = 5, 10.0, 300.0
 """A host looks up the names of checks after so many periods of the most frequent one, within these limits."""
 SEND_WITHIN_S = 5.0
 """Longest time for which results that change no verdict are collected."""
+VIEW_SPACING_S = 0.25
+"""Mean time between the first messages that a keeper gets from hosts that probe nothing. Each needs a new link."""
 BACK_S = 30.0
 """Time that a host which is back has to start its services, before their checks count as trouble of their own."""
 
@@ -130,7 +132,8 @@ class CheckNode:
             outbox = before.get(key)
             if outbox is None or (outbox.incarnation, outbox.is_keeper) != role:
                 outbox = Outbox(*role)
-                outbox.add(self._everything(outbox.is_keeper), now.s)
+                items = self._everything(outbox.is_keeper)
+                outbox.add(items, self._view_due_s(now.s) if set(items) <= {VIEW} else now.s)
             self._outboxes[key] = outbox
 
     def _pool(self) -> set[str]:
@@ -211,8 +214,16 @@ class CheckNode:
         self._is_looking = False
         if view != before:
             self._plan_due_s = now.s
+            due_s = self._view_due_s(now.s)
             for outbox in self._outboxes.values():
-                outbox.add([VIEW], now.s)
+                outbox.add([VIEW], due_s)
+
+    def _view_due_s(self, now_s: float) -> float:
+        """Returns when to send this host's view. No verdict waits for a host that can't be a prober, so those take turns."""
+        hosts = self.keeper.roster.hosts
+        if len(hosts) <= POOL or self._own_targets():
+            return now_s
+        return now_s + VIEW_SPACING_S * sum(key < self._me for key in hosts)
 
     def _start_look(self, now_s: float) -> list[str] | None:
         if self._is_looking or now_s < self._look_due_s:

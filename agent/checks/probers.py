@@ -138,14 +138,18 @@ class Roster:
 
     def __init__(self, hosts: Iterable[Host] = ()) -> None:
         self.hosts = {host.key: host for host in hosts}
+        self._matching: dict[str, list[Host]] = {}
+        self._pools: dict[tuple[str, int], list[Host]] = {}
+
+    @cached_property
+    def keepers(self) -> list[str]:
+        """Ids of the hosts that judge the checks and keep their past."""
         present = [
             host for host in self.hosts.values() if host.present and host.kind != CONSOLE and not host.is_old
         ]
         able = [host for host in present if not host.workstation] or present
         able.sort(key=lambda host: (host.limited, _weight("keepers", host)))
-        self.keepers = [host.key for host in able[:KEEPERS]]
-        self._matching: dict[str, list[Host]] = {}
-        self._pools: dict[tuple[str, int], list[Host]] = {}
+        return [host.key for host in able[:KEEPERS]]
 
     @cached_property
     def _away(self) -> list[Host]:

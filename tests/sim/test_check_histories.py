@@ -276,9 +276,11 @@ def test_large_mesh_keeps_three_probers_and_its_other_hosts_talk_only_to_keepers
     send = world._send
     world._send = lambda me, to, *news: (receivers[me.name].add(to.name), send(me, to, *news))  # type: ignore[method-assign]
     world.start()
+    world.run(2)
+    assert POOL <= sum(map(bool, receivers.values())) < len(addresses), "the others take turns"
     world.run(8)
     keepers = {machine.name for machine in world.keepers()}
-    assert sum(names <= keepers for names in receivers.values()) == 8
+    assert sum(set() < names <= keepers for names in receivers.values()) == 8
     for name in probers(world, "shop") | probers(world, "router"):
         world.kill(name)
     world.run(20)
