@@ -32,7 +32,6 @@ from tui.client.connect import attach_entry
 REAL, SIMULATED = (25, 100), (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
-FOUNDERS = 3
 CALM_S, CALM_PERCENT = 0.5, 40
 RUNS = 5
 SPREAD = 1.25
@@ -52,9 +51,10 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
         for size in sizes:
             fleet = hangar.empty()
             fleet.env |= apt.env
-            fleet.boot(FOUNDERS)
+            pids = [agent.pid for agent in fleet.boot(size)]
+            _wait_until_calm()
             _give_checks(fleet.home, size, site, receiver)
-            pids = _grow(fleet, size)
+            _wait_until_calm()
             _wait_for_packages(fleet.home, size)
             time.sleep(hangar.runs(30, 10))
             sent = _sent(fleet, hangar.runs(40, 10))
@@ -135,16 +135,6 @@ def _give_checks(home: Home, size: int, site: WebSite, receiver: AlertReceiver) 
         argv = [str(BIN / "qd"), "--home", str(home.root), "--via", via, *words]
         run = partial(subprocess.run, argv, env=environment(home), capture_output=True)
         wait_for(lambda run=run: run().returncode == 0, f"qd {words[0]} succeeds")  # type: ignore[misc]
-
-
-def _grow(fleet: Fleet, size: int) -> list[int]:
-    """Starts agents one by one, and returns the pids of all. With fifty agents to a core, work that all do at once makes
-    their logins time out."""
-    for number in range(len(fleet.agents), size):
-        fleet.start(f"n{number:02d}")
-        _wait_until_calm()
-    fleet.settled(120)
-    return [agent.pid for agent in fleet.running()]
 
 
 def _wait_for_packages(home: Home, size: int) -> None:
