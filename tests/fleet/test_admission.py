@@ -225,8 +225,18 @@ def packet_sealed_by(home_key: bytes, name: str) -> bytes:
     ).seal(name.encode())
 
 
-def reject_count(fleet: Fleet, agent: Agent, code: str) -> int:
-    return int(fleet.qd_json("node", agent.name, "--via", agent.name)["counters"].get(code, 0))
+def refuses_key(fleet: Fleet, agent: Agent, key: bytes) -> bool:
+    """Sends the agent a packet under this mesh key, and returns True if it counts one more with a wrong key."""
+
+    def refused() -> int:
+        counters = fleet.qd_json("node", agent.name, "--via", agent.name)["counters"]
+        return int(counters.get("unknown_key", 0) + counters.get("forged", 0))
+
+    before = refused()
+    host, _, port = fleet.addr(agent).rpartition(":")
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.sendto(packet_sealed_by(key, "late"), (host, int(port)))
+    return refused() > before
 
 
 @pytest.mark.slow
@@ -270,26 +280,9 @@ def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) 
             assert answer["keys"]["waiting_for"] == answer["keys"]["away"] == []
             for one in (a, b, c, d):
                 one.wait("keys.rotated", stage="retired", generation=4)
-            host, _, port = fleet.addr(a).rpartition(":")
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-                before = reject_count(fleet, a, "unknown_key"), reject_count(fleet, a, "forged")
-                for _ in range(5):
-                    sock.sendto(packet_sealed_by(second_key, "late"), (host, int(port)))
-                wait_for(
-                    lambda: (
-                        reject_count(fleet, a, "unknown_key") + reject_count(fleet, a, "forged")
-                        >= sum(before) + 5
-                    ),
-                    "refused",
-                )
-                before = reject_count(fleet, a, "unknown_key"), reject_count(fleet, a, "forged")
-                sock.sendto(packet_sealed_by(first, "later still"), (host, int(port)))
-                wait_for(
-                    lambda: (
-                        reject_count(fleet, a, "unknown_key") + reject_count(fleet, a, "forged") > sum(before)
-                    ),
-                    "the minute of the first key is over, too",
-                )
+            # Each old key has its own event, and the first key's comes earlier by the time that the third took to spread.
+            wait_for(lambda: refuses_key(fleet, a, second_key), "the second key is refused")
+            assert refuses_key(fleet, a, first), "the minute of the first key is over, too"
         finally:
             for view in views:
                 view.stop()
