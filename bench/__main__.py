@@ -1,5 +1,5 @@
-"""Runs benchmarks and prints a table: `python -m bench [NAME…] [--quick] [--json FILE]`. Results are kept in
-bench/out.
+"""Runs benchmarks and prints a table: `python -m bench [NAME…] [--quick] [--nodes N] [--json FILE]`. Results are
+kept in bench/out.
 
 A figure over its limit is marked and fails nothing: timings on a shared machine are for reading.
 """
@@ -62,6 +62,7 @@ def main() -> int:
     parser.add_argument(
         "--quick", action="store_true", help="fewer runs, smaller fleets: does it work at all"
     )
+    parser.add_argument("--nodes", type=int, metavar="N", help="the size of fleets that have 25 or 50 nodes")
     parser.add_argument("--json", metavar="FILE", help="write the figures there as well")
     options = parser.parse_args()
     if unknown := set(options.names) - set(SUBJECTS):
@@ -69,7 +70,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     figures: list[Figure] = []
     failed: list[str] = []
-    with Hangar(quick=options.quick) as hangar:
+    with Hangar(quick=options.quick, nodes=options.nodes) as hangar:
         for name in options.names or SUBJECTS:
             say(f"{name} …")
             try:

@@ -1,4 +1,4 @@
-"""Time from SIGKILL until a node is Dead, with evidence `exited`, in the views of all 24 others."""
+"""Time from SIGKILL until a node is Dead, with evidence `exited`, in the views of all others."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from bench.figures import Figure
 from bench.fleet import Hangar
 from bench.goodbye import bring_back
 
-NODES = 25
 BAR_MS = 500.0
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    nodes = NODES if not hangar.quick else 8
+    nodes = hangar.nodes(25)
     fleet = hangar.fleet(nodes)
     runs = hangar.runs(11, 3)
     rng = random.Random(11)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home
@@ -29,6 +30,7 @@ from agent.process.home import Home
 BIN = Path(sys.executable).parent
 MESH = "bench"
 PRESENT = frozenset({"alive", "degraded", "draining"})
+CALM_S, CALM_PERCENT = 0.5, 40
 STAGGER_S = 0.35
 """Time between two starts: about the processor time that one start takes."""
 
@@ -277,10 +279,11 @@ class Fleet:
 
 
 class Hangar:
-    """Shared by the subjects: the option `--quick`, and a running fleet that the next subject can use."""
+    """Shared by the subjects: the options `--quick` and `--nodes`, and a running fleet that the next subject can use."""
 
-    def __init__(self, *, quick: bool) -> None:
+    def __init__(self, *, quick: bool, nodes: int | None = None) -> None:
         self.quick = quick
+        self._nodes = nodes
         self._fleet: Fleet | None = None
 
     def __enter__(self) -> Hangar:
@@ -292,6 +295,10 @@ class Hangar:
     def runs(self, full: int, quick: int) -> int:
         return quick if self.quick else full
 
+    def nodes(self, usual: int) -> int:
+        """Returns the size of a subject's large fleet."""
+        return self._nodes or self.runs(usual, 8)
+
     def fleet(self, count: int) -> Fleet:
         """Returns a settled fleet of that many agents: the running one if it has that size, else a new one."""
         if self._fleet is not None and len(self._fleet.running()) == count:
@@ -299,6 +306,7 @@ class Hangar:
             return self._fleet
         fleet = self.empty()
         fleet.boot(count)
+        wait_until_calm()
         return fleet
 
     def empty(self) -> Fleet:
@@ -322,6 +330,13 @@ def environment(home: Home | None = None) -> dict[str, str]:
     if home is not None:
         env["HOME"] = str(home.root)
     return env
+
+
+def wait_until_calm() -> None:
+    """Waits until the machine is mostly idle; after 90 s the figures show that it wasn't."""
+    for _ in range(int(90 / CALM_S)):
+        if psutil.cpu_percent(CALM_S) < CALM_PERCENT:
+            return
 
 
 def end(processes: Iterable[subprocess.Popen[Any]], limit_s: float = 5.0) -> None:

@@ -11,13 +11,12 @@ from collections.abc import Callable, Iterator
 from bench.figures import Figure
 from bench.fleet import Agent, Fleet, Hangar
 
-NODES = 25
 BAR_MS = 250.0
 SETTLE_S = 2.5
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    nodes = NODES if not hangar.quick else 8
+    nodes = hangar.nodes(25)
     fleet = hangar.fleet(nodes)
     runs = hangar.runs(9, 3)
     yield from _figures(f"goodbye by SIGTERM → gone from every view, n = {nodes}", fleet, runs, _terminate)

@@ -20,7 +20,7 @@ from agent.core.lists import LISTS
 from agent.process.home import Home
 from bench.console import on_terminal
 from bench.figures import Figure
-from bench.fleet import BIN, Fleet, Hangar, end, environment
+from bench.fleet import BIN, Fleet, Hangar, end, environment, wait_until_calm
 from bench.idle import Sniffer, run_time_s
 from bench.views import Seen
 from tests.fleet.alert_receiver import AlertReceiver
@@ -32,8 +32,7 @@ from tui.client.connect import attach_entry
 REAL, SIMULATED = (25, 100), (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
-CALM_S, CALM_PERCENT = 0.5, 40
-RUNS = 5
+RUNS, LIST_RUNS = 5, 15
 SPREAD = 1.25
 """Factor by which a figure may grow faster than the number of hosts before that is more than noise."""
 
@@ -52,9 +51,9 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
             fleet = hangar.empty()
             fleet.env |= apt.env
             pids = [agent.pid for agent in fleet.boot(size)]
-            _wait_until_calm()
+            wait_until_calm()
             _give_checks(fleet.home, size, site, receiver)
-            _wait_until_calm()
+            wait_until_calm()
             _wait_for_packages(fleet.home, size)
             time.sleep(hangar.runs(30, 10))
             sent = _sent(fleet, hangar.runs(40, 10))
@@ -72,7 +71,7 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                _wait_until_calm()
+                wait_until_calm()
                 _give_checks(home, size, site, receiver)
                 _wait_for_packages(home, size)
                 time.sleep(hangar.runs(20, 5))
@@ -144,13 +143,6 @@ def _wait_for_packages(home: Home, size: int) -> None:
     )
 
 
-def _wait_until_calm() -> None:
-    """Waits until the machine is mostly idle; after 90 s the figures show that it wasn't."""
-    for _ in range(int(90 / CALM_S)):
-        if psutil.cpu_percent(CALM_S) < CALM_PERCENT:
-            return
-
-
 async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:
     """Returns the seconds that a list takes on an open link, and the number of hosts or checks in it."""
     async with await attach_entry(
@@ -166,13 +158,16 @@ def _looks(home: Home, via: str, size: int, pids: Sequence[int]) -> Iterator[Fig
     for name in LISTED:
         wait_for(lambda name=name: asyncio.run(_fetch(home, via, name))[1] >= size, f"{name} of all hosts")  # type: ignore[misc]
         walls, used = [], []
-        for _ in range(RUNS):
-            before = sum(map(run_time_s, pids))
+        for _ in range(LIST_RUNS):
+            before, began = sum(map(run_time_s, pids)), time.monotonic()
             walls.append(1000 * asyncio.run(_fetch(home, via, name))[0])
-            used.append(1000 * (sum(map(run_time_s, pids)) - before))
+            after, took_s = sum(map(run_time_s, pids)), time.monotonic() - began
+            # What the agents do anyway grows with their number and with the time of the list, so it is taken off.
+            time.sleep(took_s)
+            anyway_s = sum(map(run_time_s, pids)) - after
+            used.append(1000 * (after - before - anyway_s))
         yield Figure(f"the list {name}", "ms", walls)
-        # the agents' other work can only add to it
-        yield Figure(f"the list {name}: least processor time of all agents", "ms", [min(used)])
+        yield Figure(f"the list {name}: processor time of all agents", "ms", used)
     walls, used = [], []
     for _ in range(RUNS):
         began = time.monotonic()

@@ -14,7 +14,6 @@ from pathlib import Path
 from bench.figures import Figure
 from bench.fleet import Hangar
 
-NODES = 25
 BAR_CPU = 0.7
 BAR_RSS = 54.0
 WINDOW_S = 30.0
@@ -23,7 +22,7 @@ REST_S = 20.0
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    nodes = NODES if not hangar.quick else 8
+    nodes = hangar.nodes(25)
     fleet = hangar.fleet(nodes)
     time.sleep(hangar.runs(int(REST_S), 3))
     agents = fleet.running()

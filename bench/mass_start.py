@@ -13,13 +13,12 @@ from bench.figures import Figure
 from bench.fleet import Hangar, environment
 from bench.idle import run_time_s
 
-NODES = 50
 BAR_RATIO = 1.5
 IMPORTS = "from agent.process.code_archive import open_archive; open_archive(); import agent.node.command, agent.node.node"
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    nodes = hangar.runs(NODES, 8)
+    nodes = hangar.nodes(50)
     imports: list[tuple[float, float]] = []
     starts: list[tuple[float, float]] = []
     for _ in range(hangar.runs(3, 1)):

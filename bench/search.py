@@ -14,7 +14,6 @@ from bench.fleet import BIN, MESH, Fleet, Hangar, environment
 from bench.idle import run_time_s
 from bench.views import Seen
 
-NODES = 50
 BAR_MS = 1000.0
 SIZE = (160, 45)
 LINES = 10_000
@@ -26,7 +25,7 @@ echo all is written; exec sleep 100000
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
-    nodes, runs = hangar.runs(NODES, 8), hangar.runs(10, 3)
+    nodes, runs = hangar.nodes(50), hangar.runs(10, 3)
     fleet = hangar.empty()
     first, *_, last = fleet.boot(nodes)
     write_logs(fleet, last.name)

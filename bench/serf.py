@@ -20,7 +20,6 @@ from bench.fleet import Hangar, end
 from bench.idle import Sniffer, memory_mb, run_time_s
 from discovery.udp_mux import bind_pair
 
-NODES = 25
 REST_S = 20.0
 WINDOW_S = 30.0
 LIMIT_S = 60.0
@@ -97,7 +96,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         print("  not installed; `apt install serf`", file=sys.stderr)
         return
     hangar.clear()
-    nodes = NODES if not hangar.quick else 8
+    nodes = hangar.nodes(25)
     names = [f"n{number}" for number in range(nodes)]
     with Serfs() as serfs:
         began = time.monotonic()
