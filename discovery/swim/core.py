@@ -405,6 +405,7 @@ class Swim:
             view.timers.shift(gap)
             self._prober.close_all_probes()
             self._detector.shift_after_pause(gap)
+            view.expire_tombstones()  # they age in a pause, too
 
     def _run_timer(self, key: Any, at: float) -> None:
         kind, node = key if type(key) is tuple else (key, 0)

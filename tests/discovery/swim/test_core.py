@@ -30,6 +30,7 @@ from discovery.swim import (
     Swim,
     SwimConfig,
     Synced,
+    Tombstone,
 )
 
 IDS = [Identity.from_seed(bytes([i]) * 32) for i in range(1, 8)]
@@ -404,6 +405,16 @@ def test_a_pause_moves_every_deadline_and_voids_what_is_open() -> None:
     assert swim.counters["paused"] == 1
     assert not any(m.suspect_since for m in swim.members.values())
     assert all(probe.sent_at >= due + 500 for probe in swim._prober.probes.values())
+
+
+def test_tombstones_age_while_this_node_sleeps() -> None:
+    swim = with_members(1, 2)
+    member = swim.members[IDS[1].id]
+    swim.view.add_tombstone(Tombstone(record(3), member.signed, Evidence.LEFT, START))
+    swim.wake(START + swim.config.tombstone_s / 2)
+    assert IDS[3].id in swim.tombstones
+    swim.wake(START + swim.config.tombstone_s)
+    assert IDS[3].id not in swim.tombstones
 
 
 def test_a_verdict_that_comes_up_late_asks_once_more_and_hears_what_waits_in_the_socket_first() -> None:
