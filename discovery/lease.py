@@ -14,6 +14,7 @@ from math import inf
 
 import msgspec
 
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 from discovery.identity import node_id
 from discovery.lease_claim import (
@@ -117,10 +118,10 @@ class Lease:
         self._sign, self._verify = sign, verify
         self._candidates: dict[int, int] = {}
         """Candidates' tiers by node id."""
-        self._former_candidates: dict[int, float] = {}
+        self._former_candidates = BoundedDict[int, float](_MAX_HOLDERS)
         """Former candidates, and since when; see `_is_void`. A node that never was a candidate may just be unknown still,
         so its claims are valid until they expire."""
-        self._newest_orders: dict[int, tuple[int, int]] = {}
+        self._newest_orders = BoundedDict[int, tuple[int, int]](_MAX_HOLDERS)
         """Newest (epoch, renewal) of each holder; anything not newer is a repetition."""
         self._highest_epoch = 0
         self._current: _HeardClaim | None = None
@@ -136,7 +137,7 @@ class Lease:
         self._renew_at = inf
         self._outbidding = False
         self._rebroadcast_until = -inf
-        self._competitors: dict[int, float] = {}
+        self._competitors = BoundedDict[int, float](_MAX_HOLDERS)
         """Nodes whose claims this node has outbid, and the time of the first one."""
         self._published_at = now
         self._reported: tuple[int, int] | None = None
@@ -208,8 +209,6 @@ class Lease:
             self._former_candidates[node] = now
         for node in ids:
             self._former_candidates.pop(node, None)
-        while len(self._former_candidates) > _MAX_HOLDERS:
-            del self._former_candidates[next(iter(self._former_candidates))]
         was, was_candidate = self._is_eligible(), self.candidate
         if self.id not in ids:
             self._candidates |= ids  # the next holder gets the release too
@@ -232,10 +231,7 @@ class Lease:
         if claim is None:
             return False
         holder, age_s = claim.holder_id, max(0.0, age_s)
-        self._newest_orders.pop(holder, None)
         self._newest_orders[holder] = claim.order
-        if len(self._newest_orders) > _MAX_HOLDERS:
-            del self._newest_orders[next(iter(self._newest_orders))]
         self._highest_epoch = max(self._highest_epoch, claim.epoch)
         born = now - age_s
         entry = _HeardClaim(claim, body, born, born + claim.ttl_ms / 1000)

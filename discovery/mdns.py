@@ -15,10 +15,10 @@ import ipaddress
 import logging
 import re
 import socket
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from discovery.bounded_dict import BoundedDict
 from discovery.identity import MESH_NAME, id_text
 from discovery.member import MAX_ADDRS, Addr
 
@@ -61,7 +61,7 @@ class Mdns:
         self._browser: Any = None
         self._info: Any = None
         self._requests: dict[str, asyncio.Task[None]] = {}
-        self._reported: OrderedDict[int, tuple[str, list[Addr]]] = OrderedDict()
+        self._reported = BoundedDict[int, tuple[str, list[Addr]]](MAX_REMEMBERED)
 
     async def start(self) -> None:
         """Starts browsing and advertising. Takes a second or two, and raises nothing."""
@@ -146,8 +146,6 @@ class Mdns:
         if not addrs or not MESH_NAME.fullmatch(mesh) or self._reported.get(node) == (mesh, addrs):
             return
         self._reported[node] = (mesh, addrs)
-        if len(self._reported) > MAX_REMEMBERED:
-            self._reported.popitem(last=False)
         self._on_found(mesh, node, addrs)
 
     def _service_info(self, addrs: Sequence[Addr]) -> Any:

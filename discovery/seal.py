@@ -27,12 +27,12 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
-from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, RemoteError
 from discovery.topic import Topic
 
@@ -232,8 +232,8 @@ class Opener:
     def __init__(self, keyring: Keyring, pool: str) -> None:
         self._keyring = keyring
         self._pool = pool.encode()
-        self._senders: OrderedDict[int, _Sender] = OrderedDict()
-        self._other_keys: OrderedDict[Hashable, bytes] = OrderedDict()
+        self._senders = BoundedDict[int, _Sender](MAX_SENDERS)
+        self._other_keys = BoundedDict[Hashable, bytes](MAX_ADDRS_BEHIND)
         self.other_key: Topic[[int, bytes]] = Topic()
         """Packets opened by another key than the primary one: sender and raw key."""
 
@@ -243,10 +243,9 @@ class Opener:
         for sender in self._senders.values():
             for state in sender.salts.values():
                 state.aeads.clear()
-        kept = {addr: raw for addr, raw in self._other_keys.items() if keyring._find(raw) is not None}
-        self._other_keys = OrderedDict(
-            (addr, raw) for addr, raw in kept.items() if raw != keyring._primary.raw
-        )
+        for addr, raw in list(self._other_keys.items()):
+            if keyring._find(raw) is None or raw == keyring._primary.raw:
+                del self._other_keys[addr]
 
     def key_for(self, addr: Hashable) -> bytes | None:
         """Returns the key for answers to `addr` if it isn't the primary one. The last packet from there used this other
@@ -302,9 +301,6 @@ class Opener:
     def _on_other_key(self, sender: int, raw: bytes, addr: Hashable) -> None:
         if addr is not None:
             self._other_keys[addr] = raw
-            self._other_keys.move_to_end(addr)
-            if len(self._other_keys) > MAX_ADDRS_BEHIND:
-                self._other_keys.popitem(last=False)
         self.other_key.publish(sender, raw)
 
     def _admit(
@@ -315,8 +311,6 @@ class Opener:
         if sender is None:
             state = _Salt(int.from_bytes(salt[:8], "big"))
             self._senders[sender_id] = _Sender(salt, state)
-            if len(self._senders) > MAX_SENDERS:
-                self._senders.popitem(last=False)
             return state
         newer = False
         if state is None:

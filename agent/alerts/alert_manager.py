@@ -39,6 +39,7 @@ from agent.engine.node_chains import NodeChains
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
 from discovery.wording import counted
@@ -96,7 +97,7 @@ class AlertManager:
         self._of_spec: list[AlertSpec] = []
         self._stored: Mapping[str, Contact] = {}
         self._pinged: list[str] = []
-        self._read_ids: dict[bytes, int] = {}
+        self._read_ids = BoundedDict[bytes, int]()
         """Id of the last record read, by the node that wrote it."""
         self._acked: Mapping[str, Acked] = {}
         self._loop: AlertLoop | None = None

@@ -23,6 +23,7 @@ from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
 from agent.core.spec.check_rules import COUNT
 from agent.core.spec.spec_file import CheckSpec
+from discovery.bounded_dict import BoundedDict
 
 VIEWS_WAIT_S = 8.0
 """Time after a change of spec or members in which no probers are chosen without the views of all hosts."""
@@ -71,9 +72,9 @@ class CheckNode:
         self._reported: set[str] = set()
         """Heartbeats of which a run has ended on this host since its start."""
         self._sent = 0
-        self._serials: dict[str, tuple[int, int]] = {}
-        self._answered_s: dict[str, float] = {}
-        self._back_s: dict[str, float] = {}
+        self._serials = BoundedDict[str, tuple[int, int]]()
+        self._answered_s = BoundedDict[str, float]()
+        self._back_s = BoundedDict[str, float]()
         """Time at which each host last came back."""
         self._restarted_s = -inf
         """Start of this node, if it had the checks before. Any host may have been away until then."""
@@ -241,6 +242,7 @@ class CheckNode:
         if self._prune_due_s <= now.s:
             self._prune_due_s = now.s + SWEEP_S
             keeper.prune()
+            self._reported &= keeper.standings.keys()
             self.views = {key: view for key, view in self.views.items() if key in keeper.roster.hosts}
         if self._plan_due_s <= now.s:
             self._plan(now.s)

@@ -45,6 +45,7 @@ from agent.core.reconciler.snapshot import Snapshot, SnapshotBuilder, document
 from agent.core.reconciler.state import EngineState
 from agent.core.reconciler.tuning import EngineConfig
 from agent.engine.recorder import Recorder
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError
 
 RttProbe = Callable[[], Iterable[tuple[Id, float]]]
@@ -118,7 +119,7 @@ class MeshLoop:
         """Events folded within the current tick; they are recorded after it."""
         self._polling = False
         self._extra_stats: list[Callable[[], Mapping[str, int]]] = []
-        self._recorded_failures: dict[tuple[str, str], tuple[str, int]] = {}
+        self._recorded_failures = BoundedDict[tuple[str, str], tuple[str, int]]()
         self._last_ms = 0
         self._next_tick = self._next_busy_tick = self._clock.now() + self.config.tick_interval_ms / 1000
         """Time of the next tick, and the time to which an event moves it on an idle node."""

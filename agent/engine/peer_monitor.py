@@ -14,6 +14,7 @@ from agent.core.reconciler.inputs import Health, Id, PeerState
 from agent.core.reconciler.peer_state import pool_health
 from agent.core.reconciler.tuning import EngineConfig
 from agent.engine.copies.member_fitness import peer_state
+from discovery.bounded_dict import NOTES_MAX
 from discovery.lifecycle import State
 from discovery.member import Member
 
@@ -48,6 +49,7 @@ class PeerMonitor:
         self._chosen: list[Member] = []
         self._chosen_at = time.monotonic()
         self._published: dict[int, PeerState] = {}
+        """The state that the engine has of each peer. It outlasts the member, which may come back with another one."""
 
     def states(self) -> Iterator[PeerState]:
         """Yields the state that members report about themselves, if placement needs it and it changed. A draining holder
@@ -57,6 +59,10 @@ class PeerMonitor:
             if self._published.get(member.id, PeerState(member.id)) != state:
                 yield state
                 self._published[member.id] = state
+        if len(self._published) > NOTES_MAX:
+            for gone in self._published.keys() - self._members.keys():
+                yield PeerState(gone)
+                del self._published[gone]
 
     def rtts(self) -> Iterator[tuple[Id, float]]:
         """Yields round trips to members that answered recently. The loop polls this probe first in a tick, so it chooses
@@ -98,7 +104,7 @@ class PeerMonitor:
         chosen = set(self._changed_members)
         self._changed_members.clear()
         if len(members) <= MIN_PER_TICK:
-            chosen = set(members)
+            chosen.update(members)
         else:
             self._turn = self._turn or list(members)
             share = ticks * min(MAX_HEALTHY_PER_TICK, len(members) // ROUND_TICKS + 1)
@@ -106,9 +112,7 @@ class PeerMonitor:
             if self._unhealthy:
                 self._unhealthy_turn = self._unhealthy_turn or list(self._unhealthy)
                 _take_next(self._unhealthy_turn, ticks * (len(self._unhealthy) // ROUND_TICKS + 1), chosen)
-        for gone in chosen - members.keys():
-            self._published.pop(gone, None)
-            self._unhealthy.discard(gone)
+        self._unhealthy -= chosen - members.keys()
         self._chosen = [members[node] for node in chosen if node in members]
 
 

@@ -150,7 +150,7 @@ class NodeMethods:
             local_node=self._local_node,
             engine=workload.engine,
         )
-        self.watchers = Watchers()
+        self.watchers = Watchers(swim.watch_changes(vitals=True))
         inventory = federation.inventory
         self._watch_methods = WatchMethods(
             context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.counted

@@ -38,9 +38,15 @@ class Watchers(set["_Watcher"]):
     """The open `watch` streams of this node. They depend on no other part, so that every part can report changes to
     them."""
 
+    def __init__(self, changed_members: set[int]) -> None:
+        self.changed_members = changed_members
+        """Members whose rows have changed since the watchers were told."""
+
     def changed(self, remotes: Iterable[int] = ()) -> None:
         """Wakes every watcher, because a row or an event has changed. `remotes` are the changed nodes of other
         meshes."""
+        if not self:
+            self.changed_members.clear()  # a new watcher begins with all members
         for watcher in self:
             watcher.remotes.update(remotes)
             watcher.wake.set()
@@ -68,8 +74,7 @@ class WatchMethods:
         self._inventory = inventory
         self._watchers = watchers
         self._counters = counters
-        self._changed_members = swim.watch_changes(vitals=True)
-        """Members whose rows have changed since the watchers were told."""
+        self._changed_members = watchers.changed_members
         self._heard_at = -math.inf
         """Time of an answer of a host, read again when it is too old."""
         self._own_stamp: object = None

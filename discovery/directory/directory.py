@@ -33,6 +33,7 @@ from collections.abc import Callable, Iterable, Mapping
 from math import ceil, inf
 from types import MappingProxyType
 
+from discovery.bounded_dict import BoundedDict
 from discovery.directory import directory_events as ev
 from discovery.directory.mesh_entry import (
     DirectoryConfig,
@@ -94,7 +95,7 @@ class Directory:
         self.meshes: Mapping[str, MeshEntry] = MappingProxyType(self._meshes)
         self._owners: dict[int, tuple[str, ...]] = {}
         self._impersonated: set[str] = set()
-        self._verified: dict[bytes, tuple[bytes, Record | None]] = {}
+        self._verified = BoundedDict[bytes, tuple[bytes, Record | None]](self.config.max_verified_records)
         self._timers = Timers()
         self._events: list[ev.Event] = []
         self._changed_rows: dict[str, tuple[set[int], set[int]]] = {}
@@ -365,8 +366,6 @@ class Directory:
                 record = None
             else:
                 intern_strings(record)
-        if len(self._verified) >= self.config.max_verified_records:
-            del self._verified[next(iter(self._verified))]
         self._verified[signed.sig] = (signed.blob, record)
         return record
 

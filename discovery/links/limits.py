@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-from collections import OrderedDict
 from typing import Literal
 
 import msgspec
+
+from discovery.bounded_dict import BoundedDict
 
 Role = Literal["append", "observe", "operate", "admin"]
 LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock"]
@@ -91,17 +92,15 @@ class HandshakeBuckets:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
+        self._buckets = BoundedDict[str, tuple[float, float]](self.MAX_ADDRESSES)
 
     def take_token(self, key: str, loopback: bool, now: float) -> bool:
         """Takes one token from the address's bucket. Returns False if it is empty."""
         limits = self._limits
         rate = limits.loopback_handshakes_per_s if loopback else limits.handshakes_per_s
         burst = float(limits.loopback_handshake_burst if loopback else limits.handshake_burst)
-        tokens, at = self._buckets.pop(key, (burst, now))
+        tokens, at = self._buckets.get(key, (burst, now))
         tokens = min(burst, tokens + (now - at) * rate)
         granted = tokens >= 1
         self._buckets[key] = (tokens - 1 if granted else tokens, now)
-        if len(self._buckets) > self.MAX_ADDRESSES:
-            self._buckets.popitem(last=False)
         return granted

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from math import inf
 
 from discovery import wire
+from discovery.bounded_dict import BoundedDict
 from discovery.member import Addr, Record
 from discovery.swim import effects as fx
 from discovery.swim.member_table import MemberTable
@@ -31,10 +31,10 @@ class Joiner:
 
     def __init__(self, view: MemberTable, detector: FailureDetector) -> None:
         self.view, self.detector = view, detector
-        self.seeds: dict[Addr, int | None] = {}
+        self.seeds = BoundedDict[Addr, int | None](_SEEDS_MAX)
         """Seed addresses, with the id of the member that answered there."""
-        self._pending_hellos: OrderedDict[int, tuple[Addr, float]] = OrderedDict()
-        self._unknown_senders: OrderedDict[Addr, float] = OrderedDict()
+        self._pending_hellos = BoundedDict[int, tuple[Addr, float]](_OPEN_MAX)
+        self._unknown_senders = BoundedDict[Addr, float](_STRANGERS_MAX)
         self._retry_s = view.config.join_retry_min_s
         self._tokens, self._tokens_at = _ANSWERS_BURST, view.now
         self._expected_members = inf
@@ -47,8 +47,6 @@ class Joiner:
         for addr in addrs:
             if addr in own or not is_dialable(addr, True):
                 continue
-            if len(self.seeds) >= _SEEDS_MAX and addr not in self.seeds:
-                del self.seeds[next(iter(self.seeds))]
             new = new or addr not in self.seeds
             self.seeds.setdefault(addr, None)
         if new:
@@ -129,8 +127,6 @@ class Joiner:
         view = self.view
         nonce = view.rng.getrandbits(NONCE_BITS)
         self._pending_hellos[nonce] = (addr, view.now)
-        if len(self._pending_hellos) > _OPEN_MAX:
-            self._pending_hellos.popitem(last=False)
         view.send_batched(addr, [wire.encode(wire.Hello(nonce, view.local.signed))])
 
     def send_ssh_hello(self, addr: Addr) -> None:
@@ -144,10 +140,7 @@ class Joiner:
         last = self._unknown_senders.get(addr, -inf)
         if view.now < last + _STRANGER_SPACING_S or not self._take_token():
             return
-        self._unknown_senders.pop(addr, None)
         self._unknown_senders[addr] = view.now
-        if len(self._unknown_senders) > _STRANGERS_MAX:
-            self._unknown_senders.popitem(last=False)
         self.send_hello(addr)
 
     def _take_token(self) -> bool:

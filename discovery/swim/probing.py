@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
 import msgspec
 
 from discovery import wire
+from discovery.bounded_dict import BoundedDict
 from discovery.lifecycle import State
 from discovery.member import Addr, Member
 from discovery.swim.ack_proof import AckProofs
@@ -77,7 +77,7 @@ class Prober:
         `Swim`."""
         self.on_load_request: Callable[[int, list[bytes]], None] = lambda sender, reply: None
         """Called for a load request; adds the answer to the reply. Set by `Swim`."""
-        self._closed_probes: OrderedDict[int, Probe] = OrderedDict()
+        self._closed_probes = BoundedDict[int, Probe](_MAX_CLOSED_PROBES)
         self._relays: dict[int, Relay] = {}
         self._probe_order: list[int] = []
 
@@ -254,8 +254,6 @@ class Prober:
         if contact is not None and contact.probe_nonce == probe.nonce:
             contact.probe_nonce = None
         self._closed_probes[probe.nonce] = probe
-        if len(self._closed_probes) > _MAX_CLOSED_PROBES:
-            self._closed_probes.popitem(last=False)
 
     def forget(self, node: int) -> None:
         """Closes the open probe of a removed member."""

@@ -13,6 +13,7 @@ from math import inf
 import msgspec
 
 from discovery import wire
+from discovery.bounded_dict import BoundedDict
 from discovery.lifecycle import Evidence, State
 from discovery.member import Addr, Member
 from discovery.swim import effects as fx
@@ -77,8 +78,8 @@ class FailureDetector:
         self.ensure_probe: Callable[[int, float], None] = lambda node, since: None
         """Starts a probe of a member, unless a probe sent since the given time is open. `Swim` sets this to
         `Prober.ensure_probe`."""
-        self._accusation_stamps: dict[tuple[int, int, int], int] = {}
-        self._retraction_stamps: dict[tuple[int, int, int], int] = {}
+        self._accusation_stamps = BoundedDict[tuple[int, int, int], int](_MAX_STAMPS)
+        self._retraction_stamps = BoundedDict[tuple[int, int, int], int](_MAX_STAMPS)
         self._stamp = min(view.local.record.incarnation, 2**40) << 20
         self._refuted_at = -inf
         self._next_incarnation = -1
@@ -303,7 +304,7 @@ class FailureDetector:
             return
         if self.is_excused(member):
             return
-        self._remember(self._accusation_stamps, key, accusation.stamp)
+        self._accusation_stamps[key] = accusation.stamp
         if not all(is_witness(at, accuser.record, member.record) for at in accusation.refused):
             view.count("no_witness", sender, addr)
             return
@@ -355,7 +356,7 @@ class FailureDetector:
         if not view.verify(accuser.record.pub, statement, retraction.sig):
             view.count("forged_seen", sender, addr)
             return
-        self._remember(self._retraction_stamps, key, retraction.stamp)
+        self._retraction_stamps[key] = retraction.stamp
         view.contacts[retraction.target].retraction_at = view.now
         view.broadcasts.drop(("accuse", retraction.target, retraction.accuser))
         view.broadcast(("seen", retraction.target, retraction.accuser), retraction)
@@ -367,13 +368,6 @@ class FailureDetector:
                 self._update_timeout(member, suspicion)
             else:
                 self._end_suspicion(member)
-
-    @staticmethod
-    def _remember(memory: dict[tuple[int, int, int], int], key: tuple[int, int, int], stamp: int) -> None:
-        memory[key] = stamp
-        if len(memory) > _MAX_STAMPS:
-            for old in list(memory)[: _MAX_STAMPS // 4]:
-                del memory[old]
 
     # signs of life
 

@@ -15,6 +15,7 @@ from agent.core.views import formatting
 from agent.core.views.fleet_answers import ROWS_MAX, SILENT_MAX
 from agent.core.views.formatting import list_of
 from agent.core.views.safe_text import clean
+from discovery.bounded_dict import BoundedDict
 from discovery.wording import counted
 
 WINDOW_MS = 3_600_000
@@ -67,7 +68,7 @@ class PastLoads:
     """Holds the windows that were fetched, the last used ones."""
 
     def __init__(self) -> None:
-        self._windows: dict[tuple[int, str | None], _Window] = {}
+        self._windows = BoundedDict[tuple[int, str | None], _Window](WINDOWS_KEPT)
 
     def next_query(self, moment_ms: float, mesh: str | None, now_ms: float) -> LoadQuery | None:
         """Returns the request for this time; None if the loads are known, or were requested just now."""
@@ -86,11 +87,9 @@ class PastLoads:
     def query_sent(self, question: LoadQuery, now_ms: float) -> None:
         """Notes that a request was sent. Known loads stay until the answer."""
         key = _key(question.to_ms - 1, question.mesh)
-        window = self._windows.pop(key, None) or _Window()
+        window = self._windows.get(key) or _Window()
         window.asked_ms = now_ms
         self._windows[key] = window
-        while len(self._windows) > WINDOWS_KEPT:
-            del self._windows[next(iter(self._windows))]
 
     def fold(self, question: LoadQuery, answer: object) -> None:
         """Applies a `Listing`. Invalid parts are skipped and never raise."""

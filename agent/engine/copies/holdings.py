@@ -32,6 +32,7 @@ from msgspec import Meta
 
 from agent.core.ops.exec_args import SIZE_MAX_BYTES
 from agent.core.reconciler.inputs import Blob, Event, PlacementIntent, ReplicaLeader, ReplicaUpdate
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 
 ITEMS_MAX = 20_000
@@ -248,7 +249,7 @@ class Holdings:
         self._nodes: dict[int, _NodeHoldings] = {node_id: _NodeHoldings()}
         self._by_key: dict[Key, dict[int, Item]] = {}
         self._spec: dict[Key, int] = {}
-        self._rejected: dict[tuple[Key, tuple[int, str, str]], None] = {}
+        self._rejected = BoundedDict[tuple[Key, tuple[int, str, str]], None](REJECTED_MAX)
         """Versions without an authorised put, as far as this node found out."""
         self._reported: dict[str, _ReportedState] = {}
         self._dirty: set[str] = set()
@@ -344,8 +345,6 @@ class Holdings:
             return
         self.counters["void"] += 1
         self._rejected[key, item.stamp] = None
-        if len(self._rejected) > REJECTED_MAX:
-            del self._rejected[next(iter(self._rejected))]
         self._dirty.add(key[1])
 
     def _accepted_items(self, key: Key) -> dict[int, Item]:

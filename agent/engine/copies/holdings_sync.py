@@ -24,6 +24,7 @@ from agent.engine.copies.holdings import (
     decode_summary,
 )
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
 
@@ -59,7 +60,7 @@ class HoldingsSync:
         self._live = live
         self._changed = changed
         self._requested: set[int] = set()
-        self._announced: dict[int, Version] = {}
+        self._announced = BoundedDict[int, Version]()
         """Version of this node's holdings that each member has."""
         self._push_scheduled = False
         self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)

@@ -16,6 +16,7 @@ from agent.engine.copies.copy_files import CopyFiles
 from agent.engine.copies.member_fitness import copy_keepers
 from agent.mesh.network.call_params import mapping, text_of
 from agent.mesh.network.router import Router
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -55,7 +56,7 @@ class LastCopies:
         self._swim = swim
         self._router = router
         self._placement = ReplicaPlacement()
-        self._old_builds: dict[int, int] = {}
+        self._old_builds = BoundedDict[int, int]()
         """Nodes that don't know these methods, each with its incarnation."""
         self.counters: Counter[str] = Counter()
 

@@ -14,6 +14,7 @@ from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
 from agent.daemons.supervisor import Supervisor
 from agent.engine.copies.snapshot_version import SnapshotVersion
 from agent.process.system.small_files import write_file
+from discovery.bounded_dict import BoundedDict
 
 
 class _Known(msgspec.Struct, frozen=True):
@@ -32,7 +33,7 @@ class LocalSnapshots:
     def __init__(self, daemons: Supervisor, node_id: int) -> None:
         self._daemons = daemons
         self._node_id = node_id
-        self._known: dict[str, _Known] = {}
+        self._known = BoundedDict[str, _Known]()
         self.moving: frozenset[str] = frozenset()
         """Daemons of the spec that take their snapshots along. No others have a version."""
 

@@ -21,6 +21,7 @@ from agent.engine.copies.snapshot_version import SnapshotReport, SnapshotVersion
 from agent.mesh.network.call_params import mapping, text_of
 from agent.mesh.network.router import Router
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import too_old
 from discovery.links import Handler, Link
@@ -46,7 +47,7 @@ class SnapshotCopies:
         self._swim = swim
         self._router = router
         self._sending: dict[str, asyncio.Task[None]] = {}
-        self._kept: dict[tuple[str, int], tuple[int, SnapshotVersion]] = {}
+        self._kept = BoundedDict[tuple[str, int], tuple[int, SnapshotVersion]]()
         """Last version that a node keeps of a daemon, with the incarnation of that node."""
         self._missing: dict[str, int] = {}
         """Daemons whose last snapshot is kept by too few nodes, with the number of times that no node took it."""

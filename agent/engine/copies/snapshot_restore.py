@@ -15,6 +15,7 @@ from agent.engine.copies.local_snapshots import LocalSnapshots
 from agent.engine.copies.snapshot_copies import SnapshotCopies
 from agent.engine.copies.snapshot_version import Wait, choose_snapshot
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError
 from discovery.topic import Topic
 
@@ -41,12 +42,12 @@ class SnapshotRestore:
         self._ready: set[str] = set()
         """Daemons that run here, or may start: their newest snapshot is in place."""
         self._searches: dict[str, asyncio.Task[None]] = {}
-        self._hold_reasons: dict[str, str] = {}
-        self._replaced: dict[str, str] = {}
+        self._hold_reasons = BoundedDict[str, str]()
+        self._replaced = BoundedDict[str, str]()
         """Daemons that run here although a later start is known, each with the name of the node that told so."""
         self.elsewhere: set[str] = set()
         """Daemons that wait because they still run on another node."""
-        self.origins: dict[str, Origin] = {}
+        self.origins = BoundedDict[str, Origin]()
         self._tasks = Tasks("copies", PEER_ERRORS)
         self.holds_changed: Topic[[]] = Topic()
         """A daemon may start now, has to stop, or waits for another reason."""

@@ -23,6 +23,7 @@ from agent.host.services.containers import Container, Containers, age_ms, contro
 from agent.host.services.docker_api import ANSWER_TIMEOUT_S, DockerApi
 from agent.host.services.manager_watch import ManagerWatch
 from agent.process.event_log import wall_ms
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, Unreachable
 
 EVENTS_KEPT = 8
@@ -35,7 +36,7 @@ class ContainerManager(ManagerWatch):
     def __init__(self, containers: Containers) -> None:
         super().__init__()
         self._containers = containers
-        self._end_events: dict[str, list[EndEvent]] = {}
+        self._end_events = BoundedDict[str, list[EndEvent]]()
 
     async def _receive_changes(self) -> None:
         engines = (await running_engines(first_start=True)).engines

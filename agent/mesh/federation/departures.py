@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from discovery.bounded_dict import BoundedDict
 from discovery.directory import Directory
 from discovery.identity import id_text
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
@@ -29,7 +29,7 @@ class Departures:
     def __init__(self, directory: Directory, emit: Callable[..., object]) -> None:
         self._directory = directory
         self._emit = emit
-        self.gone: OrderedDict[int, DepartedRemote] = OrderedDict()
+        self.gone = BoundedDict[int, DepartedRemote](DEPARTED_MAX)
         """Departed nodes by id, the latest last."""
 
     def update(self, mesh: str, before: Mapping[int, tuple[str, State]], gone: Mapping[int, str]) -> None:
@@ -57,8 +57,6 @@ class Departures:
             name, state = before[node]
             evidence = _parse_evidence(gone.get(node))
             self.gone[node] = DepartedRemote(mesh, name, evidence, time.monotonic())
-            if len(self.gone) > DEPARTED_MAX:
-                self.gone.popitem(last=False)
             self._emit(
                 "node.evicted",
                 node=name,

@@ -116,10 +116,11 @@ class SummaryPublisher:
     def publish_if_changed(self) -> None:
         """Publishes soon if the counts differ from the published ones, so that other meshes need not wait for the next
         renewal."""
+        counts = self._state_counts()  # on every node, or the ids of changed members would pile up
         if (
             not self._federation.lease.is_holder
             or self._announced is None
-            or self._state_counts() == self._announced.counts
+            or counts == self._announced.counts
         ):
             return
         wait = self._published_at + PUBLISH_GAP_S - time.monotonic()

@@ -41,6 +41,7 @@ from agent.mesh.inventory.inventory_entry import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.os_info import host_facts
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused
 from discovery.host_facts import HostFacts, matches_host, with_later_uptime
 from discovery.identity import id_text, verify
@@ -84,7 +85,7 @@ class Inventory:
         self._last_run_ms = last[0].emitted_at_ms if last else 0
         """Time of the last record of the previous process."""
         self._present: set[int] = set()
-        self._met: set[int] = set()
+        self._met = BoundedDict[int, None]()
         self._news = swim.watch_changes()
         self._expected: set[int] = set()
         self._settled_at = time.monotonic() + SETTLE_S
@@ -133,7 +134,7 @@ class Inventory:
                     came.append(node)
                 self._present.add(node)
                 if member.record.is_host:
-                    self._met.add(node)
+                    self._met[node] = None
             elif node in self._present:
                 self._present.discard(node)
                 self._member_gone(node)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from agent.core.node_context import NodeContext
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import Identity
 from discovery.links import dial
@@ -24,7 +25,6 @@ LAST_ADDRS = "last_addrs"
 CONNECT_TIMEOUT_S = 1.0
 REPORT_MAX_AGE_S = 90.0
 """Six times the push/pull period: every running process has reported by then."""
-KNOWN_MAX = 10_000
 PROCESS = "node process"
 """The name under which a node reports its process among its notes on chains. It is no chain."""
 REMEDY = "stop the copy, and give it a new key there with `qd rekey`"
@@ -85,7 +85,7 @@ class DuplicateIdentity:
         """`tell` is called once with a sentence for each pair of hosts."""
         self._on_duplicate = on_duplicate
         self._now = now
-        self._reports: dict[int, list[tuple[int, str, float]]] = {}
+        self._reports = BoundedDict[int, list[tuple[int, str, float]]]()
         """By node id: start time, host, and when the report arrived, the newest last."""
         self._duplicates: dict[int, tuple[str, float]] = {}
 
@@ -107,8 +107,7 @@ class DuplicateIdentity:
             if node not in self._duplicates:
                 self._on_duplicate(text)
             self._duplicates[node] = (text, now)
-        if len(self._reports) < KNOWN_MAX or node in self._reports:
-            self._reports[node] = [*others[-3:], (start, host, now)]
+        self._reports[node] = [*others[-3:], (start, host, now)]
 
     def problems(self) -> list[str]:
         """Returns a sentence for each pair of hosts that have reported the same key lately."""

@@ -42,6 +42,30 @@ def test_peer_state_is_published_once_and_after_each_change() -> None:
     assert tick(peers) == []
 
 
+def test_host_of_a_large_mesh_that_left_draining_and_is_back_takes_work_again() -> None:
+    members, news = {number: member(number) for number in range(200)}, set[int]()
+    peers = PeerMonitor(members, news, lambda node: None)
+    members[7] = member(7, State.DRAINING)
+    news.add(7)
+    assert tick(peers) == [PeerState(7, draining=True)]
+    del members[7]
+    news.add(7)
+    assert tick(peers) == []
+    members[7] = member(7)
+    news.add(7)
+    assert tick(peers) == [PeerState(7)]
+
+
+def test_states_of_former_members_are_withdrawn_when_there_are_too_many(monkeypatch) -> None:
+    monkeypatch.setattr("agent.engine.peer_monitor.NOTES_MAX", 2)
+    members = {number: member(number, State.DRAINING) for number in (1, 2)}
+    peers = PeerMonitor(members, set(), lambda node: None)
+    tick(peers)
+    del members[1]
+    members[3] = member(3, State.DRAINING)
+    assert tick(peers) == [PeerState(3, draining=True), PeerState(1)]
+
+
 def test_tick_in_a_large_mesh_samples_changed_members_and_a_share_of_the_others() -> None:
     members, news = {number: member(number) for number in range(1_500)}, set[int]()
     peers = PeerMonitor(members, news, lambda node: None)

@@ -19,6 +19,7 @@ from agent.core.chain.replication import feed_tables
 from agent.core.chain.replication.feed_tables import SELECT_CONTAINING, SELECT_RECORDS, record_number, row_key
 from agent.core.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
 from agent.core.chain.verify import Feed, Head, Link, RecordRun, Row, Span, feed_genesis_hash
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 from discovery.identity import id_text
 
@@ -71,7 +72,7 @@ class FeedReader:
         self._feeds: dict[tuple[str, bytes], Feed] = {}
         self._chains: dict[str, dict[bytes, Feed]] = {}
         self._reader: sqlite3.Connection
-        self._given_up: dict[tuple[str, bytes], int] = {}
+        self._given_up = BoundedDict[tuple[str, bytes], int]()
         self._reader_outdated = False
         """True if the file was replaced and the connection must be opened again."""
 

@@ -18,6 +18,7 @@ from agent.core.chain.replication.feed_reader import FetchRequest, FetchResult
 from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.replication.journal_feed import JournalFeed
 from agent.core.chain.verify import NODE_CHAIN, Feed, Head, Link, RecordRun, Span
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id
 
@@ -129,7 +130,7 @@ class FeedServer:
         self._present_peers = there or self._present_members
         """Returns the other members that are present."""
         self._journal = journal
-        self._postmortems: dict[int, tuple[Link, Postmortem]] = {}
+        self._postmortems = BoundedDict[int, tuple[Link, Postmortem]](CACHED_POSTMORTEMS_MAX)
         self._placement = rendezvous.ReplicaPlacement()
 
     # -- calls of members
@@ -287,8 +288,6 @@ class FeedServer:
         if cached is None or cached[0] != head:
             records = self.store.records(chain, feeds[0].writer, max(0, head.id - POSTMORTEM_RECORDS))
             cached = self._postmortems[node] = (head, fold_postmortem(stored.record for stored in records))
-            if len(self._postmortems) > CACHED_POSTMORTEMS_MAX:
-                del self._postmortems[next(iter(self._postmortems))]
         return cached[1]
 
     def _on_runs_taken(self, chain: str, parcels: Sequence[RecordRun]) -> None:

@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Iterable
 
 from agent.core.chain.verify import NODE_CHAIN
+from discovery.bounded_dict import BoundedDict
 from discovery.identity import id_text
 
 REPLICAS_PER_CHAIN = 3
@@ -31,7 +32,7 @@ class ReplicaPlacement:
 
     def __init__(self) -> None:
         self._live: set[int] = set()
-        self._known: dict[str, list[int]] = {}
+        self._known = BoundedDict[str, list[int]](CACHED_CHAINS_MAX)
 
     def holders(self, chain: str, live: set[int]) -> list[int]:
         """Returns the nodes that hold a chain, of those that are present."""
@@ -39,19 +40,17 @@ class ReplicaPlacement:
             self._update_members(live)
         found = self._known.get(chain)
         if found is None:
-            if len(self._known) >= CACHED_CHAINS_MAX:
-                del self._known[next(iter(self._known))]
             found = self._known[chain] = holders(chain, live)
         return found
 
     def _update_members(self, live: set[int]) -> None:
         gone, come = self._live - live, live - self._live
         self._live = live
-        self._known = {
-            chain: holders(chain, [*held, *come]) if come else held
-            for chain, held in self._known.items()
-            if gone.isdisjoint(held)
-        }
+        for chain, held in list(self._known.items()):
+            if not gone.isdisjoint(held):
+                del self._known[chain]
+            elif come:
+                self._known[chain] = holders(chain, [*held, *come])
 
 
 def _weight(chain: str, node: int) -> tuple[bytes, int]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from pathlib import Path
 
 import msgspec
 
 from agent.mesh.network.duplicate_identity import REPORT_MAX_AGE_S, DuplicateIdentity, encode_process
+from discovery.bounded_dict import NOTES_MAX
 from tests.fleet.harness import Fleet
 
 
@@ -27,6 +29,16 @@ def test_old_process_reporting_after_new_one_is_duplicate() -> None:
         twins.observe(9, nonsense)
     clock[0] += REPORT_MAX_AGE_S
     assert twins.problems() == []
+
+
+def test_duplicate_is_found_after_any_number_of_former_members() -> None:
+    reported: list[str] = []
+    twins = DuplicateIdentity(reported.append, itertools.count(step=0.001).__next__)
+    for node in range(NOTES_MAX):
+        twins.observe(node, encode_process("runner", "a:1", 1))
+    for start in (1, 2, 1):
+        twins.observe(NOTES_MAX, encode_process("web1", f"b:{start}", start))
+    assert len(reported) == 1
 
 
 def test_copy_of_running_node_is_refused_until_rekeyed(tmp_path: Path) -> None:
