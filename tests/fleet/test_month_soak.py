@@ -1,8 +1,8 @@
 """Gives five hosts a month's events in a quarter of an hour, and tests that what they take levels off.
 
 Each day has the events of `month.days`, at their real speed. Each night the date and the time since the boot jump by a day
-in all processes, so limits by age and hourly work act as in a real month. Only gossip takes a night for a pause
-of its process, and so remembers former members for longer. 53 calm days before the month fill the journals.
+in all processes, so limits by age and hourly work act as in a real month. 53 calm days before the month fill
+the journals.
 
 MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` shows the figures.
 """
@@ -10,6 +10,7 @@ MONTH_DAYS=6 gives a shorter run, which finds only fast growth. `pytest -s` show
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import time
 from pathlib import Path
@@ -48,7 +49,8 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
             mornings.append(readings.read(month))
             of_a = [f"{value:.1f} {unit}" for (unit, name), value in mornings[-1].items() if name == "a"]
             print(f"day {month.day} after {time.monotonic() - began:.0f} s:", "; ".join(of_a), flush=True)
-        defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
+            defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
+            assert not defects, json.dumps(defects, indent=1)
     print(dict(month.counts), len(month.receiver.received), "messages")
     third, grown = DAYS // 3, []
     for unit, subject in mornings[0]:
@@ -61,5 +63,5 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
         print(line)
         if last > middle * GROWTH[unit][0] + GROWTH[unit][1]:
             grown.append(line)
-    assert not grown and not defects
+    assert not grown
     assert len(month.receiver.received) >= 2 * DAYS

@@ -205,6 +205,9 @@ class Month:
         self._qd("cordon", "b", "--yes")
         self._qd("uncordon", "b", "--yes")
         self._qd("run", *HOSTS, "--yes", "--", "sh", "-c", "seq 5000; exit 3", status=1)
+        for _ in range(2):  # enough to fill the list of jobs by the middle of the month
+            self._qd("run", "--rolling", "--settle", "0", "--yes", "--batch", "100%", *HOSTS, "--", "true")
+            self.counts["rolling jobs"] += 1
         self._qd("copy", str(self.folder / "spec.toml"), f"a:{self.folder}/copy.toml", "--yes")
         self._qd("secrets", "set", "token")
         self._qd("append", "notes", "-")

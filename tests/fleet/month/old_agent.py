@@ -1,9 +1,13 @@
-"""Runs an agent that writes a record of its load for each minute that the clock has skipped:
-`python -m tests.fleet.month.old_agent ARGUMENT...`."""
+"""Runs an agent as it is after months: `python -m tests.fleet.month.old_agent ARGUMENT...`.
+
+It writes a record of its load for each minute that the clock has skipped. What would take longer than the test to reach its
+final size has that size from the start: the ring of events, and Python's table of interned strings.
+"""
 
 from __future__ import annotations
 
 import functools
+import sys
 from typing import Any
 
 from agent.process.code_archive import open_archive
@@ -19,6 +23,8 @@ LOAD = {
     "total": 2,
 }
 """Body of such a record, of the usual size."""
+FILE_NAMES = 20_000
+"""`pathlib` interns each name. Freed ones keep their place until the table is rebuilt, the first time with a larger size."""
 
 
 def main() -> None:
@@ -33,6 +39,7 @@ def main() -> None:
         from agent.core.chain.journal.postmortem import VITALS_KIND
         from agent.core.host_figures import FIGURES
         from agent.engine import engine
+        from agent.process.event_log import RING_EVENTS, EventLog
 
     append, load = JournalLog.append, LOAD | {FIGURES_KEY: [1000] * len(FIGURES)}
 
@@ -42,7 +49,15 @@ def main() -> None:
                 append(journal, kind, load, at_ms=at_ms)
         return append(journal, kind, *words, **options)
 
-    JournalLog.append = append_each_minute
+    restore = EventLog.restore
+
+    def restore_full_ring(log: EventLog, events: list[Any]) -> None:
+        old = log.emit("daemon.changed", daemon="old", from_="starting", to="running", reason="it is ready")
+        restore(log, [old] * RING_EVENTS + events)
+
+    for number in range(FILE_NAMES):
+        sys.intern(f"file-{number}")
+    JournalLog.append, EventLog.restore = append_each_minute, restore_full_ring
     engine.EngineConfig = functools.partial(engine.EngineConfig, late_tick_ms=2**40)  # a night is no trouble
     command.main()
 
