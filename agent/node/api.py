@@ -65,7 +65,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         on_link=link_auth.opened,
         on_refused=link_auth.refused,
         receive=link_auth.receive,
-        patient=connections.patient,
+        stretched=connections.stretched,
     )
     relay = Relay(
         name=context.name,

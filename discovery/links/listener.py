@@ -89,10 +89,10 @@ class Listener:
         on_refused: OnRefused | None = None,
         receive: StartVisit | None = None,
         limits: Limits | None = None,
-        patient: Callable[[float], float] = lambda seconds: seconds,
+        stretched: Callable[[float], float] = lambda seconds: seconds,
     ) -> None:
         self.limits = limits or Limits()
-        self.patient = patient
+        self.stretched = stretched
         """Stretches the time for a login while this host is overloaded."""
         self.methods: Mapping[str, Handler] = {}
         self.counters: Counter[str] = Counter()
@@ -318,7 +318,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self._verdicts: dict[tuple[str, bytes], _Verdict | None] = {}
         self._code = ""
         self._timer = loop.call_later(
-            listener.patient(listener.limits.login_timeout_s), self._on_login_timeout
+            listener.stretched(listener.limits.login_timeout_s), self._on_login_timeout
         )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -344,7 +344,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         key, login = verdict
         if not self._timer_extended and isinstance(login, Login):
             self._timer_extended = True
-            self._restart_login_timer(self.listener.patient(self.listener.limits.login_timeout_s))
+            self._restart_login_timer(self.listener.stretched(self.listener.limits.login_timeout_s))
         if not msg:
             self._extend_for_touch(login, key_data)
             self._was_denied = isinstance(login, Refused)

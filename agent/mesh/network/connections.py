@@ -112,7 +112,7 @@ class ConnectionPool:
         connections.serve(self.methods, {})
         return connections
 
-    def patient(self, seconds: float) -> float:
+    def stretched(self, seconds: float) -> float:
         """Returns a timeout, or a head start before another attempt, stretched while all members answer slowly. An
         overloaded host that gives up early only does the same work again, and so stays overloaded."""
         return seconds * self._pool.swim.slowness
@@ -230,18 +230,18 @@ class ConnectionPool:
 
         async def over_new_link() -> None:
             link = await self._dial_once(member)
-            await self.call_over(member.id, link, "gossip", params, self.patient(DIAL_TIMEOUT_S))
+            await self.call_over(member.id, link, "gossip", params, self.stretched(DIAL_TIMEOUT_S))
 
         attempts: list[Callable[[], Coroutine[Any, Any, None]]] = [over_new_link] if dial else []
         link, sent_at = self.open_link(member.id), time.monotonic()
         if link is not None:
             attempts.insert(
-                0, lambda: self.call_over(member.id, link, "gossip", params, self.patient(GOSSIP_TIMEOUT_S))
+                0, lambda: self.call_over(member.id, link, "gossip", params, self.stretched(GOSSIP_TIMEOUT_S))
             )
         with contextlib.suppress(QuarterdeckError, AllFailed):
             await first_success(
                 attempts,
-                head_start_s=self.patient(GOSSIP_HEAD_START_S),
+                head_start_s=self.stretched(GOSSIP_HEAD_START_S),
                 dispose=lambda none: None,
                 final=is_refusal,
             )
@@ -288,7 +288,7 @@ class ConnectionPool:
                 username=self._username,
                 expect_pub=member.record.pub,
                 methods=self.methods,
-                timeout_s=self.patient(DIAL_TIMEOUT_S),
+                timeout_s=self.stretched(DIAL_TIMEOUT_S),
             )
         except Refused as why:
             if why.code == "login":
@@ -366,7 +366,7 @@ class ConnectionPool:
             params = {"body": request, **{name: notes.note() for name, notes in self.notes.items()}}
             link = await self._queued_link(member)
             answer = await self.call_over(
-                member.id, link, "push_pull", params, self.patient(PUSH_PULL_TIMEOUT_S)
+                member.id, link, "push_pull", params, self.stretched(PUSH_PULL_TIMEOUT_S)
             )
             swim.push_pull_merge(answer["body"], member.id, time.monotonic())
             self.push_pull_done.publish()

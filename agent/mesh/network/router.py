@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.happy_eyeballs import (
@@ -95,7 +95,7 @@ class Router:
         self._mesh = mesh
         self._identity = identity
         self._connections = connections
-        self._patient = connections.patient
+        self._stretched = connections.stretched
         self._mesh_identity = mesh_identity
         self._relays = relays
         self._members = members
@@ -151,7 +151,7 @@ class Router:
         first = asyncio.create_task(self._call_over(target, link, via, method, params, timeout_s))
         again: asyncio.Task[tuple[Any, Via]] | None = None
         try:
-            silent_since = await _silent_since(link, first, self._patient)
+            silent_since = await _silent_since(link, first, self._stretched)
             if silent_since is None:
                 return await first
             self.mark_unresponsive(link, silent_since)
@@ -252,7 +252,7 @@ class Router:
         try:
             return await first_success(
                 [lambda: self._direct_link(target), lambda: links.wait_responsive(target.id, LATE_ANSWER_S)],
-                head_start_s=self._patient(NEW_LINK_HEAD_START_S),
+                head_start_s=self._stretched(NEW_LINK_HEAD_START_S),
                 dispose=lambda made: None,  # the link stays open
                 final=is_refusal,
             )
@@ -266,7 +266,7 @@ class Router:
         """Returns a direct link within DIRECT_TIMEOUT_S. A slow failure is remembered for DIRECT_RETRY_S."""
         if link := self._open_direct_link(target):
             return link
-        started_at, timeout_s = time.monotonic(), self._patient(DIRECT_TIMEOUT_S)
+        started_at, timeout_s = time.monotonic(), self._stretched(DIRECT_TIMEOUT_S)
         try:
             async with asyncio.timeout(timeout_s):
                 if target.record.mesh == self._mesh:
@@ -326,17 +326,23 @@ class Router:
             await asyncio.sleep(pause_s)
         return await self._connect_once(target)
 
+    def _plan_routes(self, target: Member) -> _RoutePlan:
+        if target.addr is None or is_behind_nat(target):
+            return _RoutePlan(self._direct_allowed(target), "at once")
+        if time.monotonic() < self._relays_retry_at.get((target.id, target.record.incarnation), 0.0):
+            return _RoutePlan(True, "never")
+        # A node that has answered directly is more likely slow than out of reach.
+        return (
+            _RoutePlan(True, "in the end") if self._direct_allowed(target) else _RoutePlan(False, "at once")
+        )
+
     async def _connect_once(self, target: Member) -> tuple[Link, Via]:
         name = target.record.name
         self._credentials(target)
         tried: list[str] = []
         errors: list[QuarterdeckError] = []
         incarnation = target.id, target.record.incarnation
-        is_near = target.addr is not None and not is_behind_nat(target)
-        relays_failed = is_near and time.monotonic() < self._relays_retry_at.get(incarnation, 0.0)
-        direct_first = relays_failed or self._direct_allowed(target)
-        # A node that has answered directly is more likely slow than out of reach: other hosts are only asked in the end.
-        any_relay = not (direct_first and is_near)
+        direct_first, further_relays = self._plan_routes(target)
 
         async def direct() -> tuple[Link, Via]:
             try:
@@ -349,7 +355,9 @@ class Router:
                 raise
 
         async def relayed() -> tuple[Link, Via]:
-            relays = self._gateways(target) + (self._further_relays(target) if any_relay else [])
+            relays = self._gateways(target) + (
+                self._further_relays(target) if further_relays == "at once" else []
+            )
             return await self._dial_by_relays(relays, target, tried), "relay"
 
         async def by_any_route() -> tuple[Link, Via]:
@@ -358,13 +366,13 @@ class Router:
                     [direct, relayed] if direct_first else [relayed, direct],
                     head_start_s=NAT_HEAD_START_S
                     if direct_first and is_behind_nat(target)
-                    else self._patient(ROUTE_HEAD_START_S),
+                    else self._stretched(ROUTE_HEAD_START_S),
                     dispose=lambda made: None,  # the link stays open until it is idle
                     final=lambda why: isinstance(why, _TargetRefused),
                 )
             except AllFailed as none:
                 errors.extend(none.errors)
-                if any_relay or relays_failed or target.suspect_since is not None:
+                if further_relays != "in the end" or target.suspect_since is not None:
                     raise describe_failure(errors) from none
             return await self._dial_by_relays(self._further_relays(target), target, tried), "relay"
 
@@ -380,7 +388,7 @@ class Router:
             errors.append(why)
         except TimeoutError:
             tried.append(f"given up after {CONNECT_TIMEOUT_S:g} s")
-        if not (relays_failed or self._direct_allowed(target)):
+        if further_relays != "never" and not self._direct_allowed(target):
             self._relays_retry_at[incarnation] = time.monotonic() + RELAYS_RETRY_S
         refusal = describe_failure(errors) if errors else None
         if isinstance(refusal, Refused):
@@ -421,7 +429,7 @@ class Router:
         try:
             link = await first_success(
                 attempts,
-                head_start_s=self._patient(RELAY_HEAD_START_S),
+                head_start_s=self._stretched(RELAY_HEAD_START_S),
                 dispose=lambda made: made.abort(),
                 final=lambda why: isinstance(why, _TargetRefused),
             )
@@ -517,17 +525,17 @@ def _attempt_text(route: str, why: QuarterdeckError, dialled: str) -> str:
 
 
 async def _silent_since(
-    link: Link, call: asyncio.Task[Any], patient: Callable[[float], float]
+    link: Link, call: asyncio.Task[Any], stretched: Callable[[float], float]
 ) -> float | None:
     """Waits for a call over this link. Returns None when the call is done, or the time since when the link is silent as
     soon as it fails to answer a probe."""
-    wait_s = patient(PROBE_AFTER_S)
+    wait_s = stretched(PROBE_AFTER_S)
     while True:
         await asyncio.wait({call}, timeout=wait_s)
         if call.done():
             return None
         probed_at = time.monotonic()
-        probe = asyncio.create_task(link.call("hello", {}, patient(PROBE_TIMEOUT_S)))
+        probe = asyncio.create_task(link.call("hello", {}, stretched(PROBE_TIMEOUT_S)))
         try:
             await asyncio.wait({call, probe}, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -536,6 +544,14 @@ async def _silent_since(
         if not call.done() and link.last_answer_at < probed_at:
             return probed_at
         wait_s *= 2
+
+
+class _RoutePlan(NamedTuple):
+    """The order in which the routes to a node are tried."""
+
+    direct_first: bool
+    further_relays: Literal["at once", "in the end", "never"]
+    """When other hosts than the gateways are asked to relay."""
 
 
 class _TargetRefused(QuarterdeckError):
