@@ -94,8 +94,8 @@ class OpenLinks:
     async def call(self, link: Link, method: str, params: Any, timeout_s: float) -> Any:
         """Calls a method over a link, and marks the link unresponsive when nothing comes back."""
         started_at, unanswered = time.monotonic(), False
-        quick = timeout_s <= QUICK_CALL_S
-        if quick and link in self._used_at:
+        is_pending = timeout_s <= QUICK_CALL_S and link in self._used_at
+        if is_pending:
             self._pending.setdefault(link, []).append(started_at)
         try:
             return await link.call(method, params, timeout_s)
@@ -105,9 +105,9 @@ class OpenLinks:
                 self._unresponsive[link] = time.monotonic()
             raise
         finally:
-            if quick and (waiting := self._pending.get(link)) is not None:
-                waiting.remove(started_at)
-                if not waiting:
+            if is_pending:
+                self._pending[link].remove(started_at)
+                if not self._pending[link]:
                     del self._pending[link]
             if link in self._used_at:
                 self._used_at[link] = time.monotonic()

@@ -392,3 +392,18 @@ def test_unresponsive_link_is_avoided_while_other_route_works(monkeypatch: pytes
             assert not another.closed
 
     asyncio.run(run())
+
+
+def test_call_over_a_link_that_has_just_closed_fails_as_unreachable_beside_an_earlier_call() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-far") as (_, caller, target):
+            link, links = await caller.contacts.link_to(target.member), caller.contacts.links
+            earlier = asyncio.create_task(links.call(link, "who", {}, 5.0))
+            await asyncio.sleep(0)
+            link.abort()
+            assert not links.has_link(target.member.id) and not earlier.done()
+            for call in (links.call(link, "who", {}, 5.0), earlier):
+                with pytest.raises(Unreachable):
+                    await call
+
+    asyncio.run(run())
