@@ -49,8 +49,7 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
             mornings.append(readings.read(month))
             of_a = [f"{value:.1f} {unit}" for (unit, name), value in mornings[-1].items() if name == "a"]
             print(f"day {month.day} after {time.monotonic() - began:.0f} s:", "; ".join(of_a), flush=True)
-            defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
-            assert not defects, json.dumps(defects, indent=1)
+        defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
     print(dict(month.counts), len(month.receiver.received), "messages")
     third, grown = DAYS // 3, []
     for unit, subject in mornings[0]:
@@ -63,5 +62,6 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
         print(line)
         if last > middle * GROWTH[unit][0] + GROWTH[unit][1]:
             grown.append(line)
+    assert not defects, json.dumps(defects, indent=1)
     assert not grown
     assert len(month.receiver.received) >= 2 * DAYS
