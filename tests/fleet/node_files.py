@@ -28,9 +28,11 @@ def journal_records(fleet: Fleet, agent: Agent) -> list[Record]:
 
 
 def stored_chains(fleet: Fleet, agent: Agent) -> bytes:
-    """Returns the content of a node's chains, as its files have it. So a test can wait until a node knows something of
-    another one."""
-    return b"".join(file.read_bytes() for file in node_folder(fleet, agent).glob("chains.db*"))
+    """Returns the committed records of a node's chains. So a test can wait until a node knows something of another one.
+    The files have a record earlier, while its commit still waits for the disk."""
+    path = node_folder(fleet, agent) / "chains.db"
+    with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as db:
+        return b"".join(blob for (blob,) in db.execute("SELECT blob FROM records ORDER BY id"))
 
 
 def action_times(fleet: Fleet, agent: Agent, kind: str) -> list[int]:
