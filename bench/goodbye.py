@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from bench.figures import Figure
-from bench.fleet import Agent, Fleet, Hangar
+from bench.fleet import Agent, Fleet, Hangar, wait_until_calm
 
 BAR_MS = 250.0
 SETTLE_S = 2.5
@@ -45,6 +45,7 @@ def bring_back(fleet: Fleet, agent: Agent) -> None:
     fleet.start(agent.name)
     fleet.settled()
     time.sleep(SETTLE_S)
+    wait_until_calm()
 
 
 def _terminate(fleet: Fleet, victim: Agent) -> float:
