@@ -50,14 +50,14 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
         for size in sizes:
             fleet = hangar.empty()
             fleet.env |= apt.env
-            pids = [agent.pid for agent in fleet.boot(size)]
+            fleet.boot(size)
             wait_until_calm()
             _give_checks(fleet.home, size, site, receiver)
             wait_until_calm()
             _wait_for_packages(fleet.home, size)
             time.sleep(hangar.runs(30, 10))
             sent = _sent(fleet, hangar.runs(40, 10))
-            found.append([*_looks(fleet.home, "n00", size, pids), *sent])
+            found.append([*_looks(fleet.home, "n00", size), *sent])
         hangar.clear()
     yield from _compared("agents", sizes, found)
 
@@ -80,7 +80,7 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
                 sent, cpu = _count(player) - before, run_time_s(player.pid) - used_s
                 found.append(
                     [
-                        *_looks(home, "me", size, [player.pid]),
+                        *_looks(home, "me", size),
                         Figure(
                             "sent by the busiest host, without seal and headers", "B/s", [sent / window_s]
                         ),
@@ -153,21 +153,16 @@ async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:
         return time.monotonic() - began, len({row.get("node") or row["name"] for row in rows})
 
 
-def _looks(home: Home, via: str, size: int, pids: Sequence[int]) -> Iterator[Figure]:
+def _looks(home: Home, via: str, size: int) -> Iterator[Figure]:
     """Measures the lists and the console. The first call of a list, which opens the links to all hosts, is left out."""
     for name in LISTED:
         wait_for(lambda name=name: asyncio.run(_fetch(home, via, name))[1] >= size, f"{name} of all hosts")  # type: ignore[misc]
-        walls, used = [], []
+        walls = []
         for _ in range(LIST_RUNS):
-            before, began = sum(map(run_time_s, pids)), time.monotonic()
-            walls.append(1000 * asyncio.run(_fetch(home, via, name))[0])
-            after, took_s = sum(map(run_time_s, pids)), time.monotonic() - began
-            # What the agents do anyway grows with their number and with the time of the list, so it is taken off.
+            took_s = asyncio.run(_fetch(home, via, name))[0]
+            walls.append(1000 * took_s)
             time.sleep(took_s)
-            anyway_s = sum(map(run_time_s, pids)) - after
-            used.append(1000 * (after - before - anyway_s))
         yield Figure(f"the list {name}", "ms", walls)
-        yield Figure(f"the list {name}: processor time of all agents", "ms", used)
     walls, used = [], []
     for _ in range(RUNS):
         began = time.monotonic()
