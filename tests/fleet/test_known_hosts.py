@@ -206,6 +206,23 @@ def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, lap
     )
 
 
+def test_deploy_keeps_a_new_host_that_the_answering_one_has_not_met_yet(site: Site, laptop: Fleet) -> None:
+    home = Home.open(laptop.home)
+    membership = MeshMembership(Scope(home, None, None, None, False, {}), "alpha")
+    new = KnownHost(mesh="alpha", name="new", id="1" * 16, addr=("127.0.0.1", free_port()))
+    remember(laptop, site.host("a"), new)
+    membership._running["new"] = new
+
+    async def known_to_mesh() -> set[str]:
+        try:
+            return {row["name"] for row in await membership.rows()}
+        finally:
+            await membership.close()
+
+    assert "new" not in (names := asyncio.run(known_to_mesh())) and names >= {"a", "b"}
+    assert new in KnownHosts(home).of("alpha")
+
+
 def test_spec_does_not_go_to_another_mesh_because_the_first_is_off(site: Site, laptop: Fleet) -> None:
     remember(laptop, site.host("a", addr=("127.0.0.1", free_port())), site.host("s"))
     (spec := laptop.home / "fleet.toml").write_text("daemon = []\n")

@@ -90,8 +90,9 @@ class MeshMembership:
                 break
         try:
             hosts = self._hosts()
+            # The host that answers may not have met those that this command has just started.
             host = await (
-                attach_any(home, hosts, key, {self.mesh})
+                attach_any(home, hosts, key, {self.mesh}, may_know_few=bool(self._running))
                 if hosts
                 else attach_nearby(home, self.mesh, key, say)
             )
@@ -228,7 +229,7 @@ class MeshMembership:
         return [host for host in self._hosts() if host.name != node.name]
 
     async def _attach(self, hosts: Sequence[KnownHost]) -> Client:
-        return await attach_any(self._scope.home, hosts, self._scope.operator_key, is_new=True)
+        return await attach_any(self._scope.home, hosts, self._scope.operator_key, may_know_few=True)
 
     async def _answers(self, hosts: Sequence[KnownHost]) -> bool:
         try:

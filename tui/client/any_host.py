@@ -126,10 +126,10 @@ async def attach_any(
     meshes: Collection[str] = (),
     advice: str = "",
     *,
-    is_new: bool = False,
+    may_know_few: bool = False,
 ) -> HostClient:
     """Returns a client of the first host that answers and accepts the operator's key. Remembers the hosts that it knows,
-    unless it `is_new` and may know only some. `meshes`, unless empty, are those that it may belong to. Raises a host's
+    unless it `may_know_few` of them. `meshes`, unless empty, are those that it may belong to. Raises a host's
     refusal, else NoHostAnswers, with `advice` if that is given."""
     keys = await login_keys(home, operator_key)
     routes = [Route(host, addr) for host in hosts for addr in host.addrs][:ADDRS_TRIED]
@@ -150,7 +150,7 @@ async def attach_any(
             failures |= dict.fromkeys(same, why)
             continue
         if not meshes or client.mesh in meshes:
-            if not is_new:
+            if not may_know_few:
                 await _remember(home, client)
             return client
         await client.close()
