@@ -1,4 +1,4 @@
-"""Gives five hosts a month's events in a quarter of an hour, and tests that what they take levels off.
+"""Gives five hosts a month's events in about 25 minutes, and tests that what they take levels off.
 
 Each day has the events of `month.days`, at their real speed. Each night the date and the time since the boot jump by a day
 in all processes, so limits by age and hourly work act as in a real month. 53 calm days before the month fill
