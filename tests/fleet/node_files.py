@@ -22,17 +22,18 @@ def node_folder(fleet: Fleet, agent: Agent) -> Path:
 
 def journal_records(fleet: Fleet, agent: Agent) -> list[Record]:
     """Returns a node's journal, oldest record first. The node may run or not."""
-    path = node_folder(fleet, agent) / "journal.db"
-    with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as db:
-        return [decode(blob) for (blob,) in db.execute("SELECT blob FROM records ORDER BY id")]
+    return [decode(blob) for blob in _committed_blobs(node_folder(fleet, agent) / "journal.db")]
 
 
 def stored_chains(fleet: Fleet, agent: Agent) -> bytes:
     """Returns the committed records of a node's chains. So a test can wait until a node knows something of another one.
-    The files have a record earlier, while its commit still waits for the disk."""
-    path = node_folder(fleet, agent) / "chains.db"
+    The files have a record earlier, while its commit still waits for the disk. The gaps keep a search within one record."""
+    return bytes(1024).join(_committed_blobs(node_folder(fleet, agent) / "chains.db"))
+
+
+def _committed_blobs(path: Path) -> list[bytes]:
     with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as db:
-        return b"".join(blob for (blob,) in db.execute("SELECT blob FROM records ORDER BY id"))
+        return [blob for (blob,) in db.execute("SELECT blob FROM records ORDER BY id")]
 
 
 def action_times(fleet: Fleet, agent: Agent, kind: str) -> list[int]:
