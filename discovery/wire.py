@@ -35,6 +35,8 @@ PAST_UNKNOWN: Final = 255
 NodeId = Annotated[int, Meta(ge=0)]
 Nonce = Annotated[int, Meta(ge=0)]
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
+MAC_BYTES: Final = 16
+MacOrSignature = Annotated[bytes, Meta(min_length=MAC_BYTES, max_length=64)]
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
@@ -56,6 +58,8 @@ class Ping(Message, frozen=True, tag=1):
     """True for a load request: answer with `Load`, not with an ack."""
     accepts_mac: bool = False
     """True if the ack may have a MAC in place of the signature."""
+    mac_bytes: Annotated[int, Meta(ge=MAC_BYTES, le=64)] = 64
+    """Length of that MAC. Version 0.3.0 ignores this, and answers with 64 bytes."""
 
 
 class Ack(Message, frozen=True, tag=2):
@@ -66,7 +70,7 @@ class Ack(Message, frozen=True, tag=2):
     node: NodeId
     incarnation: U64
     version: U64
-    sig: Signature
+    sig: MacOrSignature
     view: Annotated[int, Meta(ge=0)] = 0
     vitals: Vitals | None = None
 

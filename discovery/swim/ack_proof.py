@@ -13,6 +13,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 
 from discovery.swim.member_table import Sign, Verify
+from discovery.wire import MAC_BYTES, Ping
 
 KEYS_MAX = 10_000
 SharedKey = Callable[[bytes], bytes | None]
@@ -27,14 +28,18 @@ class AckProofs:
         self.accepts_mac = shared_key is not None
         self._key_for = lru_cache(KEYS_MAX)(shared_key or (lambda pub: None))
 
-    def create(self, statement: bytes, asker: bytes, *, accepts_mac: bool) -> bytes:
-        """Returns the proof for the owner of the public key `asker`, which has sent a ping."""
-        key = self._key_for(asker) if accepts_mac else None
-        return self._sign(statement) if key is None else blake2b(statement, key=key).digest()
+    def create(self, statement: bytes, asker: bytes, ping: Ping) -> bytes:
+        """Returns the proof for the owner of the public key `asker`, in the form that its ping asks for."""
+        key = self._key_for(asker) if ping.accepts_mac else None
+        return self._sign(statement) if key is None else _mac(statement, key, ping.mac_bytes)
 
     def is_valid(self, statement: bytes, node: bytes, proof: bytes) -> bool:
         """Returns True if the owner of the public key `node` has created the proof."""
         key = self._key_for(node)
-        if key is not None and compare_digest(blake2b(statement, key=key).digest(), proof):
+        if key is not None and compare_digest(_mac(statement, key, len(proof)), proof):
             return True
         return self._verify(node, statement, proof)
+
+
+def _mac(statement: bytes, key: bytes, length: int) -> bytes:
+    return blake2b(statement, key=key).digest()[: max(length, MAC_BYTES)]

@@ -174,6 +174,7 @@ class Prober:
                 self.view.hash,
                 me.vitals,
                 accepts_mac=accepts_mac,
+                mac_bytes=wire.MAC_BYTES,
             )
         )
 
@@ -289,7 +290,7 @@ class Prober:
         me = view.local
         record = me.record
         statement = wire.ack_statement(view.mesh, m.nonce, view.id, record.incarnation)
-        sig = self.proofs.create(statement, member.record.pub, accepts_mac=m.accepts_mac)
+        sig = self.proofs.create(statement, member.record.pub, m)
         reply.append(
             wire.encode(
                 wire.Ack(m.nonce, view.id, record.incarnation, record.version, sig, view.hash, me.vitals)

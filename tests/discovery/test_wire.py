@@ -80,7 +80,7 @@ def test_fields_an_older_sender_does_not_know_have_their_defaults() -> None:
         [1],
         [1, -1, 2, 3, 4],
         [1, "nonce", 2, 3, 4],
-        [2, 1, 2, 3, 4, bytes(63)],
+        [2, 1, 2, 3, 4, bytes(15)],
         [5, 1, [b"blob", bytes(65)]],
         [5, 1, [bytes(901), bytes(64)]],
         [8, 1, 2, 3, 4, [["10.0.0.1", 0]], bytes(64)],
