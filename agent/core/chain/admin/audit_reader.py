@@ -37,11 +37,13 @@ from agent.core.chain.replication.feed_store import FeedStore
 from agent.core.chain.verify import NODE_CHAIN, NUMBER_MAX
 from agent.core.lists.list_spec import Row
 from agent.core.ops.message import VERBS
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 from discovery.identity import node_id
 
 PAGE_BYTES = 200_000
 FORGET_AFTER_S = 60.0
+SIGNERS_MAX = 8192
 JOURNAL_ROWS = 512
 SEARCHED_PER_STEP = 2_000
 """Number of journal records that are searched before other tasks get their turn."""
@@ -93,6 +95,7 @@ class AuditReader:
 
     def _reset(self) -> None:
         self._index = AuditIndex()
+        self._signers = BoundedDict[bytes, str | None](SIGNERS_MAX)
         self._authority_check = self._admin.fold.authority_check()
         self._mark = ReadMark()
         self._read: dict[tuple[str, int], int] = {}
@@ -164,7 +167,7 @@ class AuditReader:
                 )
             return row
         record = next(self._journal_records(entry.chain, entry.node, entry.number, entry.number), None)
-        return row_of_record(entry.node, record, outcomes) if record is not None else None
+        return row_of_record(entry.node, record, outcomes, self._signers) if record is not None else None
 
     async def page(
         self,

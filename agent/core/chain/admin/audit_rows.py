@@ -11,7 +11,7 @@ import base64
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,8 +63,7 @@ REACH = "reach"
 """Name under which the audit lists `qd reach`, which nobody signs."""
 ACCEPTED_KIND = "control.op"
 REFUSED_KIND = "control.refused"
-CACHED_SIGNERS_MAX = 8192
-_signer_cache: dict[bytes, str | None] = {}
+Signers = MutableMapping[bytes, str | None]
 """Fingerprint of the signing key by hash of message and signature; None if the signature is invalid."""
 _SHARED_OUTCOMES: dict[Outcome, Outcome] = {
     (word, None, None, None): (word, None, None, None) for word in ("done", "accepted", "refused")
@@ -244,7 +243,7 @@ def _subject(args: Args) -> str:
     return ""
 
 
-def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
+def row_of_record(node: int, record: Record, outcomes: OutcomeLookup, signers: Signers) -> Row:
     """Returns the row of a journal record: an op that the node accepted or refused, or a later effect of one."""
     body = record.body or {}
     row: Row = {
@@ -275,7 +274,7 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup) -> Row:
     if is_effect:
         return row | {"target": row["node"]}
     row["message"], row["signature"] = _signed_bytes(body)
-    signer = _signer_fingerprint(row["message"], row["signature"])
+    signer = _signer_fingerprint(row["message"], row["signature"], signers)
     row["verified"] = None if row["op"] == REACH else signer is not None
     row["fingerprint"] = row["fingerprint"] or signer  # the record of a put has no fingerprint
     return row
@@ -297,18 +296,16 @@ def _verify_signature(message: Any, signature: Any) -> sshsig.SignerKey | None:
         return None
 
 
-def _signer_fingerprint(message: bytes | None, signature: str | None) -> str | None:
+def _signer_fingerprint(message: bytes | None, signature: str | None, known: Signers) -> str | None:
     """Returns the fingerprint of the key that signed these bytes, or None if the signature is invalid. The
-    result is cached, because audits are built again and again."""
+    result is kept in `known`, because a console asks for the audit again and again."""
     if message is None or signature is None:
         return None
     key = hashlib.sha256(b"%d " % len(message) + message + signature.encode()).digest()
-    if key not in _signer_cache:
-        if len(_signer_cache) >= CACHED_SIGNERS_MAX:
-            _signer_cache.clear()
+    if key not in known:
         signer = _verify_signature(message, signature)
-        _signer_cache[key] = None if signer is None else signer.fingerprint
-    return _signer_cache[key]
+        known[key] = None if signer is None else signer.fingerprint
+    return known[key]
 
 
 def _outcome(body: Mapping[str, Any]) -> Outcome:

@@ -83,7 +83,7 @@ def rows(judged: Any, journals: dict[str, list[Record]], *, with_bytes: bool = F
     found = [
         row_of_event(kept[entry[2:5]], entry.verdict, index.outcome)
         if entry.chain == ADMIN
-        else row_of_record(entry.node, kept[entry[2:5]], index.outcome)
+        else row_of_record(entry.node, kept[entry[2:5]], index.outcome, {})
         for entry in index.entries()
     ]
     return found if with_bytes else [without_bytes(row) for row in found]
