@@ -50,7 +50,7 @@ DEPENDENCIES = (
 """The direct dependencies, for a bare checkout without the metadata of the distribution."""
 DIGITS = 12
 CHECK_EVERY_S = 2.0
-FULL_CHECK_EVERY_S = 60.0
+FULL_CHECK_EVERY_S = 600.0
 """Interval at which all files are checked even without a notification: the kernel doesn't report changes that another
 host makes to a shared folder."""
 SAME_TICK_NS = 20_000_000
