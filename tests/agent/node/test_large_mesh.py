@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from agent.checks import check_loop
 from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
 SMALL, LARGE = 20, 1_000
@@ -78,3 +79,26 @@ def test_change_that_another_mesh_follows_costs_the_same_among_many_as_among_few
 
     few, many = asyncio.run(run(SMALL)), asyncio.run(run(LARGE))
     assert many <= few + MORE, f"{few} → {many} calls"
+
+
+def test_checks_learn_of_new_hosts_together_and_after_a_pause(tmp_path: Path, monkeypatch: Any) -> None:
+    async def scenario() -> None:
+        async with fake_mesh(tmp_path, LARGE) as there:
+            inventory = there.node.network.federation.inventory
+            checks = check_loop.CheckLoop(there.node.base.context, there.swim, inventory, None)
+            await checks.close()  # the test takes the turns
+            began, pause_s = check_loop.now(), 10 * there.swim.slowness
+
+            def hosts_after(seconds: float) -> int:
+                monkeypatch.setattr(check_loop, "now", lambda: began._replace(s=began.s + seconds))
+                checks.turn()
+                return len(checks.node.keeper.roster.hosts) - 1
+
+            assert hosts_after(0) == LARGE
+            for _ in range(3):
+                there.come()
+                checks.members_changed()
+                assert hosts_after(pause_s - 1) == LARGE
+            assert hosts_after(pause_s + 1) == LARGE + 3
+
+    asyncio.run(scenario())
