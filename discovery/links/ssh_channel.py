@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import logging
 import os
 import socket
@@ -68,7 +69,7 @@ def key_line(blob: bytes) -> str:
 def set_tcp_options(sock: socket.socket) -> None:
     """Sets TCP options: no delay of small packets, a time limit for a lost host, and keepalives for routers that forget
     idle connections. Other sockets need none of these."""
-    if sock.family not in (socket.AF_INET, socket.AF_INET6):
+    if not _is_tcp(sock):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -77,6 +78,10 @@ def set_tcp_options(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), seconds)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+
+
+def _is_tcp(sock: socket.socket) -> bool:
+    return sock.family in (socket.AF_INET, socket.AF_INET6)
 
 
 class _Agent(asyncssh.SSHAgentClient):
@@ -111,12 +116,24 @@ class Channel:
     ) -> None:
         self._conn = conn
         self._chan = chan
+        sock = conn.get_extra_info("socket")
+        self._tcp: socket.socket | None = sock if sock is not None and _is_tcp(sock) else None
 
     def write(self, data: bytes | bytearray) -> None:
+        """Sends a small frame in one TCP segment. asyncssh writes an empty packet before each real one, which by itself
+        would cost a segment, an acknowledgement, and a wake-up of the other end."""
+        self._cork(True)
         try:
             self._chan.write(data)
-        except (OSError, BrokenPipeError):
+        except OSError:
             pass
+        finally:
+            self._cork(False)
+
+    def _cork(self, on: bool) -> None:
+        if self._tcp is not None and hasattr(socket, "TCP_CORK"):
+            with contextlib.suppress(OSError):
+                self._tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, on)
 
     def unsent(self) -> int:
         return self._chan.get_write_buffer_size()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import signal
 import socket
+import struct
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -60,6 +61,23 @@ def test_both_ends_of_an_idle_link_ask_for_each_other_before_a_router_forgets_it
                 sock = end._wire._conn._transport.get_extra_info("socket")  # type: ignore[attr-defined]
                 assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
                 assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
+
+    asyncio.run(run())
+
+
+def test_small_call_and_its_answer_take_one_tcp_segment_each() -> None:
+    def segments(end: Link) -> int:
+        info = end._wire._conn.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)
+        sent, repeated = (struct.unpack_from("I", info, at)[0] for at in (156, 100))
+        return sent - repeated  # tcpi_data_segs_out, tcpi_total_retrans
+
+    async def run() -> None:
+        async with linked() as (link, accepted, _):
+            await link.call("echo", "the login is over")
+            before = segments(link), segments(accepted)
+            for number in range(10):
+                assert await link.call("echo", number) == number
+            assert (segments(link), segments(accepted)) == (before[0] + 10, before[1] + 10)
 
     asyncio.run(run())
 
