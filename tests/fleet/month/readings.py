@@ -40,7 +40,9 @@ def read(month: Month) -> Reading:
     for name in HOSTS:
         sizes = _sizes(month.fleet.home / "state/alpha" / name)
         found |= {(unit, name): sizes[unit] / 1e6 for unit in (RECORDS, FILES)}
-    return found | month.fleet.ask(month.fleet.agents["a"], lambda client: _time_lists(month, client))
+    found |= month.fleet.ask(month.fleet.agents["a"], lambda client: _time_lists(month, client))
+    month.pass_time(2 * 60)  # else the index of the audit, which is kept for a minute, would stay all day
+    return found
 
 
 def _sizes(folder: Path) -> Counter[str]:
