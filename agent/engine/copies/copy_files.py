@@ -15,9 +15,9 @@ from discovery.identity import id_text
 
 PART_BYTES = 256 * 1024
 """Size of one part, such as the log of a program. Of a longer log the newest lines are kept."""
-SLACK_BYTES = 64 * 1024
+SLACK_BYTES = PART_BYTES
 """Bytes that a log may have above its limit before it is shortened, because that writes the whole file."""
-NODE_BYTES = 4 << 20
+NODE_BYTES = 6 << 20
 ALL_BYTES = 64 << 20
 KEPT_S = 7 * 24 * 3600.0
 """Age at which the copies of a node are deleted, counted from the last one that it sent."""
@@ -25,6 +25,12 @@ FREE_MIN_BYTES = 256 << 20
 """Free space below which nothing is kept for others."""
 CHECK_AFTER_S = 600.0
 _PART = re.compile(r"[a-z_]{1,32}(/[A-Za-z0-9][A-Za-z0-9._@-]{0,127})?")
+
+
+def _newest(path: Path) -> bytes:
+    """Returns a part; of a log that is longer than PART_BYTES, the last whole lines."""
+    data = path.read_bytes()
+    return data if len(data) <= PART_BYTES else data[-PART_BYTES:].partition(b"\n")[2]
 
 
 class CopyFiles:
@@ -55,7 +61,7 @@ class CopyFiles:
                 file.write(data)
                 size = file.tell()
             if size > PART_BYTES + SLACK_BYTES:
-                write_file(path, path.read_bytes()[-PART_BYTES:].partition(b"\n")[2], durable=False)
+                write_file(path, _newest(path), durable=False)
         except OSError as why:
             raise disk_refusal(why, "a copy for another node") from why
 
@@ -63,7 +69,7 @@ class CopyFiles:
         """Returns a part of a node's copies and its age in milliseconds; None if there is none."""
         path = self._path(node, part)
         try:
-            return path.read_bytes(), max(0, round((time.time() - path.stat().st_mtime) * 1000))
+            return _newest(path), max(0, round((time.time() - path.stat().st_mtime) * 1000))
         except OSError:
             return None
 

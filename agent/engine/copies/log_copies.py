@@ -6,11 +6,13 @@ share, the newest lines are sent."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from agent.daemons.daemon_log import DaemonLog, LogLine
+from agent.engine.copies.copy_files import PART_BYTES
 from agent.engine.copies.last_copies import LastCopies, Part
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.bounded_dict import BoundedDict
 from discovery.member import Member
 
 FIRST_AFTER_S = 1.0
@@ -18,6 +20,10 @@ INTERVAL_S = 5.0
 SENT_BYTES = 64 * 1024
 """Bytes that are sent to each of the two nodes at a time, for all programs together."""
 PROGRAMS_AT_ONCE = 32
+BYTES_PER_S = 512
+"""Lasting rate for all programs together. The other nodes write it to their disks, which may be SD cards."""
+LEAST_BYTES = 2048
+"""Bytes that a program may send at a time when it has used up its share. Several such programs send less often."""
 
 
 def log_part(program: str) -> str:
@@ -47,6 +53,29 @@ def decode_lines(data: bytes) -> Iterator[LogLine]:
         yield LogLine(int(at_ms) or None if at_ms.isdecimal() else None, text)
 
 
+class Shares:
+    """Counts the bytes that each program may send. A quiet one saves up for a burst that fills its whole copy. Pure."""
+
+    def __init__(self) -> None:
+        self._saved = BoundedDict[str, tuple[float, float]]()
+        """Bytes that a program has left or owes, and the time of that count."""
+
+    def limits(self, programs: Sequence[str], now_s: float) -> dict[str, int]:
+        """Returns the bytes that each of the programs with new lines may send now. One that has to wait is left out."""
+        found = {}
+        for program in programs:
+            saved, at_s = self._saved.get(program, (PART_BYTES, now_s))
+            saved = min(PART_BYTES, saved + (now_s - at_s) * BYTES_PER_S / len(programs))
+            self._saved[program] = saved, now_s
+            if saved > 0:
+                found[program] = max(LEAST_BYTES, min(int(saved), SENT_BYTES // len(programs)))
+        return found
+
+    def spend(self, program: str, size: int) -> None:
+        saved, at_s = self._saved[program]
+        self._saved[program] = saved - size, at_s
+
+
 class LogCopies:
     """Sends the new lines of one node's programs. `log_of` returns the log of a program that may be copied."""
 
@@ -57,6 +86,7 @@ class LogCopies:
         """Programs with new lines, the one that has waited longest first."""
         self._sent: dict[tuple[int, str], tuple[DaemonLog, int]] = {}
         """Number of the last line that a node has of a program."""
+        self._shares = Shares()
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at = float("-inf")
         self._tasks = Tasks("copies", PEER_ERRORS)
@@ -71,33 +101,40 @@ class LogCopies:
 
     async def _send(self) -> None:
         programs = list(self._waiting)[:PROGRAMS_AT_ONCE]
+        limits = self._shares.limits(programs, asyncio.get_running_loop().time())
         for program in programs:
             del self._waiting[program]
+            if program not in limits:
+                self._waiting[program] = None
         # The log of a daemon that has left holds up to a megabyte.
         self._sent = {key: sent for key, sent in self._sent.items() if self._log_of(key[1]) is sent[0]}
         try:
-            await asyncio.gather(*(self._send_to(keeper, programs) for keeper in self._copies.keepers()))
+            sizes = await asyncio.gather(*(self._send_to(each, limits) for each in self._copies.keepers()))
+            for program in limits:
+                self._shares.spend(program, max((each.get(program, 0) for each in sizes), default=0))
         finally:
             self._sent_at = asyncio.get_running_loop().time()
             self._timer = None
             for program in list(self._waiting):
                 self.wrote(program)
 
-    async def _send_to(self, keeper: Member, programs: Sequence[str]) -> None:
-        """Sends a node the lines that it doesn't have yet."""
-        parts, sent = [], {}
-        for program in programs:
+    async def _send_to(self, keeper: Member, limits: Mapping[str, int]) -> dict[str, int]:
+        """Sends a node the lines that it doesn't have yet. Returns the bytes that have arrived, by program."""
+        parts, sent, sizes = [], {}, {}
+        for program, limit in limits.items():
             if (log := self._log_of(program)) is None:
                 continue
             key = (keeper.id, program)
             earlier, number = self._sent.get(key, (None, 0))
             lines = log.newer(number if earlier is log else 0)
             if lines:
-                data = encode_lines(lines, SENT_BYTES // len(programs))
+                data = encode_lines(lines, limit)
                 parts.append(Part(log_part(program), data, append=earlier is log))
-                sent[key] = (log, log.added)
-        if parts and await self._copies.send(keeper, parts):
-            self._sent |= sent
+                sent[key], sizes[program] = (log, log.added), len(data)
+        if not parts or not await self._copies.send(keeper, parts):
+            return {}
+        self._sent |= sent
+        return sizes
 
     async def close(self) -> None:
         """Stops sending."""

@@ -35,11 +35,12 @@ def test_part_written_twice_is_replaced_or_grows(tmp_path: Path) -> None:
 def test_long_log_keeps_its_newest_whole_lines(tmp_path: Path) -> None:
     files = CopyFiles(tmp_path)
     line = b"%06d " + b"x" * 90 + b"\n"
-    for begin in range(0, 5000, 500):
+    for begin in range(0, 9000, 500):
         files.write(7, "log/web", b"".join(line % at for at in range(begin, begin + 500)), append=True)
     kept = (text(files, 7, "log/web") or b"").splitlines(keepends=True)
-    assert sum(map(len, kept)) <= PART_BYTES + SLACK_BYTES
-    assert kept == [line % at for at in range(5000 - len(kept), 5000)]
+    assert PART_BYTES - 100 < sum(map(len, kept)) <= PART_BYTES
+    assert sum(path.stat().st_size for path in tmp_path.glob("*/*")) <= PART_BYTES + SLACK_BYTES
+    assert kept == [line % at for at in range(9000 - len(kept), 9000)]
 
 
 @pytest.mark.parametrize("part", ["", "../../x", "log/../x", "log/a/b", "Log/a", "log/", "log/.x", "a" * 200])
