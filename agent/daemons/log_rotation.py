@@ -15,6 +15,7 @@ import ctypes
 import errno
 import fcntl
 import functools
+import math
 import os
 import signal
 from bisect import bisect_left
@@ -51,7 +52,8 @@ def rotate(
     """Moves the content of `path` to `path.1`, and renames the older files. Processes go on appending to `path`.
 
     `fd` is a descriptor of the log, which may have been renamed; this function closes it. Bytes behind the offset
-    `read_until` stay in the log, unless it has to be emptied. OSError leaves everything unchanged."""
+    `read_until` stay in the log, unless it has to be emptied. Where the disk has too little room, older files
+    are deleted first, and then only the end is copied. OSError leaves the log unchanged."""
     newest, temporary = _numbered(path, 1), _temporary(path)
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
@@ -64,7 +66,8 @@ def rotate(
             last = size if read_until is None else min(read_until, size)
             # A whole file can't be cut off, so at least one byte stays.
             head = max(begin, (last - 1) // BLOCK_BYTES * BLOCK_BYTES)
-            start = max(begin, head - old_file_max_bytes)
+            kept_bytes = _make_room(path, old_files, min(head - begin, old_file_max_bytes))
+            start = head - kept_bytes
             if start > begin:
                 target.write(f"… {start - begin:,} earlier bytes were deleted to save space\n".encode())
             is_copied = _copy(log, copy, start, head - start)
@@ -85,6 +88,22 @@ def rotate(
             _numbered(path, number - 1).replace(_numbered(path, number))
     temporary.replace(newest)
     return rotated
+
+
+def _make_room(path: Path, old_files: int, size: int) -> int:
+    """Deletes older files, the oldest first, until a copy of `size` bytes takes at most half of the free space: the log
+    needs the other half to grow again. Returns the size that the copy may have."""
+    for number in range(old_files, 0, -1):
+        if 2 * size <= _free_bytes(path.parent):
+            return size
+        _numbered(path, number).unlink(missing_ok=True)
+    return int(min(size, _free_bytes(path.parent) / 2))
+
+
+def _free_bytes(folder: Path) -> float:
+    """Returns the bytes that this process can still write; infinity if the file system doesn't tell."""
+    disk = os.statvfs(folder)
+    return disk.f_frsize * (disk.f_bavail if os.geteuid() else disk.f_bfree) if disk.f_blocks else math.inf
 
 
 def drop_hole(path: Path, data_max_bytes: int) -> int:
