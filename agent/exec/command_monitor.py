@@ -42,7 +42,8 @@ open.
 """
 TERMINATE_TIMEOUT_S = 3.0
 """Time between SIGTERM and SIGKILL."""
-FULL_PAUSE_S = 0.02
+FULL_PAUSE_S, FULL_PAUSE_MAX_S = 0.02, 0.5
+"""Time between two looks for room. It grows while the reader takes nothing."""
 IDLE_S = 60.0
 READY, STARTED = b"ready\n", b"started\n"
 
@@ -205,7 +206,7 @@ def read_output(command: Command, output: Output, wake: int) -> None:
     poll.register(command.exit, select.POLLIN)
     open_pipes = dict(command.pipes)
     listening = False
-    quiet_at = 0.0
+    quiet_at, pause_s = 0.0, FULL_PAUSE_S
     while command.status is None or open_pipes:
         room = output.has_room()
         if room != listening:
@@ -213,8 +214,9 @@ def read_output(command: Command, output: Output, wake: int) -> None:
                 poll.register(pipe, select.POLLIN) if room else poll.unregister(pipe)
             listening = room
         left_s = command.check_times()
+        pause_s = FULL_PAUSE_S if room else min(FULL_PAUSE_MAX_S, pause_s * 1.05)
         if not room:
-            left_s = min(left_s, FULL_PAUSE_S)
+            left_s = min(left_s, pause_s)
         elif command.status is not None:
             left_s = max(0.0, quiet_at - time.monotonic())
         ready = poll.poll(left_s * 1000 + 1)

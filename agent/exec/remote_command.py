@@ -40,6 +40,8 @@ KEEPALIVE_S = 5.0
 KEPT_BEHIND = 2
 """Files of output that are kept after they were sent, because the last pieces may be lost with a connection."""
 POLL_MIN_S, POLL_MAX_S = 0.002, 0.05
+LATE_SHARE, LATE_MAX_S = 0.005, 0.5
+"""Delay with which the end of a long command is noticed: as a share of its time, and at most."""
 SCOPE_TIMEOUT_S = 5.0
 """Time for systemd to make a scope. Without an answer the command starts in the agent's own unit."""
 ERROR_CHARS_MAX = 200
@@ -186,14 +188,14 @@ class RemoteCommand:
 
     async def wait(self) -> Ending:
         """Waits until the command has ended."""
-        pause_s = POLL_MIN_S
+        pause_s, began = POLL_MIN_S, time.monotonic()
         while self.ending is None:
             lives = self._monitor_pid() is not None  # first: a monitor writes the end before its own
             self.ending = self._read_ending()
             if self.ending is None and not lives:
                 self.ending = Ending(None, False, wall_ms(), _monitor_error(self.folder))
             if self.ending is None:
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(max(pause_s, min(LATE_MAX_S, LATE_SHARE * (time.monotonic() - began))))
                 pause_s = min(POLL_MAX_S, pause_s * 1.5)
         return self.ending
 
