@@ -145,5 +145,8 @@ class AdvertisedAddrs:
         self._pool.flush()
         self._context.topics.addrs_changed.publish(found)
         self.changed.set()
-        old, new = (", ".join(map(addr_text, addrs)) for addrs in (before, found))
-        self._context.events.emit("node.moved", reason=f"now reached at {new}, no longer at {old}")
+        lost = [addr for addr in before if addr not in found]
+        new, old = (", ".join(map(addr_text, addrs)) for addrs in (found, lost))
+        self._context.events.emit(
+            "node.moved", reason=f"now reached at {new}{old and f', no longer at {old}'}"
+        )

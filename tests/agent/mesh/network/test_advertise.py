@@ -58,6 +58,16 @@ def test_new_address_is_announced_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert host.where.changed.is_set()
 
 
+def test_address_that_stays_is_not_called_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(monkeypatch)
+    for host.has in ([*OLD, *NEW], OLD):
+        host.where.refresh()
+    assert host.events == [
+        "now reached at 10.0.0.1:7420, 10.0.0.111:7420",
+        "now reached at 10.0.0.1:7420, no longer at 10.0.0.111:7420",
+    ]
+
+
 def test_host_without_network_refuses_invitation_and_keeps_addresses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
