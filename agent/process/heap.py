@@ -6,10 +6,13 @@ import contextlib
 import ctypes
 import gc
 import os
+import time
 from pathlib import Path
 
 GROWTH_BYTES = 1 << 20
 """Growth of the memory after which garbage is searched. That takes tens of milliseconds."""
+SEARCH_EVERY_S = 3600.0
+"""Longest time between two searches. Little garbage keeps many pages, because it is strewn over them."""
 BURST_OBJECTS = 1_000
 """Number of additional lists, dicts and other containers that make a burst. They take some hundred kilobytes."""
 _M_ARENA_MAX = -8
@@ -22,7 +25,7 @@ class _Allocator(ctypes.Structure):
     _fields_ = tuple((name, ctypes.c_void_p) for name in ("ctx", "malloc", "calloc", "realloc", "free"))
 
 
-_least_bytes = 0
+_least_bytes, _searched_at = 0, 0.0
 _usual, _for_bursts = _Allocator(), _Allocator()
 _in_use = _usual
 
@@ -71,13 +74,15 @@ def trim() -> None:
     """Gives freed memory back to the system. Python by itself hardly ever searches old objects for garbage here, because
     its collector runs rarely, and the C library keeps what was once needed. The search also empties Python's lists of
     free objects, each of which may hold on to a megabyte around it."""
-    global _least_bytes
-    has_grown = _own_bytes() > _least_bytes + GROWTH_BYTES
-    if has_grown:
+    global _least_bytes, _searched_at
+    now = time.monotonic()
+    is_due = _own_bytes() > _least_bytes + GROWTH_BYTES or now > _searched_at + SEARCH_EVERY_S
+    if is_due:
+        _searched_at = now
         gc.collect()
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
-    _least_bytes = _own_bytes() if has_grown else min(_least_bytes, _own_bytes())
+    _least_bytes = _own_bytes() if is_due else min(_least_bytes, _own_bytes())
 
 
 def _own_bytes() -> int:

@@ -20,12 +20,11 @@ import pytest
 
 from tests.fleet.month import readings
 from tests.fleet.month.clock import DAY_S
-from tests.fleet.month.days import HOSTS, Month
+from tests.fleet.month.days import HOSTS, STEADY, Month
 from tests.fleet.month.readings import DESCRIPTORS, FILES, LIST, MEMORY, OWN_MEMORY, RECORDS, THREADS, Reading
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
-
 DAYS = int(os.environ.get("MONTH_DAYS", "30"))
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800 + 180 * DAYS)]
 GROWTH = {
     MEMORY: (1.0, 1.5),
     OWN_MEMORY: (1.0, 1),
@@ -47,8 +46,15 @@ def test_five_hosts_take_no_more_at_the_end_of_a_month_than_in_its_middle(tmp_pa
             month.live_day()
             month.pass_time(DAY_S)
             mornings.append(readings.read(month))
-            of_a = [f"{value:.1f} {unit}" for (unit, name), value in mornings[-1].items() if name == "a"]
-            print(f"day {month.day} after {time.monotonic() - began:.0f} s:", "; ".join(of_a), flush=True)
+            for host in STEADY:
+                taken = [
+                    f"{value:.1f} {unit}" for (unit, name), value in mornings[-1].items() if name == host
+                ]
+                print(
+                    f"day {month.day}, {time.monotonic() - began:.0f} s, {host}:",
+                    "; ".join(taken),
+                    flush=True,
+                )
         defects = [event for name in HOSTS for event in month.fleet.agents[name].of("node.defect")]
     print(dict(month.counts), len(month.receiver.received), "messages")
     third, grown = DAYS // 3, []

@@ -22,6 +22,14 @@ del closed
 assert watch() is not None
 heap.trim()
 assert watch() is None
+small = Connection()
+small.itself, watch = small, weakref.ref(small)
+del small
+heap.trim()
+assert watch() is not None
+heap.SEARCH_EVERY_S = 0
+heap.trim()
+assert watch() is None
 """
 BURSTS = """
 import sys
@@ -44,7 +52,7 @@ assert all(row[1] == str(row[0]) for row in kept)
 """
 
 
-def test_cycles_are_freed_after_the_heap_has_grown() -> None:
+def test_cycles_are_freed_after_the_heap_has_grown_or_time_has_passed() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
