@@ -1,4 +1,4 @@
-"""Limits of links and listeners, the login of the other side, and the token bucket that limits handshakes."""
+"""Limits of links and listeners, the login of the other side, and the rate of handshakes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from discovery.bounded_dict import BoundedDict
+from discovery.token_bucket import TokenBucket
 
 Role = Literal["append", "observe", "operate", "admin"]
 LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock"]
@@ -92,15 +93,12 @@ class HandshakeBuckets:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._buckets = BoundedDict[str, tuple[float, float]](self.MAX_ADDRESSES)
+        self._buckets = BoundedDict[str, TokenBucket](self.MAX_ADDRESSES)
 
     def take_token(self, key: str, loopback: bool, now: float) -> bool:
         """Takes one token from the address's bucket. Returns False if it is empty."""
         limits = self._limits
         rate = limits.loopback_handshakes_per_s if loopback else limits.handshakes_per_s
-        burst = float(limits.loopback_handshake_burst if loopback else limits.handshake_burst)
-        tokens, at = self._buckets.get(key, (burst, now))
-        tokens = min(burst, tokens + (now - at) * rate)
-        granted = tokens >= 1
-        self._buckets[key] = (tokens - 1 if granted else tokens, now)
-        return granted
+        burst = limits.loopback_handshake_burst if loopback else limits.handshake_burst
+        bucket = self._buckets[key] = self._buckets.get(key) or TokenBucket(burst, now)
+        return bucket.take(rate, now)

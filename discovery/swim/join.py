@@ -12,6 +12,7 @@ from discovery.swim.member_table import MemberTable
 from discovery.swim.precedence import is_dialable, same_host
 from discovery.swim.probing import NONCE_BITS
 from discovery.swim.suspicion import FailureDetector
+from discovery.token_bucket import TokenBucket
 
 _SEEDS_MAX = 64
 _SEEDS_AT_ONCE = 16
@@ -36,7 +37,7 @@ class Joiner:
         self._pending_hellos = BoundedDict[int, tuple[Addr, float]](_OPEN_MAX)
         self._unknown_senders = BoundedDict[Addr, float](_STRANGERS_MAX)
         self._retry_s = view.config.join_retry_min_s
-        self._tokens, self._tokens_at = _ANSWERS_BURST, view.now
+        self._answers = TokenBucket(_ANSWERS_BURST, view.now)
         self._expected_members = inf
 
     def join(self, addrs: list[Addr]) -> None:
@@ -144,13 +145,7 @@ class Joiner:
         self.send_hello(addr)
 
     def _take_token(self) -> bool:
-        now = self.view.now
-        self._tokens = min(_ANSWERS_BURST, self._tokens + (now - self._tokens_at) * _ANSWERS_PER_S)
-        self._tokens_at = now
-        if self._tokens < 1:
-            return False
-        self._tokens -= 1
-        return True
+        return self._answers.take(_ANSWERS_PER_S, self.view.now)
 
     def on_hello(self, m: wire.Hello, sender: int, addr: Addr) -> None:
         """Answers a hello with this node's record, and records of some other members."""

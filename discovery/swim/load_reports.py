@@ -16,6 +16,7 @@ from discovery import wire
 from discovery.member import Member, Vitals
 from discovery.swim.member_table import MemberTable
 from discovery.swim.probing import ATTEMPT_BITS, NONCE_BITS
+from discovery.token_bucket import TokenBucket
 
 REQUEST_FOR_S = 3.0
 """Time for which one call of `request_all` keeps the requests going."""
@@ -34,7 +35,7 @@ class LoadReports:
         self._requested_until = self._newer_than = -inf
         self._queue: list[int] = []
         """Ids of the members to ask next, the last one first."""
-        self._tokens, self._tokens_at = REQUESTS_BURST, view.now
+        self._requests = TokenBucket(REQUESTS_BURST, view.now)
         self._asked_at: dict[int, float] = {}
         self.request_nonce = -1
         """Nonce of all load requests of this node; an answer to them proves nothing but its figures."""
@@ -77,16 +78,13 @@ class LoadReports:
         """Sends requests to these members, except those with recent figures. Returns False when the rate limit is
         reached."""
         view = self._view
-        self._tokens = min(REQUESTS_BURST, self._tokens + (view.now - self._tokens_at) * REQUESTS_PER_S)
-        self._tokens_at = view.now
         old = max(view.now - FRESH_S, self._newer_than)
         for node in nodes:
             member = view.present.get(node)
             if member is None or self._figures_at(member) > old:
                 continue
-            if self._tokens < 1:
+            if not self._requests.take(REQUESTS_PER_S, view.now):
                 return False
-            self._tokens -= 1
             self._send_request(member)
         return True
 

@@ -14,6 +14,7 @@ from agent.engine.copies.last_copies import LastCopies, Part
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.member import Member
+from discovery.token_bucket import TokenBucket
 
 FIRST_AFTER_S = 1.0
 INTERVAL_S = 5.0
@@ -57,23 +58,21 @@ class Shares:
     """Counts the bytes that each program may send. A quiet one saves up for a burst that fills its whole copy. Pure."""
 
     def __init__(self) -> None:
-        self._saved = BoundedDict[str, tuple[float, float]]()
-        """Bytes that a program has left or owes, and the time of that count."""
+        self._saved = BoundedDict[str, TokenBucket]()
+        """Bytes that a program has left or owes."""
 
     def limits(self, programs: Sequence[str], now_s: float) -> dict[str, int]:
         """Returns the bytes that each of the programs with new lines may send now. One that has to wait is left out."""
         found = {}
         for program in programs:
-            saved, at_s = self._saved.get(program, (PART_BYTES, now_s))
-            saved = min(PART_BYTES, saved + (now_s - at_s) * BYTES_PER_S / len(programs))
-            self._saved[program] = saved, now_s
-            if saved > 0:
-                found[program] = max(LEAST_BYTES, min(int(saved), SENT_BYTES // len(programs)))
+            saved = self._saved[program] = self._saved.get(program) or TokenBucket(PART_BYTES, now_s)
+            saved.fill(BYTES_PER_S / len(programs), now_s)
+            if saved.tokens > 0:
+                found[program] = max(LEAST_BYTES, min(int(saved.tokens), SENT_BYTES // len(programs)))
         return found
 
     def spend(self, program: str, size: int) -> None:
-        saved, at_s = self._saved[program]
-        self._saved[program] = saved - size, at_s
+        self._saved[program].tokens -= size
 
 
 class LogCopies:
