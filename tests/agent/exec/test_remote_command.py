@@ -124,6 +124,22 @@ def test_command_waits_for_a_slow_reader_and_its_output_is_complete(tmp_path: Pa
     run_async(story)
 
 
+def test_monitor_wakes_less_and_less_often_while_the_reader_takes_nothing(tmp_path: Path) -> None:
+    async def story() -> None:
+        command = await start(tmp_path / "a", ["head", "-c", "30000000", "/dev/zero"])
+        pieces = command.output()
+        await anext(pieces)
+        await until(lambda: _size(tmp_path) > 14 * 2**20, "the output fills its room")
+        monitor = psutil.Process(int((tmp_path / "a" / command_monitor.MONITOR).read_text()))
+        await asyncio.sleep(1.5)
+        before = monitor.num_ctx_switches().voluntary
+        await asyncio.sleep(1.5)
+        assert monitor.num_ctx_switches().voluntary - before < 0.6 * 1.5 / command_monitor.FULL_PAUSE_S
+        assert sum([len(piece.data) async for piece in pieces]) > 29_000_000
+
+    run_async(story)
+
+
 def test_command_without_a_reader_goes_on_and_keeps_its_last_output(tmp_path: Path) -> None:
     async def story() -> None:
         command = await start(tmp_path / "a", ["sh", "-c", "head -c 40000000 /dev/zero; echo done"])
