@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import TypeVar
 
 Key = TypeVar("Key")
@@ -23,4 +24,8 @@ class BoundedDict(OrderedDict[Key, Value]):
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._most:
+            self.popitem(last=False)
+
+    def drop_oldest_while(self, is_outdated: Callable[[Value], bool]) -> None:
+        while self and is_outdated(next(iter(self.values()))):
             self.popitem(last=False)

@@ -10,7 +10,7 @@ from discovery.member import Addr, Record
 from discovery.swim import effects as fx
 from discovery.swim.member_table import MemberTable
 from discovery.swim.precedence import is_dialable, same_host
-from discovery.swim.probing import NONCE_BITS
+from discovery.swim.probing import ANSWER_AGE_MAX_S, NONCE_BITS
 from discovery.swim.suspicion import FailureDetector
 from discovery.token_bucket import TokenBucket
 
@@ -127,6 +127,7 @@ class Joiner:
         """Sends a hello by datagram. An answer is valid only with the same nonce."""
         view = self.view
         nonce = view.rng.getrandbits(NONCE_BITS)
+        self._pending_hellos.drop_oldest_while(lambda old: old[1] < view.now - ANSWER_AGE_MAX_S)
         self._pending_hellos[nonce] = (addr, view.now)
         view.send_batched(addr, [wire.encode(wire.Hello(nonce, view.local.signed))])
 

@@ -36,7 +36,7 @@ Sign = Callable[[bytes], bytes]
 Verify = Callable[[bytes, bytes, bytes], bool]
 
 _MAX_ADDRS_TRIED = 4
-_CACHE_MIN = 64
+_CACHE_MIN = 16
 """Least number of verified records per cache generation (there are two generations); twice the number of members
 and tombstones if that is more. A record is about 1 KiB."""
 _MIN_MEMBERS_FOR_MEAN = 5

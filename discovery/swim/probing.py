@@ -15,6 +15,8 @@ from discovery.swim.member_table import MemberTable
 from discovery.swim.suspicion import FailureDetector
 
 _MAX_CLOSED_PROBES = 256
+ANSWER_AGE_MAX_S = 120.0
+"""Time after which a probe or hello is forgotten. A later answer says nothing about the present."""
 _MAX_RELAYS = 1_024
 _LATE_GRACE_S = 0.1
 _MAX_LATE = 3
@@ -254,6 +256,7 @@ class Prober:
         contact = self.view.contacts.get(probe.target)
         if contact is not None and contact.probe_nonce == probe.nonce:
             contact.probe_nonce = None
+        self._closed_probes.drop_oldest_while(lambda old: old.sent_at < self.view.now - ANSWER_AGE_MAX_S)
         self._closed_probes[probe.nonce] = probe
 
     def forget(self, node: int) -> None:

@@ -278,6 +278,33 @@ def test_an_ack_with_a_nonce_never_asked_proves_nothing() -> None:
     assert swim.members[IDS[1].id].last_seen == seen and swim.counters["unasked_ack"] == 1
 
 
+@pytest.mark.parametrize(("late_s", "counts"), [(100, True), (140, False)])
+def test_a_late_ack_counts_for_two_minutes(late_s: float, counts: bool) -> None:
+    swim, nonces = with_members(1), []
+
+    def answer(nonce: int, now: float) -> None:
+        sig = IDS[1].sign(wire.ack_statement("alpha", nonce, IDS[1].id, 1))
+        tell(swim, 1, wire.Ack(nonce, IDS[1].id, 1, 1, sig), now=now)
+
+    while (now := swim.deadline()) < START + late_s:
+        for _, message in sent(run(swim, now)):
+            if isinstance(message, wire.Ping):
+                nonces.append(message.nonce)
+                answer(message.nonce, now)
+    answer(nonces[0], now)
+    assert swim.counters["unasked_ack"] == (not counts)
+
+
+@pytest.mark.parametrize(("late_s", "counts"), [(100, True), (200, False)])
+def test_a_late_answer_to_a_hello_counts_for_two_minutes(late_s: float, counts: bool) -> None:
+    a, b = engine(0), engine(1)
+    a.join([addr(1)], START)
+    (_, hello), *_ = sent(run(a, START + late_s))
+    (_, ack), *_ = sent(tell(b, 0, hello))
+    tell(a, 1, ack, now=START + late_s)
+    assert (IDS[1].id in a.members) == counts
+
+
 def test_a_probe_for_another_is_made_and_its_ack_brought_back() -> None:
     swim = with_members(1, 2)
     asked = sent(tell(swim, 1, wire.PingRequest(55, IDS[2].id)))
