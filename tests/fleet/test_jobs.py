@@ -171,6 +171,17 @@ control = {{ drain_start = ["touch", "{tmp_path}/told"] }}
     assert healths() == {new: "healthy"}
 
 
+def test_job_does_not_wait_for_a_daemon_that_was_between_two_crashes(hosts: Hosts, tmp_path: Path) -> None:
+    hosts.boot("a")
+    fleet, spec, crashed, end = hosts.fleet, tmp_path / "spec.toml", tmp_path / "crashed", tmp_path / "end"
+    script = f"mkdir {crashed} || until test -e {end}; do sleep 0.05; done; exit 3"
+    spec.write_text(f'[[daemon]]\nname = "tired"\ncommand = ["sh", "-c", "{script}"]\n')
+    assert fleet.qd("apply", str(spec)).returncode == 0
+    wait_for(lambda: len(fleet.agents["a"].of("daemon.started")) == 2, "it runs again")
+    job = hosts.start("run", "--rolling", "a", "--", "touch", str(end))
+    assert job.result().returncode == 0
+
+
 @pytest.mark.soak
 def test_job_goes_on_without_its_client_and_only_with_most_of_the_mesh(hosts: Hosts, tmp_path: Path) -> None:
     a, b, c = hosts.boot("a", "b", "c")

@@ -28,8 +28,8 @@ class SeenService(NamedTuple):
     """TCP ports on which its processes listen."""
     open_ports: frozenset[int] = frozenset()
     """TCP ports on which anything listens in its network namespaces. After a boot systemd may listen for it."""
-    is_looping: bool = False
-    """True in a crash loop, even while it runs."""
+    is_unsteady: bool = False
+    """True in a crash loop, even while it runs, and shortly after a crash, which may be the first of a loop."""
 
     @property
     def key(self) -> str:

@@ -56,9 +56,9 @@ class JobHealth:
         self._name_of = name_of
 
     async def note_before(self, state: RoundState, batch: Collection[str]) -> None:
-        """Writes into the state what runs now, and is in no crash loop. `batch`: the hosts that work at the same time."""
+        """Writes into the state what runs steadily now. `batch`: the hosts that work at the same time."""
         seen = await self._look()
-        well = [service for service in seen if service.enabled and service.is_well and not service.is_looping]
+        well = [each for each in seen if each.enabled and each.is_well and not each.is_unsteady]
         elsewhere = await self._count_daemons(batch, 0, None, CALM_MS)
         state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
         state.ports = {each.key: sorted(each.own_ports) for each in well if each.own_ports}
@@ -186,7 +186,7 @@ def _seen(row: ListedService, ports: Ports) -> SeenService:
         row.reason,
         row.by_hand,
         *ports,
-        is_looping=bool(row.failing and row.restarts),
+        is_unsteady=bool(row.restarts) and (row.failing or not has_settled(row.since_ms, CALM_MS, None)),
     )
 
 
