@@ -30,3 +30,7 @@ class Unreachable(QuarterdeckError):
     def __init__(self, sentence: str, *, maybe_arrived: bool = False) -> None:
         super().__init__(sentence)
         self.maybe_arrived = maybe_arrived
+
+
+class LinkClosed(Unreachable):
+    """This process's own link has closed. Sent over another link, it arrives as a plain Unreachable."""

@@ -101,12 +101,13 @@ def _listen(parts: Parts, stack: PartStack) -> None:
         "hosts": ContainedNotes("inventory", network.federation.inventory_sync),
         "clock": ContainedNotes("clock", clock),
     }
-    # Links carry calls to all other parts, so they are closed before those.
     sessions = api.methods.exec_sessions
     tasks = parts.base.tasks
     tasks.of("commands").guard(sessions.begin)()
     tasks.of("undo").retrying(sessions.begin_changes)()
-    for part in (api.listener, sessions, api.link_auth, network.connections, network.router, api.relay):
+    # Links carry calls to all other parts, so they are closed before those. Links of clients go first: a node without
+    # its links to the others would report them as silent.
+    for part in (network.connections, network.router, api.relay, api.listener, sessions, api.link_auth):
         stack.add(part)
     network.connections.serve(methods, notes)
     api.listener.serve(methods)

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from discovery.errors import LocalError, Refused, Unreachable
+from discovery.errors import LinkClosed, LocalError, Refused, Unreachable
 from discovery.links.flow import Inbound, Outbound, StreamEnded
 from discovery.links.frames import (
     ITEM_COST_BYTES,
@@ -487,8 +487,8 @@ class Link:
         self._wire.close(code)
         self.on_lost(why)
 
-    def _closed_error(self, *, maybe_arrived: bool) -> Unreachable:
-        return Unreachable(
+    def _closed_error(self, *, maybe_arrived: bool) -> LinkClosed:
+        return LinkClosed(
             f"the link to {self._peer_text()} is closed ({self.close_reason})", maybe_arrived=maybe_arrived
         )
 

@@ -17,6 +17,7 @@ from discovery.wording import some_names
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.lists import print_list
 from tui.cli.send_op import reason_field, report, send_op
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ def alerts(scope: Scope, name: str | None, rules: bool) -> int:
     return run(_alerts(scope) if name is None else _test(scope, name))
 
 
+@retry_on_lost_link
 async def _alerts(scope: Scope) -> int:
     from agent.core.views.alerts import VIEW
     from agent.core.views.locator import Locator
@@ -86,6 +88,7 @@ def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
         )
 
 
+@retry_on_lost_link
 async def _rules(scope: Scope) -> int:
     from tui.ops.alert_rules import fetch_rules, rules_toml
 

@@ -14,6 +14,7 @@ from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.mesh_client import connect_to_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
 from tui.cli.specs import print_spec
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.apply_spec import (
     ApplyResult,
@@ -150,6 +151,7 @@ async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
     return await find_target(client, await resolver.rows(client), mesh or client.mesh)
 
 
+@retry_on_lost_link
 async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)

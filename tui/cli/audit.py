@@ -23,6 +23,7 @@ from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.send_op import print_failure, printed_row, send_op
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ def audit(scope: Scope, place: Path | None) -> None:
     run(_audit(scope, place))
 
 
+@retry_on_lost_link
 async def _audit(scope: Scope, place: Path | None) -> None:
     from agent.core.views.command_outcome import exit_status
 

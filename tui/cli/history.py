@@ -11,6 +11,7 @@ import click
 
 from discovery.errors import Refused
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 
 DAY = "24h"
@@ -51,6 +52,7 @@ def history(scope: Scope, node: str, span: str) -> None:
     run(_history(scope, node, span_ms))
 
 
+@retry_on_lost_link
 async def _history(scope: Scope, text: str, span_ms: int) -> None:
     from tui.ops.sender import TargetResolver
 

@@ -12,6 +12,7 @@ from tui.cli.common import Scope, document, out, run, say, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, send_op
+from tui.client.reconnect import retry_on_lost_link
 
 job_argument = click.argument("job", metavar="ID")
 
@@ -47,6 +48,7 @@ def show(scope: Scope, job: str) -> None:
     run(_show(scope, job))
 
 
+@retry_on_lost_link
 async def _show(scope: Scope, text: str) -> None:
     from agent.core.views.jobs import hosts_lines, hosts_of, output_lines
     from agent.core.views.safe_text import clean

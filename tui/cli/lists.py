@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -18,10 +17,11 @@ from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import Refused
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
 from tui.cli.time_options import time_option
+from tui.client.reconnect import optional_answer, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ Ask = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing]]
 some_nodes = click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 
 
+@retry_on_lost_link
 async def read_list(scope: Scope, spec: ListSpec[Any], nodes: Sequence[str] = (), **query: Any) -> Listing:
     """Returns a list for all nodes, or for those that the names and filters in `nodes` select. `query` has fields of
     `Query`."""
@@ -123,7 +124,7 @@ async def daemons_and_trouble(client: Client, mesh: str | None) -> Listing:
     from agent.core.views.services import gaps_of, with_services
 
     found, services = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), Listing()
-    with contextlib.suppress(QuarterdeckError):  # 0.1.0 knows only daemons
+    with optional_answer():  # 0.1.0 knows only daemons
         services = await client.fetch(SERVICES, Query(mesh=mesh))
     return Listing.join(with_services(found, services.rows), gaps_of(services))
 

@@ -13,12 +13,12 @@ import click
 
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from tui.cli.common import Scope, is_terminal, json_line, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
-from tui.client.reconnect import reconnecting
+from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
 
 if TYPE_CHECKING:
@@ -113,10 +113,16 @@ async def _one(scope: Scope, text: str, name: str, query: LogQuery) -> None:
             lines.show(target, item)
         return
     any_line = False
-    async with _resolved(scope, text) as target, contextlib.aclosing(lines.items(target)) as items:
-        async for _, item in items:
-            any_line = True
-            lines.show(target, item)
+
+    @retry_on_lost_link
+    async def show_all() -> None:
+        nonlocal any_line
+        async with _resolved(scope, text) as target, contextlib.aclosing(lines.items(target)) as items:
+            async for _, item in items:
+                any_line = True
+                lines.show(target, item)
+
+    await show_all()
     if name and not any_line and query.limit != 0:
         say(f"{text}/{name}: " + ("no line matches" if query.selects else "its log is empty"))
 
@@ -249,6 +255,7 @@ class _NodeEvents:
             out(event_line(item))
 
 
+@retry_on_lost_link
 async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
     """Prints the logs of several programs, sorted by time. Returns 1 if some could not be read, or 4 if for lack of
     rights."""
@@ -319,6 +326,8 @@ async def _merged(
                     at_ms = item.get("at_ms") or at_ms  # a line without a time belongs to the one before
                     found.append((at_ms, number, item))
                     count += 1
+        except LinkClosed:
+            raise
         except QuarterdeckError as why:
             notes[f"{program.label}: {why}"] = NOT_AUTHORISED if status_of(why) == NOT_AUTHORISED else FAILED
         if count == LINES_OF_ONE != query.limit:

@@ -16,7 +16,7 @@ from discovery.errors import RemoteError
 from tui.cli.common import STDIN, Scope, document, json_line, out, read_input, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, printed_row
-from tui.client.reconnect import TRY_EVERY_S, reconnecting
+from tui.client.reconnect import TRY_EVERY_S, reconnecting, retry_on_lost_link
 from tui.exit_codes import OK, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -144,13 +144,17 @@ async def _tail(scope: Scope, chain: str) -> None:
         else:
             out(record_lines(row))
 
+    @retry_on_lost_link
+    async def show_all() -> None:
+        async with connect() as client, contextlib.aclosing(rows(client)) as found:
+            async for row in found:
+                show(row)
+
     if follow:
         async for row in reconnecting(connect, rows):
             show(row)
-        return
-    async with connect() as client, contextlib.aclosing(rows(client)) as found:
-        async for row in found:
-            show(row)
+    else:
+        await show_all()
 
 
 def record_lines(row: Mapping[str, Any]) -> str:

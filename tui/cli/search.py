@@ -11,6 +11,7 @@ from agent.core.lists.listing import Listing
 from tui.cli.common import Scope, document, node_names, out, run, say, scoped
 from tui.cli.lists import collect, say_missing
 from tui.cli.time_options import time_option
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -
     return run(_search(scope, text, nodes, since))
 
 
+@retry_on_lost_link
 async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int | None) -> int:
     from agent.rpc.search_hits import HITS_MAX
     from tui.model.search_results import SearchResults

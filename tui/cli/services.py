@@ -16,6 +16,7 @@ from tui.cli.common import Scope, node_names, out, run, say, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.targets import is_term
 from tui.cli.time_options import time_option
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE as WRONG_USE
 from tui.exit_codes import Fail
 
@@ -67,6 +68,7 @@ async def _services(scope: Scope, words: Sequence[str]) -> int:
     return say_missing(found, by_name=bool(nodes))
 
 
+@retry_on_lost_link
 async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
     """Returns the words that name no node."""
     from tui.ops.sender import TargetResolver

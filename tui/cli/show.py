@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -16,12 +15,13 @@ from agent.core.lists.disks import DISKS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import Scope, document, is_terminal, node_names, out, run, say, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, is_left
+from tui.client.reconnect import optional_answer, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ def nodes(scope: Scope) -> None:
     run(watch_nodes(scope) if scope.more["watch"] else _nodes(scope))
 
 
+@retry_on_lost_link
 async def _nodes(scope: Scope) -> None:
     from agent.core.views.fleet import is_host
     from tui.cli.text_table import nodes_table
@@ -117,6 +118,7 @@ def node(scope: Scope, node_: str) -> None:
     run(_node(scope, node_))
 
 
+@retry_on_lost_link
 async def _node(scope: Scope, text: str) -> None:
     from tui.cli.text_table import node_page
     from tui.ops.sender import TargetResolver
@@ -155,14 +157,14 @@ async def _node(scope: Scope, text: str) -> None:
 async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row]:
     """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
     if row.get("reboot_needed") is not None:
-        with contextlib.suppress(QuarterdeckError):
+        with optional_answer():
             return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row["id"],), brief=True))).rows
     return []
 
 
 async def _rows_of(resolver: TargetResolver, spec: ListSpec[Any], node: Row) -> list[Row]:
     """Returns the rows of a list for a node's page; none if they can't be had."""
-    with contextlib.suppress(QuarterdeckError):
+    with optional_answer():
         target = await resolver.resolve(node["id"])
         return (await target.client.fetch(spec, Query(nodes=(target.id,)))).rows
     return []
@@ -196,6 +198,7 @@ def meshes(scope: Scope) -> None:
     run(_meshes(scope))
 
 
+@retry_on_lost_link
 async def _meshes(scope: Scope) -> None:
     from tui.cli.text_table import meshes_table
 
@@ -226,6 +229,7 @@ def events(scope: Scope) -> None:
     run(follow_events(scope, limit) if scope.more["follow"] else _events(scope, limit))
 
 
+@retry_on_lost_link
 async def _events(scope: Scope, limit: int | None) -> None:
     from tui.cli.text_table import events_lines
 
@@ -288,6 +292,7 @@ def _as_table(spec: ViewSpec, found: list[dict[str, Any]], locator: Locator, me:
     return view_table(spec.text_table(found, locator, me=me))
 
 
+@retry_on_lost_link
 async def show_view(
     scope: Scope, text: str, shown_as: Callable[[ViewSpec, list[dict[str, Any]], Locator, str], str]
 ) -> None:

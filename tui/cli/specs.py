@@ -12,6 +12,7 @@ from discovery.errors import LocalError
 from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import connect_to_mesh
+from tui.client.reconnect import retry_on_lost_link
 from tui.ops.spec_history import SpecHistory, read_history
 
 
@@ -46,6 +47,7 @@ def show(scope: Scope, spec: str) -> None:
     run(_show(scope, spec))
 
 
+@retry_on_lost_link
 async def _show(scope: Scope, name: str) -> None:
     async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
@@ -83,6 +85,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
     run(_diff(scope, spec, other))
 
 
+@retry_on_lost_link
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
     from difflib import unified_diff
 

@@ -24,12 +24,13 @@ from agent.core.views.fleet import Fleet
 from agent.core.views.plain_text import without_signs
 from agent.core.views.registry import LIST_VIEWS
 from agent.core.views.spans import line_text
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
+from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
 from tui.model.list_troubles import WATCHED, dead_hosts
 from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
@@ -93,6 +94,7 @@ def status(scope: Scope) -> int:
     return FAILED if wrong else OK
 
 
+@retry_on_lost_link
 async def read_status(scope: Scope) -> Status:
     """Returns the fleet and its troubles. A list or a running node that gives no answer is a trouble, too."""
     fleet = Fleet()
@@ -138,6 +140,8 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
             found.lists[spec.name] = await (
                 daemons_and_trouble(client, mesh) if spec is DAEMONS else client.fetch(spec, Query(mesh=mesh))
             )
+        except LinkClosed:
+            raise
         except QuarterdeckError as why:
             rank = NOTED if isinstance(why, Refused) else WAITING  # an older agent, or a key that may not ask
             found.unknown.append(

@@ -27,6 +27,7 @@ from discovery.member import Addr, addr_text
 from discovery.wording import some_names, with_advice
 from tui.client.all_nodes import all_nodes
 from tui.client.client import Client, as_map
+from tui.client.reconnect import optional_answer
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import ask_person, login_keys
 
@@ -143,15 +144,16 @@ async def attach_any(
         route = opened.route
         try:
             client = await _hello(await opened.log_in(keys, "op"), route)
+            is_wanted = not meshes or client.mesh in meshes
+            if is_wanted and not may_know_few:
+                await _remember(home, client)
         except QuarterdeckError as why:
             if isinstance(why, Refused) and why.code == "signing":
                 raise
             same = [other for other in left if other.host == route.host] if _is_refusal(why) else [route]
             failures |= dict.fromkeys(same, why)
             continue
-        if not meshes or client.mesh in meshes:
-            if not may_know_few:
-                await _remember(home, client)
+        if is_wanted:
             return client
         await client.close()
         failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} answers there")
@@ -238,7 +240,7 @@ async def _remember(home: Home, client: HostClient) -> None:
     if not client.route.host.mesh and client.route.addr is not None:
         answering = replace(answering, hostname=client.route.addr[0])
     try:
-        with contextlib.suppress(QuarterdeckError, TimeoutError):
+        with optional_answer(), contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ROWS_S):
                 KnownHosts(home).update(answering, (await all_nodes(client, client.mesh))["rows"])
     except BaseException:

@@ -1,22 +1,24 @@
-"""Keeps a stream going when its agent is updated, or ends and another agent can take over."""
+"""Keeps a stream or a question going when its agent is updated, or ends and another agent can take over."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from agent.core.ops.message import NOT_AUTHORISED_CODES
-from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr
 
 if TYPE_CHECKING:
     from tui.client.client import Client
 
 C = TypeVar("C")
+P = ParamSpec("P")
 T = TypeVar("T")
 
 BACK_WITHIN_S = 30.0
@@ -29,6 +31,7 @@ TRY_EVERY_S = 0.25
 DIAL_S = 0.25
 JUST_BACK_S = 2.0
 """Time in which a node that was updated may be alive again and not reachable yet."""
+READ_RETRIES = 2
 COMING_BACK = {"updating", "joining"}
 """States of a node that will soon answer."""
 NO_LONGER = NOT_AUTHORISED_CODES - {"role"}
@@ -66,6 +69,31 @@ async def reconnecting(
         if now - lost_at >= BACK_WITHIN_S:
             raise why
         await asyncio.sleep(TRY_EVERY_S)
+
+
+def retry_on_lost_link(read: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Decorates a function that connects and only reads: it starts again when its agent goes away, as in a reboot, so that
+    another one answers. It must not print a result twice."""
+
+    @functools.wraps(read)
+    async def retrying(*args: P.args, **kwargs: P.kwargs) -> T:
+        for _ in range(READ_RETRIES):
+            with contextlib.suppress(LinkClosed):
+                return await read(*args, **kwargs)
+        return await read(*args, **kwargs)
+
+    return retrying
+
+
+@contextlib.contextmanager
+def optional_answer() -> Iterator[None]:
+    """Suppresses the error of a question that the caller can do without, unless the link is lost."""
+    try:
+        yield
+    except LinkClosed:
+        raise
+    except QuarterdeckError:
+        pass
 
 
 async def ask_after_updates(client: Client, ask: Callable[[], Awaitable[T]]) -> T:
