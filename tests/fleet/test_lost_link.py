@@ -15,10 +15,14 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from agent.core.lists.listing import Listing
+from agent.core.lists.services import SERVICES
 from agent.process.home import Home
 from discovery.errors import LinkClosed
 from discovery.member import Addr
 from tests.fleet.harness import Fleet, wait_for
+from tui.cli.common import Scope
+from tui.cli.lists import collect
 from tui.client import any_host
 from tui.client.attach import attach
 from tui.client.client import Client
@@ -166,3 +170,18 @@ def test_agent_that_stops_closes_the_link_and_does_not_blame_another_node(fleet:
 
     with pytest.raises(LinkClosed):
         asyncio.run(follow())
+
+
+def test_list_is_kept_when_a_silent_node_leaves_right_after_the_question(fleet: Fleet) -> None:
+    a, b = fleet.boot("a", "b")
+
+    async def ask(client: Client, ids: tuple[str, ...] | None) -> Listing:
+        b.signal(signal.SIGSTOP)
+        found = await client.fetch(SERVICES)
+        b.signal(signal.SIGCONT)
+        b.stop()
+        wait_for(lambda: [row["name"] for row in fleet.qd_json("nodes", "--via", "a")] == ["a"], "b has left")
+        return found
+
+    scope = Scope(Home.open(fleet.home), a.name, None, None, False, {})
+    assert asyncio.run(collect(scope, (), ask, None)).missing.names == ["b"]

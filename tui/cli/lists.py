@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -65,9 +66,11 @@ async def collect(
             await tell_hidden(client, mesh)
         names = found.missing.names if asks_again else []
         mesh_of = {row["name"]: row["mesh"] for row in await client.nodes()} if names else {}
-    if elsewhere := [name for name in names if mesh_of.get(name) != client.mesh]:
-        found.missing = found.missing.without(elsewhere)
-        return Listing.join(found, await _ask_each(scope, elsewhere, ask))
+    if elsewhere := [name for name in names if mesh_of.get(name, client.mesh) != client.mesh]:
+        with contextlib.suppress(Refused):  # such as a node that has left since: it stays missing
+            more = await _ask_each(scope, elsewhere, ask)
+            found.missing = found.missing.without(elsewhere)
+            return Listing.join(found, more)
     return found
 
 
