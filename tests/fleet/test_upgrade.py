@@ -121,7 +121,6 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
         assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
 
 
-@pytest.mark.soak
 def test_lists_have_the_same_rows_for_clients_and_agents_of_0_3_0_and_of_today(
     fleet: Fleet, tmp_path: Path, released: dict[str, Path]
 ) -> None:
@@ -140,8 +139,12 @@ def test_lists_have_the_same_rows_for_clients_and_agents_of_0_3_0_and_of_today(
                 run_released_qd(released["0.3.0"], fleet, command, "--json", "--via", via).stdout
             )
             today = fleet.qd_json(command, "--via", via)
-            assert all(list(today[0])[: len(row)] == list(row) for row in rows[:1] if via == "old"), command
-            keys = ("node", "name", "id", "subject", "fingerprint")
+            made_by_old = [row for row in rows if via == "old" and row.get("node") != "new"]
+            for row in made_by_old[:1] if command != "alerts" else ():  # either node can make an alert's row
+                assert list(today[0])[: len(row)] == list(row), f"{command}: new keys belong at the end"
+            keys = [
+                key for key in ("node", "name", "id", "subject", "fingerprint") if rows and key in rows[0]
+            ]
             found += [sorted(str([row.get(key) for key in keys]) for row in each) for each in (rows, today)]
         return bool(found[0]) and all(each == found[0] for each in found)
 

@@ -32,7 +32,6 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     notified: Annotated[
         tuple[str, ...] | None, Doc("the receivers that have accepted its last notification; null: not known")
     ] = None
-    not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
     count: Annotated[int | None, Doc("how often it fired recently")] = None
     reason: Annotated[str | None, Doc("who could not be notified, and why; or who acknowledged it")] = None
     operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None
@@ -43,6 +42,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     title: Annotated[str | None, Doc("the title of its message")] = None
     builtin: Annotated[bool, Doc("true for a built-in alert, also one that the spec changes")] = False
     quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
+    not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
 
 
 ALERTS = ListSpec(

@@ -33,13 +33,6 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     intent: Annotated[str | None, Doc("what its spec or a command asks for", words=("run", "stop"))] = None
     held_back: Annotated[str | None, Doc("why it isn't started although it should run")] = None
-    held_for: Annotated[
-        str | None,
-        Doc(
-            "if that is no failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
-            kind="word",
-        ),
-    ] = None
     status: Annotated[str | None, Doc("what it reports about itself (`STATUS=`)")] = None
     resources: Annotated[Row | None, Doc("what the spec reserves: `cpu` in cores, `memory` in bytes")] = None
     last_state: Annotated[str | None, Doc("if its node is dead: the last state that is known")] = None
@@ -48,6 +41,13 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     obstacle: Annotated[str | None, Doc("likewise: what keeps other nodes from running it")] = None
     absent_nodes: Annotated[list[str] | None, Doc("likewise: ids of the nodes for it that are away")] = None
     barred_nodes: Annotated[list[str] | None, Doc("likewise: ids of the nodes that can't run it now")] = None
+    held_for: Annotated[
+        str | None,
+        Doc(
+            "if that is no failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
+            kind="word",
+        ),
+    ] = None
 
 
 DAEMONS = ListSpec(

@@ -38,10 +38,10 @@ class ListedService(Listed, frozen=True, kw_only=True):
     root: Root = None
     health: Annotated[str | None, Doc("health of a daemon or container", words=HEALTHS)] = None
     wanted_as: Annotated[str | None, Doc("the daemon of the spec that adopts this unit or container")] = None
+    aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
     failing: Annotated[
         bool | None, Doc("true if it has failed, is unhealthy or crashes again and again, and isn't ignored")
     ] = None
-    aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
     by_hand: Annotated[bool, Doc("true if it runs, and nothing starts it again after a reboot")] = False
 
 
