@@ -136,6 +136,10 @@ def test_job_waits_until_a_check_that_was_up_succeeds_again(watched: Watched, tm
 @pytest.mark.soak
 def test_check_outlives_its_prober_and_a_restart_of_all_hosts(watched: Watched, tmp_path: Path) -> None:
     fleet = watched.fleet
+    assert set_secret(fleet, "token", b"Bearer s3cret\n").returncode == 0
+    watched.site.statuses["/shop"] = 502
+    watched.wait("shop", "down", 3)
+    del watched.site.statuses["/shop"]
     [result] = watched.wait("api", "up", 1)["results"]
     watched.site.statuses["/api"] = 503
     watched.receiver.wait("503 Service")

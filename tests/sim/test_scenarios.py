@@ -135,7 +135,8 @@ def test_a_crashed_host_is_dead_as_silent_within_the_bound_of_the_formula(n: int
     bound = first_asked + suspicion_timeout_s(n, 0, LAN) + 2 * LAN.probe_interval_s
     assert net.run_until(lambda: net.all_hold(victim, State.DEAD, Evidence.SILENT), bound), f"seed {seed}"
     earliest = min(reported.at for _, reported in net.deaths()) - crashed_at
-    assert earliest >= suspicion_min_s(n, LAN)
+    # The time counts from the first ping without an answer, which may have been on its way at the crash.
+    assert earliest >= suspicion_min_s(n, LAN) - max(net.delay)
 
 
 def test_confirmations_bring_a_silent_death_down_to_the_least_timeout() -> None:
