@@ -113,7 +113,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         ):
             last = [_time_until_seen(serfs, rng.choice(names), seen, act) for _ in range(runs)]
             yield Figure(f"Serf: {what} in every view, n = {nodes} (last view)", "ms", last)
-    yield _frozen(hangar.runs(5, 1))
+    yield _frozen(hangar.runs(silent.RUNS, 1))
 
 
 def _idle(serfs: Serfs, window_s: float) -> Iterator[Figure]:
@@ -150,7 +150,7 @@ def _frozen(runs: int) -> Figure:
                 again = time.monotonic()
                 serfs.processes[name].send_signal(signal.SIGCONT)
             serfs.seen_by_all(name, "Join", again)
-            serfs.read(silent.REST_S)
+            serfs.read(silent.rest_s())
     return Figure(f"Serf: SIGSTOP → failed in every view, n = {len(names)} (last view)", "s", last)
 
 
