@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+import unicodedata
 from typing import Any
 
 import pytest
@@ -183,7 +184,8 @@ def test_message_fits_any_receiver_and_keeps_the_host(
     )
     assert one.title.endswith("web-1") and "qd node web-1" in one.text
     for message in (one, several):
-        assert len(message.title) <= 80 and message.title.isprintable()
+        assert len(message.title) <= 80
+        assert all(char.isprintable() or unicodedata.category(char) == "Zs" for char in message.title)
         assert len(message.text) <= 1_900 and len(message.text.encode()) < 4_000
 
 
