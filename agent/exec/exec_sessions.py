@@ -83,6 +83,7 @@ class ExecSessions:
         """Made when it is first needed: most hosts never have one."""
         self._target_links: Counter[Link] = Counter()
         """Links over which commands of other nodes are read for clients of this one."""
+        self._closing = False
 
     def begin(self) -> None:
         """Takes over the commands that an earlier agent started."""
@@ -126,6 +127,7 @@ class ExecSessions:
     async def close(self) -> None:
         """Leaves all commands running. Links to their nodes are closed before those to the clients: a target ends a command
         when its client disconnects, but not when a node on the way stops."""
+        self._closing = True
         await asyncio.gather(*(link.close() for link in self._target_links))
         if self._unconfirmed is not None:
             await self._unconfirmed.close()
@@ -230,6 +232,10 @@ class ExecSessions:
 
     @contextlib.contextmanager
     def _reading_over(self, link: Link) -> Iterator[None]:
+        """Counts a reader of the link. Unreachable after `close`: a client that comes back at once would be
+        disconnected while this link is open, and the target would end its command."""
+        if self._closing:
+            raise Unreachable("the agent on the way is stopping")
         self._target_links[link] += 1
         try:
             yield

@@ -119,7 +119,7 @@ def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
         agent.wait_exit()
         agent.start()
     go.touch()
-    assert asking.wait(60) == 1
+    assert asking.wait(60) == 1, out.read_text()
     assert out.read_text() == "b:\n  one\n  two\nb: exit 3\n"
     agent.wait("node.ready")
     for one in three.agents.values():
