@@ -57,7 +57,7 @@ demo: setup
 # Without the tests that start agents, simulate a fleet or draw the console, and the files that start Python or a
 # server for each test.
 NOT_QUICK := fleet hosts sim stored tui/console tui/deploy agent/alerts/test_apprising.py agent/daemons/test_class_main.py \
-  agent/daemons/test_run_files.py agent/process/test_nursery.py tui/cli/test_sandbox.py tui/cli/test_terminal.py \
+  agent/programs/supervisor/test_run_files.py agent/process/test_nursery.py tui/cli/test_sandbox.py tui/cli/test_terminal.py \
   agent/alerts/test_send_watch.py agent/node/test_large_mesh.py discovery/backbone/test_nats_servers.py \
   discovery/backbone/test_nats_backbone.py
 quick: setup

@@ -9,8 +9,8 @@ from agent.alerts.alert_record import KnownAlerts, new_alert_id
 from agent.alerts.evaluation import Evaluation, Now, Rule
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.views.fleet import NodeRow
+from agent.spec.alert_rules import AlertRule
+from agent.views.fleet import NodeRow
 from bench.figures import Figure
 from bench.fleet import Hangar
 from bench.table import rows

@@ -16,14 +16,14 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain import Dispatched, Failed
-from agent.core.chain.admin import admin_record
-from agent.core.chain.admin.admin_chain import AdminChain
-from agent.core.chain.admin.admin_fold import AdminFold
-from agent.core.chain.journal.postmortem import fold_postmortem
-from agent.core.chain.record import Record, decode, encode, record_hash
-from agent.core.chain.replication.feed_store import Draft, FeedStore
-from agent.core.chain.replication.replicator import Replicator
+from agent.chain import Dispatched, Failed
+from agent.chain.admin import admin_record
+from agent.chain.admin.admin_chain import AdminChain
+from agent.chain.admin.admin_fold import AdminFold
+from agent.chain.journal.postmortem import fold_postmortem
+from agent.chain.record import Record, decode, encode, record_hash
+from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.replicator import Replicator
 from agent.core.ops.message import NAMESPACE, build_op, decode_op, new_ulid
 from bench.figures import Figure
 from bench.fleet import Hangar

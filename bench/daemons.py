@@ -18,14 +18,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.core.reconciler.actions import Action, StartDaemon, StopDaemon
-from agent.core.reconciler.inputs import DaemonIntent, Synced
-from agent.core.reconciler.tuning import EngineConfig
-from agent.core.spec.spec_file import DaemonSpec
-from agent.daemons.orphans import end_orphans
-from agent.daemons.run_files import read_run
-from agent.daemons.supervisor import Supervisor
-from agent.engine.engine_runtime import EngineRuntime
+from agent.programs.engine_runtime import EngineRuntime
+from agent.programs.reconciler.actions import Action, StartDaemon, StopDaemon
+from agent.programs.reconciler.inputs import DaemonIntent, Synced
+from agent.programs.reconciler.tuning import EngineConfig
+from agent.programs.supervisor.orphans import end_orphans
+from agent.programs.supervisor.run_files import read_run
+from agent.programs.supervisor.supervisor import Supervisor
+from agent.spec.spec_file import DaemonSpec
 from bench.figures import Figure
 from bench.fleet import BIN, MESH, Hangar, end, environment
 from bench.idle import run_time_s

@@ -6,8 +6,9 @@ import random
 import time
 from collections.abc import Callable, Iterator
 
-from agent.core.reconciler.fold import fold
-from agent.core.reconciler.inputs import (
+from agent.programs.loop import LoopClock, MeshLoop
+from agent.programs.reconciler.fold import fold
+from agent.programs.reconciler.inputs import (
     ActionOutcome,
     DaemonIntent,
     DaemonLifecycle,
@@ -21,11 +22,10 @@ from agent.core.reconciler.inputs import (
     Scores,
     Tick,
 )
-from agent.core.reconciler.reconcile import reconcile, run_pass
-from agent.core.reconciler.snapshot import SnapshotBuilder
-from agent.core.reconciler.state import EngineState
-from agent.core.reconciler.tuning import EngineConfig
-from agent.engine.loop import LoopClock, MeshLoop
+from agent.programs.reconciler.reconcile import reconcile, run_pass
+from agent.programs.reconciler.snapshot import SnapshotBuilder
+from agent.programs.reconciler.state import EngineState
+from agent.programs.reconciler.tuning import EngineConfig
 from bench.figures import Figure
 from bench.fleet import Hangar
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import aclosing
 from pathlib import Path
 
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from bench.figures import Figure
 from bench.fleet import BIN, MESH, Agent, Fleet, Hangar, environment
 from bench.idle import memory_mb, run_time_s

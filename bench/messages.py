@@ -10,8 +10,8 @@ import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from agent.core.spec.alert_rules import for_ms
-from agent.core.spec.builtin_alerts import BUILTIN
+from agent.spec.alert_rules import for_ms
+from agent.spec.builtin_alerts import BUILTIN
 from bench.figures import Figure
 from bench.fleet import Fleet, Hangar
 

@@ -20,7 +20,7 @@ from agent.checks import probers
 from agent.checks.check_loop import NEWS
 from agent.checks.outbox import News
 from agent.checks.reports import HostView, Probed
-from agent.engine import build_support
+from agent.programs import build_support
 from discovery import levels, wire
 from discovery.errors import Refused
 from discovery.identity import id_text

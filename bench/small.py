@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.daemons.orphans import end_orphans
+from agent.programs.supervisor.orphans import end_orphans
 from bench.daemons import pid_in
 from bench.figures import Figure
 from bench.fleet import BIN, MESH, Hangar, end, environment

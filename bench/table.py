@@ -52,7 +52,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 
 
 async def _measure(runs: int, count: int) -> list[Figure]:
-    from agent.core.views.locator import parse
+    from agent.views.locator import parse
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.fleet import FleetView
 

@@ -72,7 +72,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     reason: Annotated[str, Meta(max_length=96)] = ""
     """Reason for the node's state, in a few words for people (`cpu over 95 % for 15 s`)."""
     keeps: Annotated[bytes, Meta(max_length=MAX_KEEPS_BYTES)] = b""
-    """Daemons that stay on this node (`agent.core.spec.assignment_bits`): those with resources that it has accepted; while
+    """Daemons that stay on this node (`agent.spec.assignment_bits`): those with resources that it has accepted; while
     it is cordoned, all that still run there. Also those that run there and could run elsewhere."""
     millicores: Annotated[int, Meta(ge=0, le=2**31)] | None = None
     """Processor capacity for daemons in thousandths of a core, measured at the node's start; None if unknown."""

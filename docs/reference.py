@@ -18,9 +18,9 @@ import msgspec  # noqa: E402
 from msgspec import inspect as types  # noqa: E402
 
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS, Option, default_text  # noqa: E402
-from agent.core.spec import spec_file  # noqa: E402
-from agent.core.spec.parser import ADOPTED_KEYS, TABLES  # noqa: E402
-from agent.core.views.registry import VIEWS  # noqa: E402
+from agent.spec import spec_file  # noqa: E402
+from agent.spec.parser import ADOPTED_KEYS, TABLES  # noqa: E402
+from agent.views.registry import VIEWS  # noqa: E402
 from tui import exit_codes  # noqa: E402
 from tui.cli import program  # noqa: E402
 from tui.cli.json_keys import ANSWERS  # noqa: E402

@@ -13,8 +13,8 @@ from textwrap import dedent
 import click
 import pytest
 
-from agent.core.spec.parser import read_spec
 from agent.process.systemd_unit import unit_text
+from agent.spec.parser import read_spec
 from discovery.lifecycle import MOVES, State
 from tui.cli.program import command_first, program
 

@@ -19,8 +19,8 @@ from agent.alerts.messages import make_notification
 from agent.alerts.notifiers import notify
 from agent.alerts.receivers import Receiver
 from agent.core.ops.operators_file import parse_operators
-from agent.core.secrets.contact_url import url_problem
-from agent.core.spec.parser import read_spec
+from agent.secrets.contact_url import url_problem
+from agent.spec.parser import read_spec
 from bench.__main__ import SUBJECTS
 from tests.fleet.sshd import Sshd
 from tests.free_port import free_port

@@ -8,10 +8,10 @@ import sys
 CODE = """
 import sys
 import agent.node.command, agent.node.node
-unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.core.views"}
+unused = {"ssl", "_hashlib", "importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.views"}
 unused |= {"asyncssh.process", "difflib", "statistics", "typing_extensions"}
-unused |= {"agent.daemons.daemon_process", "agent.exec.remote_command", "agent.host.services.adopted_service"}
-unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.core.spec.check_rules", "agent.mesh.network.probe"}
+unused |= {"agent.programs.supervisor.daemon_process", "agent.exec.remote_command", "agent.programs.adopted_service"}
+unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.spec.check_rules", "agent.mesh.network.probe"}
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
 import asyncio
@@ -39,7 +39,7 @@ asyncio.run(main())
 HASHING = """
 import sys
 import discovery.lazy_openssl, hashlib
-from agent.engine.copies.chunks import hash_chunks
+from agent.programs.copies.chunks import hash_chunks
 assert hash_chunks([b"abc"]).hash == hashlib.sha256(b"abc").hexdigest() and "_hashlib" not in sys.modules
 """
 

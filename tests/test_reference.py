@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from agent.core.spec.parser import TABLES
+from agent.spec.parser import TABLES
 
 DOCS = Path(__file__).parents[1] / "docs"
 
@@ -38,6 +38,6 @@ def test_every_key_of_a_spec_has_a_description(reference: ModuleType) -> None:
         "alert.for",
     } <= set(keys)
     assert [name for name, key in keys.items() if not key.about] == [], (
-        "say it below the field, in agent/core/spec/spec_file.py"
+        "say it below the field, in agent/spec/spec_file.py"
     )
     assert (keys["daemon.grace_s"].takes, keys["daemon.grace_s"].default) == ("number, 0 to 604800", "`30.0`")

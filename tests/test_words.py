@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS
-from agent.core.views.event_text import KIND_TEXTS
-from agent.core.views.registry import VIEWS
+from agent.views.event_text import KIND_TEXTS
+from agent.views.registry import VIEWS
 from tui.cli.program import program
 from tui.console.keymap import ACTIONS
 

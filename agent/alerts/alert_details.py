@@ -23,12 +23,12 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
-from agent.core.views import formatting
-from agent.core.views.formatting import mappings, number
-from agent.core.views.safe_text import clean, shorten
 from agent.host.changes.hint import nearest
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
+from agent.views import formatting
+from agent.views.formatting import mappings, number
+from agent.views.safe_text import clean, shorten
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 

@@ -24,7 +24,7 @@ from agent.alerts.messages import make_digest
 from agent.alerts.poll_schedule import PollSchedule
 from agent.alerts.receivers import ReceiverProblem
 from agent.alerts.remote_rows import RemoteRows
-from agent.core.chain.admin.admin_state import AdminState
+from agent.chain.admin.admin_state import AdminState
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import due

@@ -23,22 +23,22 @@ from agent.alerts.contact_results import ContactResults
 from agent.alerts.notifier_election import ELECTED, Capabilities
 from agent.alerts.pings import Pings
 from agent.alerts.receivers import Receivers
-from agent.core.chain.admin.admin_state import Acked, AdminState
-from agent.core.chain.admin.secrets import Contact
-from agent.core.chain.hlc import Position, parse_stamp
-from agent.core.chain.replication import feed_server
-from agent.core.chain.replication.feed_server import ALERTS, Peer
-from agent.core.node_context import NodeContext
-from agent.core.reconciler.inputs import LocalFailure
+from agent.chain.admin.admin_state import Acked, AdminState
+from agent.chain.admin.secrets import Contact
+from agent.chain.hlc import Position, parse_stamp
+from agent.chain.replication import feed_server
+from agent.chain.replication.feed_server import ALERTS, Peer
+from agent.context.node_context import NodeContext
 from agent.core.rights import ADMIN
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import rules_in_force
-from agent.core.spec.spec_file import AlertSpec, FleetSpec
-from agent.engine.engine import Engine
-from agent.engine.node_chains import NodeChains
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
+from agent.programs.engine import Engine
+from agent.programs.node_chains import NodeChains
+from agent.programs.reconciler.inputs import LocalFailure
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
@@ -414,7 +414,7 @@ class AlertManager:
         can never fire."""
         if not self.spec:
             return []
-        from agent.alerts.matchers import can_never_fire  # late: loads agent.core.views
+        from agent.alerts.matchers import can_never_fire  # late: loads agent.views
 
         # `alert_gap` reports on the built-in ones
         with_receivers = [rule for rule in self.spec.values() if (rule.to or rule.run) and not rule.builtin]
@@ -447,7 +447,7 @@ class AlertManager:
 
     async def send_test(self, name: str) -> dict[str, str]:
         """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""
-        from agent.alerts.dispatch import dispatch_to_all  # late: loads agent.core.views
+        from agent.alerts.dispatch import dispatch_to_all  # late: loads agent.views
         from agent.alerts.messages import make_test_notification
 
         word = make_test_notification(name, self._context.name, self._context.mesh)

@@ -12,23 +12,23 @@ from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
-from agent.core.chain.admin.admin_state import AdminState, Silence
+from agent.chain.admin.admin_state import AdminState, Silence
+from agent.context.node_context import NodeContext
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.contacts import GAP
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER
-from agent.core.spec.alert_rules import AlertRule, needs_of
-from agent.core.spec.builtin_alerts import left_out, rules_in_force
-from agent.core.spec.parser import read_spec
-from agent.core.spec.spec_file import FleetSpec
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Answers, Fanout
 from agent.mesh.network.call_params import mapping, octets, text_of
 from agent.process.event_log import wall_ms
+from agent.spec.alert_rules import AlertRule, needs_of
+from agent.spec.builtin_alerts import left_out, rules_in_force
+from agent.spec.parser import read_spec
+from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.links import Handler, Link
 from discovery.member import Member

@@ -14,7 +14,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from agent.core.chain.hlc import Position
+from agent.chain.hlc import Position
 
 RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""

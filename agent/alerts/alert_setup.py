@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.candidacy import Candidacy
-from agent.core.node_context import NodeContext
-from agent.engine.engine import Engine
-from agent.engine.node_chains import NodeChains
+from agent.context.node_context import NodeContext
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.shutdown import Shutdown
+from agent.programs.engine import Engine
+from agent.programs.node_chains import NodeChains
 from agent.rpc.member_rows import MemberRows
 from discovery.gossip_pool import GossipPool
 
@@ -50,7 +50,7 @@ def make_alerts(
     @functools.cache
     def rows() -> LocalRows:
         from agent.alerts.local_rows import (
-            LocalRows,  # late: loads agent.core.views, which only notifiers need
+            LocalRows,  # late: loads agent.views, which only notifiers need
         )
 
         return LocalRows(pool.swim, view, inventory, hosts_at_work)

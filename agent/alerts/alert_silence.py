@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from agent.core.chain.admin.admin_state import Silence
+from agent.chain.admin.admin_state import Silence
 
 _OF_ALERT = re.compile(r'alerts name=".*" subject=".*" id:([0-9a-z]{1,32}),/', re.DOTALL)
 

@@ -27,8 +27,8 @@ import requests
 
 from agent.alerts.send_attempt import SendFailure, SendRequest
 from agent.alerts.send_watch import SendWatch, failure_of_answer, failure_of_error
-from agent.core.secrets.contact_url import PING_SCHEMES, scheme_of
 from agent.process.system.root_certificates import trust_host_and_mozilla
+from agent.secrets.contact_url import PING_SCHEMES, scheme_of
 
 INCIDENT_KEYS = ("dedup", "alias", "entity_id")
 """Names that Apprise's incident services have for the key of an incident."""

@@ -8,9 +8,9 @@ from agent.alerts.alert_record import Alert, Match
 from agent.alerts.causes import same_row
 from agent.core.lists.checks import CHECKS, CONNECT, DOWN, PARTIAL, TLS, Fault
 from agent.core.lists.list_spec import Row
-from agent.core.views.checks import LINE, CheckRow
-from agent.core.views.formatting import list_of, mappings
-from agent.core.views.safe_text import clean, shorten
+from agent.views.checks import LINE, CheckRow
+from agent.views.formatting import list_of, mappings
+from agent.views.safe_text import clean, shorten
 from discovery.wording import some_names
 
 LINE_STATE, EXPIRING = "line down", "expiring"

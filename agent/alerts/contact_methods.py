@@ -11,13 +11,13 @@ import msgspec
 from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.receivers import Receiver, ReceiverProblem
+from agent.context.node_context import NodeContext
 from agent.core.lists.contacts import CONTACTS, GAP, ListedContact
 from agent.core.lists.listing import Listing, Query, Report
-from agent.core.node_context import NodeContext
-from agent.core.secrets.secret_store import may_hold_secrets
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping, text_of
 from agent.rpc.lists import Lists
+from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused
 from discovery.levels import SECRETS, supports
 from discovery.links import Handler, Link

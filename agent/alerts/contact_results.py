@@ -6,7 +6,7 @@ from collections.abc import Container
 
 import msgspec
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.process.event_log import wall_ms
 
 FACT = "contact results"

@@ -19,7 +19,7 @@ from agent.alerts.evaluator import Evaluator
 from agent.alerts.notices import Notice, Round, after_delivery, keeps_incidents
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
-from agent.core.spec.alert_rules import AlertRule
+from agent.spec.alert_rules import AlertRule
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0
 BUSY_S = 20.0

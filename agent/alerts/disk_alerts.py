@@ -10,8 +10,8 @@ from agent.alerts.causes import KEY_CHARS, same_row
 from agent.core.lists.disks import DELETED, DISKS, FILLING, FULL, HANGING, READ_ONLY
 from agent.core.lists.list_spec import Row
 from agent.core.quantities import size_text
-from agent.core.views.disks import DiskRow
 from agent.host.disks.space import FULL_UNTIL
+from agent.views.disks import DiskRow
 from discovery.wording import some_names
 
 DISK_ENDS = {

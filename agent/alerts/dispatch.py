@@ -11,8 +11,8 @@ from agent.alerts.delivery import Message
 from agent.alerts.gossip_peers import GossipPeers
 from agent.alerts.notifiers import Connected, Notification, send
 from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
-from agent.core.secrets.contact_url import is_plain_json
-from agent.core.spec.alert_rules import AlertRule
+from agent.secrets.contact_url import is_plain_json
+from agent.spec.alert_rules import AlertRule
 
 GREETING_S, LAST_GREETING_S = 2.0, 0.2
 """Seconds for the answer of a missing node: if this node's line may just have come back, and otherwise."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agent.alerts.alert_record import Alert, Match
-from agent.core.views.failures import FailureRow
-from agent.daemons.supervisor import UNWATCHED_END
 from agent.host.host_events import CLOCK_WAIT_MS, FIRST_WAIT_MS
+from agent.programs.supervisor.supervisor import UNWATCHED_END
+from agent.views.failures import FailureRow
 
 OUTAGE = "outage"
 """Id of the rows of the last outage of all hosts, and their key with the list of these."""

@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection
 from itertools import count, islice
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.system.os_info import uptime_ms
 from discovery.gossip_pool import GossipPool

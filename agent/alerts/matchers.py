@@ -21,20 +21,20 @@ from agent.alerts.disk_alerts import disk_cause
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.row_matches import end_text, lasted_text, make_match
-from agent.core.chain.admin.admin_state import Silence
+from agent.chain.admin.admin_state import Silence
 from agent.core.lists.checks import PENDING, UNKNOWN
-from agent.core.spec.alert_rules import AlertRule, with_view
-from agent.core.views import formatting
-from agent.core.views.alerts import AlertRow
-from agent.core.views.checks import CheckRow
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.failures import FailureRow
-from agent.core.views.figure_columns import UNITS
-from agent.core.views.fleet import NodeRow
-from agent.core.views.jobs import JobRow
-from agent.core.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, figure_of, parse
-from agent.core.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from agent.host.disks.space import FULL_FROM
+from agent.spec.alert_rules import AlertRule, with_view
+from agent.views import formatting
+from agent.views.alerts import AlertRow
+from agent.views.checks import CheckRow
+from agent.views.daemons import DaemonRow
+from agent.views.failures import FailureRow
+from agent.views.figure_columns import UNITS
+from agent.views.fleet import NodeRow
+from agent.views.jobs import JobRow
+from agent.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, figure_of, parse
+from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
 from discovery.wording import some_names
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from agent.alerts.evaluation import Now
 from agent.alerts.matchers import SilenceMatcher, active_silences, is_passing
-from agent.core.chain.admin.admin_state import Silence
-from agent.core.views.fleet import NodeRow
+from agent.chain.admin.admin_state import Silence
+from agent.views.fleet import NodeRow
 
 PLANNED_GRACE_S = 30.0
 """Seconds after a drain, maintenance or update in which a node's troubles still count as planned."""

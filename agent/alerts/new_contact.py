@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from agent.alerts.contact_results import ContactResults
 from agent.alerts.receivers import Receiver, ReceiverProblem
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.secret_args import UNREACHED, AddContact
-from agent.core.secrets.contact_url import login_hint, url_problem
+from agent.secrets.contact_url import login_hint, url_problem
 from discovery.errors import Refused
 
 

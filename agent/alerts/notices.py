@@ -18,7 +18,7 @@ from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.receivers import Receiver
 from agent.core.lists.checks import DOWN
-from agent.core.spec.alert_rules import AlertRule, reminder_ms
+from agent.spec.alert_rules import AlertRule, reminder_ms
 
 SAME_TIME_MS = 15_000
 """Milliseconds by which views may differ about the time at which one cause began or ended."""

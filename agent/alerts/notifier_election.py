@@ -14,8 +14,8 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from heapq import nsmallest
 from typing import NamedTuple
 
-from agent.core.spec.alert_rules import AlertRule, ReceiverNeeds, needs_of
-from agent.core.spec.assignment_bits import HASH_BYTES, AssignmentBits
+from agent.spec.alert_rules import AlertRule, ReceiverNeeds, needs_of
+from agent.spec.assignment_bits import HASH_BYTES, AssignmentBits
 
 START_BYTES = 6
 STOPPED = 2 ** (8 * START_BYTES) - 1

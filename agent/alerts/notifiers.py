@@ -28,9 +28,9 @@ from agent.alerts.send_attempt import (
     retry_after_s,
     without_url,
 )
-from agent.core.secrets.contact_url import is_plain_json, url_problem
-from agent.daemons.exec_errors import start_error
 from agent.process.run_program import START_ERRORS, Program, run_to_end, status_of
+from agent.programs.supervisor.exec_errors import start_error
+from agent.secrets.contact_url import is_plain_json, url_problem
 
 CONNECT_S = 10.0
 ANSWER_S = 60.0

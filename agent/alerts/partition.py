@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
-from agent.core.views.fleet import NodeRow
+from agent.views.fleet import NodeRow
 
 SAME_CAUSE_S = 60.0
 """Longest time between two losses that may have one cause."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from agent.alerts.receivers import ReceiverProblem, Receivers
-from agent.core.chain.admin.secrets import Contact
+from agent.chain.admin.secrets import Contact
 from agent.process.tasks import Tasks
 
 LOOK_EVERY_S = 1.0

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from agent.alerts.contact_results import ContactResult, ContactResults
 from agent.alerts.send_attempt import SendFailure
-from agent.core.chain.admin.secrets import Contact
-from agent.core.secrets.contact_url import url_problem
-from agent.core.secrets.secret_store import SecretStore
-from agent.core.spec.alert_rules import AlertRule, ReceiverNeeds, is_url
+from agent.chain.admin.secrets import Contact
 from agent.process.system.path_calls import find_program
 from agent.process.system.textfiles import decode_text
+from agent.secrets.contact_url import url_problem
+from agent.secrets.secret_store import SecretStore
+from agent.spec.alert_rules import AlertRule, ReceiverNeeds, is_url
 
 FOLDER = "contacts"
 URLS_MAX = 32

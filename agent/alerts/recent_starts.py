@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.failures import FailureRow
+from agent.views.daemons import DaemonRow
+from agent.views.failures import FailureRow
 
 START_TIMEOUT_S = 90.0
 """Seconds that a service may take to start, if the spec doesn't say."""

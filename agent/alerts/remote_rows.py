@@ -16,14 +16,14 @@ from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import BUILTIN
 from agent.core.unanswered import Unanswered
-from agent.core.views.checks import with_line_row
-from agent.core.views.meshes import mesh_rows
-from agent.core.views.registry import SECOND_NAMES, VIEWS
-from agent.core.views.services import with_services
 from agent.mesh.federation.federation import Federation
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import BUILTIN
+from agent.views.checks import with_line_row
+from agent.views.meshes import mesh_rows
+from agent.views.registry import SECOND_NAMES, VIEWS
+from agent.views.services import with_services
 
 
 class RemoteRows:

@@ -10,18 +10,18 @@ from agent.alerts.causes import ailment, death, same_row
 from agent.alerts.check_matches import end_of_check, match_of_check
 from agent.alerts.disk_alerts import DISK_ENDS, disk_match
 from agent.core.lists.hardware import FAILING
-from agent.core.views.checks import CheckRow
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.disks import DiskRow
-from agent.core.views.failures import FailureRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.formatting import mappings
-from agent.core.views.hardware import HardwareRow
-from agent.core.views.jobs import JobRow, host_outcome
-from agent.core.views.meshes import MeshRow
-from agent.core.views.node_causes import DAEMON_CODES, ailments
-from agent.core.views.safe_text import clean, shorten
 from agent.host.memory_kills import MemoryKill
+from agent.views.checks import CheckRow
+from agent.views.daemons import DaemonRow
+from agent.views.disks import DiskRow
+from agent.views.failures import FailureRow
+from agent.views.fleet import NodeRow
+from agent.views.formatting import mappings
+from agent.views.hardware import HardwareRow
+from agent.views.jobs import JobRow, host_outcome
+from agent.views.meshes import MeshRow
+from agent.views.node_causes import DAEMON_CODES, ailments
+from agent.views.safe_text import clean, shorten
 from discovery.lifecycle import CauseCode
 from discovery.wording import counted, some_names, span_text
 

@@ -17,16 +17,16 @@ from agent.checks.keeper import Now
 from agent.checks.outbox import News, Outbox
 from agent.checks.probers import Host, Target, is_within
 from agent.checks.reports import Runs
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.probe_result import REDIRECTS_MAX, Expectation, ProbeResult
 from agent.core.planned_work import is_planned
-from agent.core.spec.check_rules import timeout_ms
-from agent.core.spec.spec_file import CheckSpec
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.tasks import Tasks
+from agent.spec.check_rules import timeout_ms
+from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
 from discovery.levels import CHECKS, supports
 from discovery.lifecycle import State

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.checks.pages import ask_pages, page_of
+from agent.context.node_context import NodeContext
 from agent.core.lists.checks import CHECKS, UP, ListedCheck
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.node_context import NodeContext
-from agent.core.spec.selector import read_selector
-from agent.core.spec.spec_file import CheckSpec, FleetSpec
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.tasks import Tasks
+from agent.spec.selector import read_selector
+from agent.spec.spec_file import CheckSpec, FleetSpec
 from discovery.errors import Refused
 from discovery.links import Handler, Link
 from discovery.member import Member

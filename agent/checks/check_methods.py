@@ -17,9 +17,9 @@ from agent.checks.probers import Target
 from agent.core.lists.checks import CHECKS, LINE_DOWN
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.spec.check_rules import timeout_ms
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping, octets
+from agent.spec.check_rules import timeout_ms
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Link

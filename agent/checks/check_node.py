@@ -21,8 +21,8 @@ from agent.checks.probers import POOL, Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
-from agent.core.spec.check_rules import COUNT
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.check_rules import COUNT
+from agent.spec.spec_file import CheckSpec
 from discovery.bounded_dict import BoundedDict
 
 VIEWS_WAIT_S = 8.0

@@ -19,7 +19,7 @@ import msgspec
 
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.rights import OBSERVE
 from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import (

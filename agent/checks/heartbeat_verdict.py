@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from agent.checks.reports import Runs, Verdict
 from agent.core.lists.checks import DOWN, PENDING, UNKNOWN, UP
-from agent.core.spec.check_rules import grace_ms, period_ms
-from agent.core.spec.schedule import check_timezone, local_text, next_time
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.check_rules import grace_ms, period_ms
+from agent.spec.schedule import check_timezone, local_text, next_time
+from agent.spec.spec_file import CheckSpec
 from discovery.wording import counted, some_names
 
 ZONE_OFFSETS_MS = range(-12 * 3_600_000, 14 * 3_600_000 + 1, 1_800_000)

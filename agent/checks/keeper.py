@@ -17,7 +17,7 @@ from agent.checks.probers import Roster, Target
 from agent.checks.reports import Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, judge_results
 from agent.core.lists.checks import DOWN, PENDING, UNKNOWN
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.spec_file import CheckSpec
 
 SETTLE_S = 5.0
 """Time in which a new keeper, or one that was out of contact, may not have heard from all hosts."""

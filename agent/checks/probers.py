@@ -17,9 +17,9 @@ import msgspec
 
 from agent.checks.reports import HostView
 from agent.core.ops.endpoint import Endpoint, parse_check_url
-from agent.core.spec.check_rules import COUNT, every_ms
-from agent.core.spec.selector import CONSOLE, read_selector
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.check_rules import COUNT, every_ms
+from agent.spec.selector import CONSOLE, read_selector
+from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
 from discovery.nat import is_public
 

@@ -1,1 +1,1 @@
-"""Types and rules that all other parts share: the spec, signed ops, chains, the reconciler, views and settings."""
+"""Types and rules that all other parts share: signed ops, rights, lists and settings."""

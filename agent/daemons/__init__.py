@@ -1,1 +1,1 @@
-"""Supervises the daemons of a node, and has the SDK for daemons in Python."""
+"""The SDK for daemons in Python, and the code that runs in their processes."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from agent.core.reconciler.daemon_controls import DaemonControl
-from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.daemon_health import DaemonHealth
+from agent.daemons.daemon_controls import DaemonControl
 
 Health: TypeAlias = DaemonHealth | tuple[DaemonHealth, str]
 HEALTHY = DaemonHealth.HEALTHY

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.reconciler.daemon_controls import DaemonControl, Shutdown
-from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.daemon_health import DaemonHealth
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES, MeshDaemon, condition_of, overrides
-from agent.daemons.notify_socket import abstract_address
+from agent.daemons.daemon_controls import DaemonControl, Shutdown
+from agent.process.sd_notify import abstract_address
 from agent.process.system.small_files import write_file
 
 REPORT_INTERVAL_S = 0.5

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from agent.core.reconciler.daemon_controls import (
+from agent.core.daemon_health import DaemonHealth
+from agent.daemons.daemon_api import HEALTHY, Health, MeshDaemon, degraded, unhealthy
+from agent.daemons.daemon_controls import (
     BackpressureOff,
     BackpressureOn,
     DaemonControl,
@@ -12,8 +14,6 @@ from agent.core.reconciler.daemon_controls import (
     DrainStart,
     Shutdown,
 )
-from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons.daemon_api import HEALTHY, Health, MeshDaemon, degraded, unhealthy
 from agent.daemons.daemon_runner import DaemonRunner
 
 __all__ = [

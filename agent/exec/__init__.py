@@ -1,1 +1,1 @@
-"""Work that operators start on hosts: commands, copied files, rolling jobs and the console over ssh."""
+"""Work that operators start on hosts: commands, copied files and the console over ssh."""

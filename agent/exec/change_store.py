@@ -18,11 +18,11 @@ from typing import IO, Any
 import msgspec
 
 from agent.core.ops.exec_args import WayIn, Witness
-from agent.engine.copies.chunks import CHUNK_BYTES, Sha256
 from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
+from agent.programs.copies.chunks import CHUNK_BYTES, Sha256
 
 RECORD, BEFORE = "change.json", "before"
 

@@ -15,11 +15,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.rights import MESH, OPERATE, require_role
-from agent.engine.copies.blob_fetch import LinkSource
 from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
 from agent.exec.witness import METHOD as CONNECT_BACK
@@ -29,6 +28,7 @@ from agent.mesh.network.call_params import octets, text_of
 from agent.process.host_text import host_text
 from agent.process.shutdown import Shutdown
 from agent.process.system.path_calls import call_on_path, release_later
+from agent.programs.copies.blob_fetch import LinkSource
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text

@@ -21,12 +21,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
-from agent.engine.copies.blob_fetch import BlobSource, WantedBlob, fetch
-from agent.engine.copies.partial_file import PartialFile
 from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
 from agent.process.system.path_calls import PathHangs, call_on_path, detach, visit
+from agent.programs.copies.blob_fetch import BlobSource, WantedBlob, fetch
+from agent.programs.copies.partial_file import PartialFile
 from discovery.errors import Refused
 
 DISK_FULL = "its disk is full"

@@ -26,13 +26,13 @@ from pathlib import Path
 
 import msgspec
 
-from agent.daemons.exec_errors import resource_error, start_error
-from agent.daemons.launch import WITHHELD
 from agent.exec import command_monitor as monitor
 from agent.host.services.host_services import own_unit
 from agent.process.event_log import wall_ms
 from agent.process.run_program import Program
 from agent.process.system.path_calls import call_on_path, find_program, which
+from agent.programs.supervisor.exec_errors import resource_error, start_error
+from agent.programs.supervisor.launch import WITHHELD
 from discovery.errors import Refused
 
 KEEPALIVE_S = 5.0

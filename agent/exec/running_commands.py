@@ -15,15 +15,15 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.rights import CARRIERS
-from agent.daemons.failed_commands import BYTES_MAX, keep_lines
 from agent.mesh.access.processor import AuthorizedOp, OpProcessor
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks, contained
+from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.self_test_result import SELF_TEST_FILE, SelfTestResult
 from agent.exec.running_commands import describe, node_variables
 from agent.process.event_log import wall_ms

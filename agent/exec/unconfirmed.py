@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.chain.journal.effects import record_effect
-from agent.core.node_context import NodeContext
+from agent.chain.journal.effects import record_effect
+from agent.context.node_context import NodeContext
 from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.undo_command import LATER_UNDO_S, is_first, needs_reload, run_undo

@@ -13,8 +13,8 @@ from typing import Literal
 
 import msgspec
 
-from agent.core.chain.journal.journal import Journal
-from agent.core.chain.journal.postmortem import VITALS_KIND
+from agent.chain.journal.journal import Journal
+from agent.chain.journal.postmortem import VITALS_KIND
 from agent.core.lists.list_spec import Row
 from agent.host.changes.host_parts import boot
 from agent.host.memory_kills import MemoryKill

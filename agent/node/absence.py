@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agent.core.chain.admin.admin_state import Planned
-from agent.core.reconciler.node_lifecycle import NodeLifecycle
+from agent.chain.admin.admin_state import Planned
 from agent.core.settings.config import Settings
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
+from agent.programs.reconciler.node_lifecycle import NodeLifecycle
 
 REBOOT_S = 600
 """Seconds for which a host may be away that a job reboots."""

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.journal.journal import LAST_PORT, Journal
-from agent.core.node_context import NodeContext
-from agent.core.node_folder import NodeFolder
-from agent.core.node_topics import NodeTopics
+from agent.chain.journal.journal import LAST_PORT, Journal
+from agent.context.node_context import NodeContext
+from agent.context.node_folder import NodeFolder
+from agent.context.node_topics import NodeTopics
 from agent.core.settings.config import Settings
 from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile

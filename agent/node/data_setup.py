@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import time
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.message import NAMESPACE, VERBS, role_suffices
-from agent.core.reconciler.peer_state import uncounted_in_ms
-from agent.engine.copies.blobs import ArtifactEntry
-from agent.engine.copies.data_context import DataContext
-from agent.engine.copies.data_service import DataService
-from agent.engine.copies.holder_score import HolderCandidate
-from agent.engine.copies.holdings import Holdings, OwnHoldings
-from agent.engine.copies.member_fitness import PlacementCandidates, placement_candidate
-from agent.engine.copies.put_auth import PutAuthorizer
-from agent.engine.copies.put_op import AuthorizedPut, Put
-from agent.engine.engine import Engine
-from agent.engine.node_chains import NodeChains
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
+from agent.programs.copies.blobs import ArtifactEntry
+from agent.programs.copies.data_context import DataContext
+from agent.programs.copies.data_service import DataService
+from agent.programs.copies.holder_score import HolderCandidate
+from agent.programs.copies.holdings import Holdings, OwnHoldings
+from agent.programs.copies.member_fitness import PlacementCandidates, placement_candidate
+from agent.programs.copies.put_auth import PutAuthorizer
+from agent.programs.copies.put_op import AuthorizedPut, Put
+from agent.programs.engine import Engine
+from agent.programs.node_chains import NodeChains
+from agent.programs.reconciler.peer_state import uncounted_in_ms
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text

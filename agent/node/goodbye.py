@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import time
 
-from agent.core.reconciler.inputs import Leaving
-from agent.engine.handlers.node_handlers import UPDATE_DEADLINE_MS
-from agent.engine.loop import LoopClosed, QueueFull
 from agent.node.absence import absence_after_goodbye_s
 from agent.node.parts import Parts
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import ShutdownRequest
 from agent.process.tasks import contained
+from agent.programs.handlers.node_handlers import UPDATE_DEADLINE_MS
+from agent.programs.loop import LoopClosed, QueueFull
+from agent.programs.reconciler.inputs import Leaving
 from discovery.errors import Refused
 from discovery.identity import id_text
 

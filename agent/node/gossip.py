@@ -8,15 +8,15 @@ import time
 
 import msgspec
 
-from agent.core.chain.journal.journal import OVERRIDE
-from agent.core.node_context import NodeContext
-from agent.engine.operator_state import read_operator_state
+from agent.chain.journal.journal import OVERRIDE
+from agent.context.node_context import NodeContext
 from agent.host.capacity import capacity
 from agent.node.absence import allowed_absence_s
 from agent.node.base import Base
 from agent.node.part_stack import PartStack
 from agent.process.system import addresses
 from agent.process.system.bind_scope import own_addrs
+from agent.programs.operator_state import read_operator_state
 from agent.rpc.resolve import NodeNames
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool

@@ -15,7 +15,7 @@ import struct
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.process.home.host_home import GROUP, SOCKETS
 from agent.process.host_text import host_text
 from agent.process.systemd_unit import HOME

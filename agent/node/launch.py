@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from agent.engine.handlers.order_pickup import OrderPickup
 from agent.mesh.network.clock_skew import ClockSkew
 from agent.mesh.network.connections import SyncNotes
 from agent.mesh.network.duplicate_identity import refuse_duplicate
@@ -17,6 +16,7 @@ from agent.node.subscriptions import subscribe
 from agent.node.sync_notes import ContainedNotes
 from agent.node.upkeep import stop_at_end_of_stdin, upkeep_loops
 from agent.process.tasks import Tasks
+from agent.programs.handlers.order_pickup import OrderPickup
 from discovery.member import addr_text
 
 

@@ -7,7 +7,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, cast
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.message import role_suffices
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.invitations import Invitations

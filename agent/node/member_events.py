@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.peer_cache import PeerCache
 from agent.process.build_id import CodeWatch

@@ -28,12 +28,10 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.unconfirmed import UNCONFIRMED
-from agent.core.reconciler.inputs import LocalFailure
-from agent.engine import build_support
 from agent.exec.exec_sessions import ExecSessions
-from agent.exec.jobs.job_methods import JobMethods
 from agent.exec.self_test import SelfTest
 from agent.exec.witness import Witnesses
+from agent.jobs.job_methods import JobMethods
 from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
@@ -45,6 +43,8 @@ from agent.node.network import Network
 from agent.node.reject_counters import RejectCounters
 from agent.node.workload import Workload
 from agent.process.build_id import CodeWatch
+from agent.programs import build_support
+from agent.programs.reconciler.inputs import LocalFailure
 from agent.rpc.audit_methods import AuditMethods
 from agent.rpc.chain_methods import ChainMethods
 from agent.rpc.change_methods import ChangeMethods
@@ -79,8 +79,8 @@ from discovery.errors import Refused
 from discovery.links import Handler, Link
 
 if TYPE_CHECKING:
-    from agent.alerts.metrics.exporter import Exporter
     from agent.alerts.remote_rows import RemoteRows
+    from agent.metrics.exporter import Exporter
 
 
 class NodeMethods:
@@ -359,7 +359,7 @@ class NodeMethods:
 
     def exporter(self) -> Exporter:
         """Returns the metrics of this node, for Prometheus."""
-        from agent.alerts.metrics.exporter import Exporter  # late: only a node with --metrics needs it
+        from agent.metrics.exporter import Exporter  # late: only a node with --metrics needs it
 
         return Exporter(
             self._context,

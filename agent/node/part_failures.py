@@ -9,12 +9,12 @@ import traceback
 from collections import deque
 from typing import Any
 
-from agent.core.reconciler.failure_record import AGENT_SOURCE
-from agent.core.reconciler.inputs import LocalFailure
-from agent.engine.engine import Engine
-from agent.engine.loop import LoopClosed, QueueFull
+from agent.core.failure_record import AGENT_SOURCE
 from agent.process.event_log import EventLog
 from agent.process.tasks import PEER_ERRORS, cause_text
+from agent.programs.engine import Engine
+from agent.programs.loop import LoopClosed, QueueFull
+from agent.programs.reconciler.inputs import LocalFailure
 
 REPEAT_S = 30.0
 """Time in which an error that comes again at the same place is only counted."""

@@ -9,9 +9,9 @@ import contextlib
 import time
 from collections.abc import Callable
 
-from agent.daemons import failed_commands
 from agent.node.parts import Parts
 from agent.process.tasks import contained
+from agent.programs.supervisor import failed_commands
 
 CLEAN_S = 3600.0
 

@@ -9,7 +9,7 @@ import os
 import msgspec
 import psutil
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.settings.config import Settings
 from agent.process.home import Boot, Home, RunEntry, write_private
 from agent.process.home.last_options import LastOptions

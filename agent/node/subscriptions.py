@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ParamSpec
 
-from agent.core.chain.admin.admin_state import AdminState
-from agent.core.reconciler.inputs import Alone, LocalFailure, Synced
-from agent.engine.handlers.order_pickup import OrderPickup
+from agent.chain.admin.admin_state import AdminState
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
+from agent.programs.handlers.order_pickup import OrderPickup
+from agent.programs.reconciler.inputs import Alone, LocalFailure, Synced
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.member import Addr
@@ -19,7 +19,7 @@ P = ParamSpec("P")
 
 
 def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) -> None:
-    """Subscribes each part to the topics that concern it (`agent.core.node_topics`)."""
+    """Subscribes each part to the topics that concern it (`agent.context.node_topics`)."""
     context, pool = parts.base.context, parts.gossip.pool
     network, federation, seeds = parts.network, parts.network.federation, parts.network.seeds
     engine, assignments, data = parts.workload.engine, parts.workload.assignments, parts.workload.data

@@ -11,32 +11,8 @@ import msgspec
 
 from agent.alerts.new_contact import check_new_contact
 from agent.checks.check_manager import CheckManager
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.rights import OBSERVE
-from agent.engine.assignments import Assignments
-from agent.engine.build_support import BuildSupport
-from agent.engine.copies.data_service import DataService
-from agent.engine.copies.last_copies import LastCopies
-from agent.engine.copies.local_snapshots import LocalSnapshots
-from agent.engine.copies.log_copies import LogCopies
-from agent.engine.copies.snapshot_copies import SnapshotCopies
-from agent.engine.copies.snapshot_files import SnapshotFiles
-from agent.engine.copies.snapshot_restore import SnapshotRestore
-from agent.engine.drain_overlap import DrainOverlap
-from agent.engine.engine import Engine
-from agent.engine.handlers.daemon_handlers import DaemonHandlers
-from agent.engine.handlers.node_handlers import NodeHandlers
-from agent.engine.handlers.op_handlers import OpHandlers
-from agent.engine.handlers.secret_handlers import SecretHandlers
-from agent.engine.handlers.service_handlers import ServiceHandlers
-from agent.engine.host_failures import HostFailures
-from agent.engine.host_report import HostReporter
-from agent.engine.node_chains import NodeChains
-from agent.engine.node_tags import NodeTags
-from agent.engine.secret_sync import SecretSync
-from agent.exec.jobs.job_handlers import JobHandlers
-from agent.exec.jobs.job_manager import JobManager
-from agent.exec.patch_watch import PatchWatch
 from agent.host.disks.disk_watch import DiskWatch
 from agent.host.disks.folder_walks import FolderWalks
 from agent.host.hardware.monitor import HardwareMonitor
@@ -45,6 +21,8 @@ from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.usage_sampler import UsageSampler
 from agent.host.vitals import VitalsSampler, permille
+from agent.jobs.job_handlers import JobHandlers
+from agent.jobs.job_manager import JobManager
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.federation.fanout import Fanout
 from agent.node.base import Base
@@ -52,7 +30,29 @@ from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.part_stack import PartStack
+from agent.patches.patch_watch import PatchWatch
 from agent.process.tasks import contained
+from agent.programs.assignments import Assignments
+from agent.programs.build_support import BuildSupport
+from agent.programs.copies.data_service import DataService
+from agent.programs.copies.last_copies import LastCopies
+from agent.programs.copies.local_snapshots import LocalSnapshots
+from agent.programs.copies.log_copies import LogCopies
+from agent.programs.copies.snapshot_copies import SnapshotCopies
+from agent.programs.copies.snapshot_files import SnapshotFiles
+from agent.programs.copies.snapshot_restore import SnapshotRestore
+from agent.programs.drain_overlap import DrainOverlap
+from agent.programs.engine import Engine
+from agent.programs.handlers.daemon_handlers import DaemonHandlers
+from agent.programs.handlers.node_handlers import NodeHandlers
+from agent.programs.handlers.op_handlers import OpHandlers
+from agent.programs.handlers.secret_handlers import SecretHandlers
+from agent.programs.handlers.service_handlers import ServiceHandlers
+from agent.programs.host_failures import HostFailures
+from agent.programs.host_report import HostReporter
+from agent.programs.node_chains import NodeChains
+from agent.programs.node_tags import NodeTags
+from agent.programs.secret_sync import SecretSync
 from agent.rpc.service_methods import make_host_services
 from discovery.identity import id_text
 from discovery.lifecycle import Cause, CauseCode
@@ -60,7 +60,7 @@ from discovery.member import Vitals
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
-    from agent.exec.jobs.job_health import JobHealth
+    from agent.jobs.job_health import JobHealth
 
 
 class Workload(msgspec.Struct, frozen=True):
@@ -252,7 +252,7 @@ class _Machine:
 def _job_health(
     services: HostServices, checks: CheckManager, fanout: Fanout, name_of: Callable[[int], str]
 ) -> JobHealth:
-    from agent.exec.jobs.job_health import JobHealth  # late: an idle agent needs none of it
+    from agent.jobs.job_health import JobHealth  # late: an idle agent needs none of it
 
     return JobHealth(services, checks, fanout, name_of)
 

@@ -27,7 +27,7 @@ REQUEST_BYTES = 128 * 1024
 SHOWN_BYTES = 4096
 """Space for the command line that a process shows: the system reads only the memory of the first program's arguments."""
 AGENT = "agent.cli"
-LOADED = ("agent.node.command", "agent.node.node", "agent.core.views.glyphs", "agent.core.views.table")
+LOADED = ("agent.node.command", "agent.node.node", "agent.views.glyphs", "agent.views.table")
 
 
 class ForkedProcess:

@@ -1,7 +1,7 @@
 """Notifications to the service manager that started this agent, by systemd's protocol sd_notify(3).
 
 The event loop itself reports that it runs, so a manager restarts an agent that hangs; the daemons survive that. Without a
-manager nothing is sent. Daemons have their own sockets (`agent.daemons.notify_socket`), and don't get this one.
+manager nothing is sent. Daemons have their own sockets (`agent.programs.supervisor.notify_socket`), and don't get this one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class ServiceManager:
     def __init__(self, environ: Mapping[str, str] | None = None) -> None:
         environ = os.environ if environ is None else environ
         address = environ.get("NOTIFY_SOCKET", "")
-        self._address = "\0" + address[1:] if address.startswith("@") else address
+        self._address = abstract_address(address)
         self._status = ""
         for_this_process = environ.get("WATCHDOG_PID") in (None, "", str(os.getpid()))
         limit = environ.get("WATCHDOG_USEC", "")
@@ -66,3 +66,8 @@ class ServiceManager:
             self.send(*lines)
             now_s = time.monotonic()
             await asyncio.sleep(due(now_s, every_s, soonest=0.1) - now_s)
+
+
+def abstract_address(name: str) -> str:
+    """Returns the name for the socket calls, with a NUL byte in the place of `@`."""
+    return "\0" + name[1:] if name.startswith("@") else name

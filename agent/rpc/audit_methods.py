@@ -8,17 +8,17 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agent.core.chain.admin.audit_rows import AuditEntry
+from agent.chain.admin.audit_rows import AuditEntry
+from agent.context.node_context import NodeContext
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.node_context import NodeContext
 from agent.core.rights import OPERATE, require_role
 from agent.core.unanswered import Unanswered
-from agent.engine.copies.data_service import DataService
-from agent.engine.node_chains import NodeChains
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import limit_of, mapping
+from agent.programs.copies.data_service import DataService
+from agent.programs.node_chains import NodeChains
 from agent.rpc import chain_rows
 from agent.rpc.lists import ONLY_COPIES
 from discovery.links import Link

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.orders import ListedOrder
 from agent.core.lists.secrets import ListedSecret
-from agent.core.node_context import NodeContext
 from agent.core.rights import MEMBER, MESH, OPERATE, has_role, require_role
-from agent.engine.assignments import Assignments
-from agent.engine.copies.user_chains import is_user_chain
-from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import limit_of, mapping, text_of
 from agent.process.event_log import wall_ms
+from agent.programs.assignments import Assignments
+from agent.programs.copies.user_chains import is_user_chain
+from agent.programs.node_chains import NodeChains
 from agent.rpc.forward import Forwarder
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text

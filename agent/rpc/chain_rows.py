@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
-from agent.core.chain.replication.rendezvous import REPLICAS_PER_CHAIN
-from agent.core.chain.verify import NODE_CHAIN
+from agent.chain.replication.rendezvous import REPLICAS_PER_CHAIN
+from agent.chain.verify import NODE_CHAIN
 from agent.core.lists.list_spec import Row
-from agent.engine.copies.user_chains import is_user_chain
+from agent.programs.copies.user_chains import is_user_chain
 
 Kept = tuple[str, int | None, int, int]
 """Name, bytes, records and missing records of a chain that a node keeps."""
@@ -63,7 +63,7 @@ def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
 
 
 def with_size(row: Row, kept_by_node: Mapping[int, Sequence[Kept]]) -> Row:
-    """Returns a row from `agent.engine.copies`, with the sizes that the holders reported if the row is a chain."""
+    """Returns a row from `agent.programs.copies`, with the sizes that the holders reported if the row is a chain."""
     if row["kind"] != "chain":
         return row
     found = [chain for chains in kept_by_node.values() for chain in chains if chain[0] == row["name"]]

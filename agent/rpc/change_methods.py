@@ -11,20 +11,20 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.admin.admin_state import Spec
-from agent.core.chain.journal.load_records import Source, records
-from agent.core.chain.verify import Feed
+from agent.chain.admin.admin_state import Spec
+from agent.chain.journal.load_records import Source, records
+from agent.chain.verify import Feed
+from agent.context.node_context import NodeContext
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, Report
-from agent.core.node_context import NodeContext
-from agent.engine.node_chains import NodeChains
 from agent.host.changes.change import Change, row_of
 from agent.host.changes.journal_reader import READ_KINDS, JournalChanges
 from agent.host.changes.tracker import ChangeTracker
 from agent.host.services.host_services import HostServices
 from agent.mesh.federation.fanout import Answers, Fanout
 from agent.process.event_log import wall_ms
+from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.spec_methods import stored_spec

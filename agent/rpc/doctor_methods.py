@@ -9,14 +9,13 @@ from typing import Any
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.disks import DISKS, STATE_WORDS
 from agent.core.lists.hardware import FAILING, HARDWARE
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES
-from agent.core.node_context import NodeContext
 from agent.core.self_test_result import last_self_test
-from agent.engine.node_chains import NodeChains
 from agent.host.services.containers import Containers
 from agent.host.services.systemd_services import NO_SYSTEMD, SystemdServices
 from agent.mesh.federation.fanout import Fanout
@@ -29,6 +28,7 @@ from agent.process.event_log import wall_ms
 from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
 from agent.process.system.interpreter import running_python
+from agent.programs.node_chains import NodeChains
 from agent.rpc.disk_check import disk_check
 from agent.rpc.lists import Lists
 from agent.rpc.local_node import LocalNode

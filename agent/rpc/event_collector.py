@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping

@@ -6,18 +6,18 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import AWAY, ROWS_PER_NODE, UNPLACED, Listing, Note, Query, Report
 from agent.core.lists.services import SERVICES
-from agent.core.node_context import NodeContext
 from agent.core.rights import role_of
-from agent.engine.host_failures import HostFailures
-from agent.engine.node_chains import NodeChains
 from agent.host.changes.hint import nearest
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import chunked, mapping
+from agent.programs.host_failures import HostFailures
+from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode

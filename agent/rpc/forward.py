@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.rights import CARRIERS
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.network.call_params import text_of

@@ -10,22 +10,22 @@ from typing import Any
 
 import msgspec
 
+from agent.chain.admin.audit_rows import AuditEntry
+from agent.context.node_context import NodeContext
 from agent.core import redaction
-from agent.core.chain.admin.audit_rows import AuditEntry
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report
-from agent.core.node_context import NodeContext
 from agent.core.rights import OBSERVE
-from agent.daemons.log_files import read_log
-from agent.daemons.log_query import YIELD_EVERY, LogQuery
-from agent.engine.engine import Engine
-from agent.engine.node_chains import NodeChains
+from agent.host.log_query import YIELD_EVERY, LogQuery
 from agent.host.services.host_services import HostServices
 from agent.host.services.journal_search import search_journal
 from agent.host.services.journalctl import JournalLine, may_read_journal, no_permission
 from agent.host.services.service import FoundService
 from agent.process.event_log import wall_ms
+from agent.programs.engine import Engine
+from agent.programs.node_chains import NodeChains
+from agent.programs.supervisor.log_files import read_log
 from agent.rpc.audit_methods import REFUSALS_MAX
 from agent.rpc.event_collector import OWN_KINDS
 from agent.rpc.local_node import LocalNode
@@ -84,7 +84,7 @@ class HostSearch:
         return found
 
     async def _search_events(self, found: Hits, every: bool) -> None:
-        from agent.core.views.events import EventRow  # late: only a search needs words for events here
+        from agent.views.events import EventRow  # late: only a search needs words for events here
 
         me = id_text(self._context.id)
         for count, event in enumerate(self._context.events.recent(), 1):

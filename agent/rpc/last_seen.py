@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from agent.engine.copies.last_copies import LastCopies
-from agent.engine.host_report import PART, HostReport
 from agent.process.event_log import wall_ms
+from agent.programs.copies.last_copies import LastCopies
+from agent.programs.host_report import PART, HostReport
 
 
 async def last_seen(

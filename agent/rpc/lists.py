@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
-from agent.core.node_context import NodeContext
 from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME

@@ -10,16 +10,16 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.journal.load_records import Sample, Source, newest_ms, samples
-from agent.core.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
-from agent.core.chain.replication.feed_store import FeedStore
-from agent.core.chain.replication.rendezvous import holders, node_chain
-from agent.core.chain.verify import NODE_CHAIN, Feed
+from agent.chain.journal.load_records import Sample, Source, newest_ms, samples
+from agent.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.rendezvous import holders, node_chain
+from agent.chain.verify import NODE_CHAIN, Feed
+from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
-from agent.core.node_context import NodeContext
-from agent.engine.node_chains import NodeChains
 from agent.mesh.federation.fanout import Fanout
 from agent.process.event_log import wall_ms
+from agent.programs.node_chains import NodeChains
 from agent.rpc.resolve import NodeResolver
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id

@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from agent.core.node_context import NodeContext
-from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons.error_rate import SAMPLE_LINES, ErrorRate, error_rate
-from agent.daemons.supervisor import DaemonFacts
-from agent.engine.assignments import Assignments
-from agent.engine.engine import Engine
+from agent.context.node_context import NodeContext
+from agent.core.daemon_health import DaemonHealth
 from agent.process.event_log import wall_ms
+from agent.programs.assignments import Assignments
+from agent.programs.engine import Engine
+from agent.programs.supervisor.error_rate import SAMPLE_LINES, ErrorRate, error_rate
+from agent.programs.supervisor.supervisor import DaemonFacts
 from discovery.identity import id_text
 
 CLOCK_JUMP_MS = 1_000

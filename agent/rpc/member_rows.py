@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.admin.admin_state import AdminState, Planned
+from agent.chain.admin.admin_state import AdminState, Planned
 from agent.core.host_figures import figure_keys, figures_of, shown_disk
 from agent.core.lists.list_spec import Row
 from agent.mesh.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text

@@ -10,12 +10,12 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.planned_work import is_planned
-from agent.core.spec.placement import may_run
-from agent.core.spec.spec_file import DaemonSpec
-from agent.core.spec.unschedulable import KnownNode, belonging_to, unschedulable
-from agent.engine.assignments import Assignments
-from agent.engine.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.mesh.inventory.inventory import Inventory
+from agent.programs.assignments import Assignments
+from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
+from agent.spec.placement import may_run
+from agent.spec.spec_file import DaemonSpec
+from agent.spec.unschedulable import KnownNode, belonging_to, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record

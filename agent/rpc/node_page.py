@@ -12,15 +12,15 @@ from typing import Any
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.rights import OBSERVE
 from agent.core.self_test_result import last_self_test
-from agent.engine.copies.last_copies import LastCopies
-from agent.engine.copies.member_fitness import is_draining
-from agent.engine.node_chains import NodeChains
 from agent.process.event_log import KEYS, wall_ms
 from agent.process.installation import running_code
 from agent.process.system.interpreter import running_python
+from agent.programs.copies.last_copies import LastCopies
+from agent.programs.copies.member_fitness import is_draining
+from agent.programs.node_chains import NodeChains
 from agent.rpc.last_seen import last_seen
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_table import NodeTable

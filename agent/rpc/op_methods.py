@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.message import VERBS, peek_op
 from agent.core.rights import CARRIERS, HOME
 from agent.mesh.access.authority import Authority

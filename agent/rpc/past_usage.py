@@ -6,16 +6,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from agent.core.chain.journal.load_records import Source, records
-from agent.core.chain.journal.postmortem import VITALS_KIND
-from agent.core.chain.journal.usage_records import UsageReader
-from agent.core.chain.verify import Feed
+from agent.chain.journal.load_records import Source, records
+from agent.chain.journal.postmortem import VITALS_KIND
+from agent.chain.journal.usage_records import UsageReader
+from agent.chain.verify import Feed
+from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Listing, Note, Query, Report
 from agent.core.lists.processes import USAGE, ListedUsage
-from agent.core.node_context import NodeContext
 from agent.core.rights import OBSERVE, OPERATE, require_max_role
-from agent.engine.node_chains import NodeChains
 from agent.mesh.federation.fanout import Fanout
+from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from discovery.errors import Refused

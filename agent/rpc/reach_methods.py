@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from agent.core.chain.admin.audit_rows import REACH
-from agent.core.node_context import NodeContext
+from agent.chain.admin.audit_rows import REACH
+from agent.context.node_context import NodeContext
 from agent.core.ops.endpoint import Endpoint, parse_endpoint
 from agent.core.rights import OPERATE, require_max_role
 from agent.mesh.access.unsigned import record_unsigned

@@ -10,13 +10,13 @@ from collections.abc import AsyncIterator
 from itertools import islice
 from typing import Any
 
-from agent.core.node_context import NodeContext
-from agent.daemons.daemon_log import DaemonLog
-from agent.daemons.log_files import read_log
-from agent.daemons.log_query import LogQuery, messages
-from agent.engine.engine import Engine
+from agent.context.node_context import NodeContext
+from agent.host.log_query import LogQuery, messages
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import LIMIT_MAX, ROWS_A_FRAME, chunked, limit_of, mapping, text_of
+from agent.programs.engine import Engine
+from agent.programs.supervisor.daemon_log import DaemonLog
+from agent.programs.supervisor.log_files import read_log
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_page import NodePages

@@ -9,20 +9,19 @@ from typing import Any
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
-from agent.core.node_context import NodeContext
 from agent.core.rights import CARRIERS, OPERATE, require_max_role
-from agent.core.spec.unit_names import unit_name
-from agent.daemons.daemon_log import escaped
-from agent.daemons.former_daemons import DAEMON_NAME
-from agent.daemons.log_query import LogQuery, SentLine, messages, select_lines
-from agent.engine.copies.last_copies import LastCopies
-from agent.engine.copies.log_copies import decode_lines, log_part
+from agent.host.log_query import LogQuery, SentLine, escaped, messages, select_lines
 from agent.mesh.network.call_params import text_of
 from agent.process.ticker import tick
+from agent.programs.copies.last_copies import LastCopies
+from agent.programs.copies.log_copies import decode_lines, log_part
+from agent.programs.supervisor.former_daemons import DAEMON_NAME
 from agent.rpc.forward import Forwarder
 from agent.rpc.resolve import NodeResolver
 from agent.rpc.search_hits import Hits
+from agent.spec.unit_names import unit_name
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
 from discovery.links import Link

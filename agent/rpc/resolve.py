@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_client import running_member
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import evidence_text, last_seen_ms

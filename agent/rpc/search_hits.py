@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 
 Hit = dict[str, Any]
 HIT_KEYS = ("at_ms", "node", "mesh", "where", "subject", "text")

@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.node_context import NodeContext
 from agent.core.ops.message import OPS_WITH_COMMAND
 from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
-from agent.daemons.log_query import LogQuery
 from agent.host.changes.change import Change, text_of
+from agent.host.log_query import LogQuery
 from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked, mapping
 from agent.process.event_log import wall_ms

@@ -7,16 +7,16 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any, cast
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.ops.message import Service
-from agent.daemons import failed_commands
-from agent.daemons.log_files import read_log
-from agent.daemons.log_query import LogQuery, SentLine, messages, select_lines
-from agent.daemons.supervisor import Supervisor
-from agent.engine.assignments import Assignments
-from agent.engine.engine import Engine
+from agent.host.log_query import LogQuery, SentLine, messages, select_lines
 from agent.host.services.host_services import HostServices
 from agent.mesh.network.call_params import mapping, text_of
+from agent.programs.assignments import Assignments
+from agent.programs.engine import Engine
+from agent.programs.supervisor import failed_commands
+from agent.programs.supervisor.log_files import read_log
+from agent.programs.supervisor.supervisor import Supervisor
 from agent.rpc.forward import Forwarder
 from agent.rpc.local_node import LocalNode
 from agent.rpc.remote_logs import RemoteLogs

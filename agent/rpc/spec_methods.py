@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any
 
-from agent.core.chain.admin.admin_rules import SPECS_KEPT
-from agent.core.chain.admin.admin_state import Spec
+from agent.chain.admin.admin_rules import SPECS_KEPT
+from agent.chain.admin.admin_state import Spec
+from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.specs import ListedSpec
-from agent.core.node_context import NodeContext
-from agent.core.spec.parser import read_spec
-from agent.core.spec.spec_file import FleetSpec
-from agent.engine.node_chains import NodeChains
 from agent.mesh.network.call_params import text_of
 from agent.process.event_log import wall_ms
+from agent.programs.node_chains import NodeChains
+from agent.spec.parser import read_spec
+from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.links import Link
 
@@ -89,7 +89,7 @@ class SpecMethods:
             if key not in self._changes and time.monotonic() < until:
                 old, new = read(before), read(spec)
                 if old is not None and new is not None:
-                    from agent.core.spec.diff import changes_text
+                    from agent.spec.diff import changes_text
 
                     self._changes[key] = "the same text again" if key[0] == key[1] else changes_text(old, new)
                 await asyncio.sleep(0)

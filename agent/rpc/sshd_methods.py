@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.rights import HOME
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.network.call_params import mapping, text_of

@@ -8,10 +8,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query
-from agent.core.node_context import NodeContext
 from agent.core.rights import MESH
 from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.event_log import wall_ms

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
-from agent.core.node_context import NodeContext
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import ROWS_A_FRAME, limit_of, mapping

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemons.orphans import end_orphans
+from agent.programs.supervisor.orphans import end_orphans
 from tests.fleet.harness import Fleet
 
 

@@ -9,7 +9,7 @@ import threading
 from collections import Counter
 from pathlib import Path
 
-from agent.core.chain.record import Dispatched, Record, decode
+from agent.chain.record import Dispatched, Record, decode
 from tests.fleet.harness import Agent, Fleet
 
 RECORD_DELAY_MS = 600

@@ -28,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = [str(Path(sys.executable).with_name(name)) for name in ("qd", "qd-agent")]
 IN_NAMESPACE = ["ip", "netns", "exec"]
 """The first words of a command line that runs on a simulated host. The host's namespace follows."""
-LAZY_PACKAGES = ("agent.core.views", "agent.host.changes", "tui.client", "tui.keys", "tui.model", "tui.ops")
+LAZY_PACKAGES = ("agent.views", "agent.host.changes", "tui.client", "tui.keys", "tui.model", "tui.ops")
 LAZY_MODULES = {
     "concurrent.futures.thread",
     "discovery.backbone.jetstream",
@@ -133,8 +133,8 @@ def _load_modules() -> None:
     """Loads all modules. An agent under test is never degraded because its event loop is late: on a busy machine that comes
     and goes."""
     import agent.node.node  # noqa: F401
-    from agent.engine import engine
     from agent.process import build_id
+    from agent.programs import engine
     from discovery.identity import Identity
     from tui.cli import program
 

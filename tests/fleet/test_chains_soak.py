@@ -22,11 +22,11 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.record import Failed, Gated
+from agent.chain.record import Failed, Gated
 from agent.core.lists.daemons import DAEMONS
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
-from agent.daemons.orphans import end_orphans
 from agent.process.home import Home
+from agent.programs.supervisor.orphans import end_orphans
 from discovery.errors import QuarterdeckError
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.node_files import journal_records, node_folder, record_versions, stored_chains
@@ -212,7 +212,7 @@ def test_two_thousand_ops_under_twenty_kills_lose_no_answer_and_run_no_command_t
 # --- another version
 
 AGENT_WITH_RECORD_VERSION = """
-import agent.core.chain.record as record
+import agent.chain.record as record
 record.VERSION, record.SUPPORTED = {writes}, {reads}
 record.UnsupportedVersion.__init__.__defaults__ = (record.SUPPORTED,)
 from agent.cli import main

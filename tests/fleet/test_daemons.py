@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.journal.journal import Journal
-from agent.core.chain.record import Dispatched
+from agent.chain.journal.journal import Journal
+from agent.chain.record import Dispatched
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.process.home import make_identity, read_identity

@@ -153,7 +153,7 @@ WITH_A_DEFECT = """
 import sys
 from pathlib import Path
 from agent.cli import main
-from agent.core.reconciler.snapshot import SnapshotBuilder
+from agent.programs.reconciler.snapshot import SnapshotBuilder
 
 begun, build = Path(sys.argv.pop(1)), SnapshotBuilder.build
 

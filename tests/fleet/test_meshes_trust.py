@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.mesh.federation.federation import EPOCH_KEY
 from agent.process.home import read_identity
 from tests.fleet.harness import Agent, Fleet, wait_for

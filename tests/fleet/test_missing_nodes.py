@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.core.lists.daemons import DAEMONS
-from agent.core.views.fleet import Fleet as Everybody
+from agent.views.fleet import Fleet as Everybody
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tui.client.all_nodes import all_nodes, watch
 from tui.client.client import Client

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.chain.journal.journal import FACTS_KEPT_ON_REKEY, HANDOVER, TAKEN_ON, read_facts
-from agent.engine.restore import SPEC as SPEC_FACT
-from agent.engine.spec_trial import TRIAL
+from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, HANDOVER, TAKEN_ON, read_facts
 from agent.mesh.admission.invitations import INVITATIONS_FACT
 from agent.mesh.federation.federation import EPOCH_KEY
 from agent.mesh.federation.known_meshes import PINS_KEY
 from agent.mesh.inventory.inventory import NAME_FACT_PREFIX
+from agent.programs.restore import SPEC as SPEC_FACT
+from agent.programs.spec_trial import TRIAL
 from tests.fleet import broken_parts
 from tests.fleet.broken_parts import BROKEN, BROKEN_ONCE, NOT_REPEATED, WORKING, short_name
 from tests.fleet.harness import Fleet, wait_for

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from agent.core.lists.daemons import DAEMONS
-from agent.daemons.orphans import end_orphans
 from agent.process.process_id import stat_of
+from agent.programs.supervisor.orphans import end_orphans
 from tests.fleet.harness import Fleet, wait_for
 
 pytestmark = pytest.mark.fleet

@@ -11,7 +11,7 @@ from agent.checks.probers import POOL
 from agent.checks.reports import Runs
 from agent.core.lists.checks import Fault
 from agent.core.lists.listing import Query
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.spec_file import CheckSpec
 from tests.sim.checks.world import World
 
 HOME = {"nas": "192.168.1.2", "pi": "192.168.1.3", "tv": "192.168.1.4"}

@@ -21,7 +21,7 @@ from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
+    from agent.views.locator import Locator
     from tui.client.client import Client
     from tui.keys.signers import Fields
     from tui.ops.sender import Target
@@ -49,8 +49,8 @@ def alerts(scope: Scope, name: str | None, rules: bool) -> int:
 
 @retry_on_lost_link
 async def _alerts(scope: Scope) -> int:
-    from agent.core.views.alerts import VIEW
-    from agent.core.views.locator import Locator
+    from agent.views.alerts import VIEW
+    from agent.views.locator import Locator
 
     async with await scope.attach() as client:
         found = await all_alerts(scope, client)
@@ -211,8 +211,8 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
 async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int:
     from agent.alerts.alert_silence import alert_locator
     from agent.core.quantities import duration_ms
-    from agent.core.spec.alert_rules import VIEWS, with_view
-    from agent.core.views.registry import LocatorError, parse_locator
+    from agent.spec.alert_rules import VIEWS, with_view
+    from agent.views.registry import LocatorError, parse_locator
 
     try:
         locator = parse_locator(with_view(text))
@@ -274,7 +274,7 @@ async def _alert_of(
 
 async def _covered(client: Client, mesh: str, locator: Locator) -> str:
     """Names the nodes that a locator matches now, as a short filter can match more than expected."""
-    from agent.core.views.registry import VIEWS
+    from agent.views.registry import VIEWS
     from tui.client.all_nodes import all_nodes
 
     rows = (await all_nodes(client, mesh))["rows"]

@@ -33,8 +33,8 @@ from tui.ops.apply_spec import (
 from tui.ops.condition import Condition, new_condition
 
 if TYPE_CHECKING:
-    from agent.core.spec.diff import SpecDiff
-    from agent.core.spec.spec_file import FleetSpec
+    from agent.spec.diff import SpecDiff
+    from agent.spec.spec_file import FleetSpec
     from tui.ops.sender import TargetResolver
 
 LINES_SHOWN = 200
@@ -129,7 +129,7 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
 
 def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change: Mapping[str, Any]) -> int:
     """Reports that another spec waits to be confirmed."""
-    from agent.core.views.formatting import countdown
+    from agent.views.formatting import countdown
 
     reason = (
         f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
@@ -181,13 +181,13 @@ async def _show(scope: Scope) -> int:
 
 
 def _read(path: str) -> str:
-    from agent.core.spec.parser import SPEC_MAX_BYTES
+    from agent.spec.parser import SPEC_MAX_BYTES
 
     return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
 
 
 def _checked(path: str, text: str, mend: str = "") -> FleetSpec:
-    from agent.core.spec.parser import read_spec
+    from agent.spec.parser import read_spec
 
     try:
         return read_spec(text)
@@ -216,7 +216,7 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
     for name in result["nodes"]["missed"]:
         say(f"{name} did not answer; it gets the spec when it is back")
     if not scope.json:
-        from agent.core.views.formatting import elapsed
+        from agent.views.formatting import elapsed
 
         nodes = counted(len(result["nodes"]["reached"]), "node")
         out(f"apply {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
@@ -224,6 +224,6 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
 
 
 def _printable(line: str) -> str:
-    from agent.core.views.safe_text import clean
+    from agent.views.safe_text import clean
 
     return clean(line.replace("\t", "    "))

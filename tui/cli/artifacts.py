@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.views.formatting import size
+from agent.views.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
@@ -22,7 +22,7 @@ from tui.client.reconnect import ask_after_updates
 from tui.exit_codes import USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.engine.copies.upload import UploadSource
+    from agent.programs.copies.upload import UploadSource
     from tui.client.client import Client
     from tui.ops.put_artifact import Stored
 
@@ -76,7 +76,7 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
 
 
 async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
-    from agent.engine.copies.upload import UploadSource
+    from agent.programs.copies.upload import UploadSource
 
     name = _name(name if name is not None else file.name.lower(), file, given=name is not None)
     offer = UploadSource(file)
@@ -156,10 +156,10 @@ def _got(answer: Mapping[str, Any]) -> str:
 
 async def _get(scope: Scope, name: str, output: Path | None) -> dict[str, Any]:
     from agent.core.ops.message import NAMESPACE
-    from agent.engine.copies.blob_fetch import LinkSource, WantedBlob, fetch
-    from agent.engine.copies.partial_file import PartialFile
-    from agent.engine.copies.put_op import decode_put
     from agent.process.system.file_access import move_into_place, resolve_guarded
+    from agent.programs.copies.blob_fetch import LinkSource, WantedBlob, fetch
+    from agent.programs.copies.partial_file import PartialFile
+    from agent.programs.copies.put_op import decode_put
     from discovery import sshsig
 
     _name(name, None, given=True)

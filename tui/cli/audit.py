@@ -58,7 +58,7 @@ def audit(scope: Scope, place: Path | None) -> None:
 
 @retry_on_lost_link
 async def _audit(scope: Scope, place: Path | None) -> None:
-    from agent.core.views.command_outcome import exit_status
+    from agent.views.command_outcome import exit_status
 
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "audit")
@@ -68,7 +68,7 @@ async def _audit(scope: Scope, place: Path | None) -> None:
         say(f"{line}; what was run, copied or refused there may be missing")
     say_missing(Listing(notes=Listing.join(answer).notes))
     if place is not None:
-        from agent.core.chain.admin.audit_rows import export
+        from agent.chain.admin.audit_rows import export
 
         count = export(rows, place)
         say(
@@ -86,15 +86,15 @@ async def _audit(scope: Scope, place: Path | None) -> None:
 
 
 def _keys() -> tuple[str, ...]:
-    from agent.core.chain.admin.audit_rows import COLUMNS
+    from agent.chain.admin.audit_rows import COLUMNS
 
     return COLUMNS
 
 
 def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Formats audit rows for people."""
-    from agent.core.views.command_outcome import failure_text
-    from agent.core.views.formatting import UNKNOWN, date, number
+    from agent.views.command_outcome import failure_text
+    from agent.views.formatting import UNKNOWN, date, number
     from tui.cli.text_table import table
 
     if not rows:
@@ -245,7 +245,7 @@ async def _change(
 def _grant_line(key: str, role: str) -> str:
     """Returns the `authorized_keys` line for a public key, given as a file or as text. Keeps options in front of the
     key."""
-    from agent.core.chain.admin.admin_state import parse_grant
+    from agent.chain.admin.admin_state import parse_grant
     from agent.core.ops.operators_file import VoidLine, portable_line
     from agent.process.system.textfiles import decode_text
 

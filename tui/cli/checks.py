@@ -14,7 +14,7 @@ from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.exit_codes import USAGE, Fail, nearest
 
 if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
+    from agent.views.locator import Locator
 
 
 @click.command()
@@ -30,7 +30,7 @@ def checks(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd checks
     """
-    from agent.core.views.checks import VIEW
+    from agent.views.checks import VIEW
 
     locator = _filter_of_checks(nodes)
     try:
@@ -48,7 +48,7 @@ def checks(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 def _filter_of_checks(words: Sequence[str]) -> Locator | None:
     """Returns the filter that the words are, unless they select nodes."""
-    from agent.core.views.registry import LocatorError, check_values, parse_locator
+    from agent.views.registry import LocatorError, check_values, parse_locator
 
     if not words:
         return None
@@ -70,7 +70,7 @@ def _filter_of_checks(words: Sequence[str]) -> Locator | None:
 
 
 def _is_filter_of_nodes(words: Sequence[str]) -> bool:
-    from agent.core.views.registry import LocatorError, check_values, parse_locator
+    from agent.views.registry import LocatorError, check_values, parse_locator
 
     try:
         check_values(parse_locator(" ".join(("fleet", *words))))
@@ -89,7 +89,7 @@ def check(scope: Scope, name: str) -> int:
     Example:
       qd check shop
     """
-    from agent.core.views.spans import line_text
+    from agent.views.spans import line_text
     from tui.cli.text_table import PAGE_CELLS
     from tui.model.check_page import check_page
 

@@ -15,9 +15,9 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.processes import PROCESSES
-from agent.core.spec.parser import read_spec
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.process.system.log_levels import level_of
+from agent.spec.parser import read_spec
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
 from tui.client.all_nodes import watch

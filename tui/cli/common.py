@@ -197,7 +197,7 @@ def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
 
 def say(line: str) -> None:
     """Prints one line for people, always on stderr."""
-    from agent.core.views.safe_text import clean
+    from agent.views.safe_text import clean
 
     click.echo(clean(line), err=True)
 

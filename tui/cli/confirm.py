@@ -169,7 +169,7 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
 
 def _undone_lately(audit: Sequence[Row], now_ms: int) -> list[str]:
     """Describes the last changes for which a confirmation comes too late."""
-    from agent.core.views.audit import AuditRow
+    from agent.views.audit import AuditRow
 
     undos = [AuditRow(row, 0.0) for row in audit if row["op"] == "undo" and now_ms - row["at_ms"] < LATELY_MS]
     return [
@@ -188,7 +188,7 @@ def _list(scope: Scope, waiting: Sequence[Row]) -> int:
 
 def _lines(rows: Sequence[Row]) -> list[str]:
     """Describes each change on one line, with the nodes on which it waits."""
-    from agent.core.views.formatting import countdown
+    from agent.views.formatting import countdown
 
     changes: dict[tuple[str, str, str, str], list[Row]] = {}
     for row in rows:

@@ -13,7 +13,7 @@ from agent.core.lists.contacts import CONTACTS, GAP, AlertGap
 from agent.core.lists.listing import Listing
 from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS
 from agent.core.quantities import duration_ms
-from agent.core.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
+from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 from discovery.wording import span_text

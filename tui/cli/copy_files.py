@@ -27,7 +27,7 @@ from tui.ops.op_result import exit_status
 
 if TYPE_CHECKING:
     from agent.core.ops.answers import Challenge
-    from agent.engine.copies.upload import UploadSource
+    from agent.programs.copies.upload import UploadSource
     from tui.keys.signers import Fields, Signer
     from tui.ops.condition import Condition
     from tui.ops.exec_many import ExecResult
@@ -182,7 +182,7 @@ def _usage_hint(sources: Sequence[str], to: str) -> str:
 async def _copy(
     scope: Scope, files: Sequence[Path], words: Sequence[str], to: Destination, condition: Condition | None
 ) -> int:
-    from agent.engine.copies.upload import UploadSource
+    from agent.programs.copies.upload import UploadSource
     from tui.ops.ways_in import note_ways_in
 
     offers = [UploadSource(path) for path in files]

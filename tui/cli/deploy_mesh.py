@@ -15,9 +15,9 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.settings.option_parsers import host_port
-from agent.core.views.node_kinds import is_host
 from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
 from agent.process.home import write_private
+from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
 from tui.cli.common import Scope, say

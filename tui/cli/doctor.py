@@ -426,8 +426,8 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
 
 async def _of_hosts(rows: list[Row], hosts: Mapping[str, Row], old: set[str]) -> list[Check]:
     """Returns the checks of a mesh's hosts, from their rows and what each has reported. `old` ones have no self-test."""
-    from agent.core.views.fleet import is_host
     from agent.process.system.interpreter import AgentPython
+    from agent.views.fleet import is_host
     from discovery.lifecycle import CauseCode
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
@@ -479,7 +479,7 @@ def _check(what: str, ok: bool | None, text: str, node: str | None = None) -> Ch
 
 
 def _line(check: Check) -> str:
-    from agent.core.views.safe_text import clean, pad
+    from agent.views.safe_text import clean, pad
 
     word, colour = MARKS[check["ok"]]
     mark = pad(word, 5)

@@ -102,7 +102,7 @@ async def fleet_events(client: Client) -> list[Event]:
 async def follow_events(scope: Scope, limit: int | None) -> None:
     """Prints the last `limit` events, then each new one: of the whole fleet, or with --via those that this node
     keeps."""
-    from agent.core.views.event_dedup import SAME_EVENT_MS, SeenEvents
+    from agent.views.event_dedup import SAME_EVENT_MS, SeenEvents
     from tui.cli.text_table import event_line
 
     printed, last_ms = SeenEvents(), None

@@ -77,7 +77,7 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
 def document_of(meant: dict[str, Any], answer: dict[str, Any]) -> dict[str, Any]:
     """Returns the answer for scripts: a sample for each step, dated by the step's end."""
     from agent.core.host_figures import FIGURES, figure_keys
-    from agent.core.views.graph import read_figure, read_shares
+    from agent.views.graph import read_figure, read_shares
 
     course = answer["course"]
     columns = {key: read_shares(course.get(key)) for key in KEYS}
@@ -103,10 +103,10 @@ def document_of(meant: dict[str, Any], answer: dict[str, Any]) -> dict[str, Any]
 
 def page(meant: dict[str, Any], answer: dict[str, Any], cells: int) -> list[str]:
     """Returns the graphs for people."""
-    from agent.core.views import formatting
-    from agent.core.views.glyphs import GLYPH_SETS
-    from agent.core.views.graph import load_graphs
-    from agent.core.views.spans import line_text
+    from agent.views import formatting
+    from agent.views.glyphs import GLYPH_SETS
+    from agent.views.graph import load_graphs
+    from agent.views.spans import line_text
 
     holder = answer.get("from_replica")
     whose = f"from the copy of its log on {holder}" if holder else "reported by itself"

@@ -22,7 +22,7 @@ from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
 
 if TYPE_CHECKING:
-    from agent.daemons.log_query import LogQuery
+    from agent.host.log_query import LogQuery
     from tui.ops.sender import Target, TargetResolver
 
 LINES_SHOWN = 2_048
@@ -65,7 +65,7 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     Example:
       qd logs web-1/nginx --since 40m --grep error
     """
-    from agent.daemons.log_query import LogQuery
+    from agent.host.log_query import LogQuery
 
     if since is not None and until is not None and since > until:
         raise Fail(USAGE, "logs: --since is later than --until; swap them")
@@ -168,7 +168,7 @@ class _ProgramLog:
     """The output of one program. Prints each line once, over any number of connections."""
 
     def __init__(self, scope: Scope, name: str, query: LogQuery, *, labelled: bool = False) -> None:
-        from agent.core.views.event_dedup import SeenLines
+        from agent.views.event_dedup import SeenLines
 
         self._scope, self._name, self._printed = scope, name, SeenLines()
         self._query = query
@@ -208,8 +208,8 @@ class _ProgramLog:
 
 
 def _line(item: Mapping[str, Any], label: str = "") -> str:
-    from agent.core.views.formatting import number
-    from agent.core.views.logs import LogSource, item_text
+    from agent.views.formatting import number
+    from agent.views.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 
     text = item_text(LogSource("", "", daemon="-"), item, sys.maxsize)
@@ -220,7 +220,7 @@ class _NodeEvents:
     """The events of one node. Prints each event once, over any number of connections."""
 
     def __init__(self, scope: Scope, query: LogQuery) -> None:
-        from agent.core.views.event_dedup import SeenEvents
+        from agent.views.event_dedup import SeenEvents
 
         self._scope, self._printed, self._query = scope, SeenEvents(), query
         self._limit = EVENTS_KEPT if scope.more["limit"] is None else scope.more["limit"]
@@ -279,7 +279,7 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
 
 async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
     """Returns the programs that `qd services` lists on the selected nodes, or those of one name."""
-    from agent.core.views.services import gaps_of
+    from agent.views.services import gaps_of
     from tui.cli.lists import say_missing
     from tui.ops.sender import target_of
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.node_kinds import is_host
+from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
 from tui.cli.common import Scope, say

@@ -48,7 +48,7 @@ async def forecast_of(
 
 def _shown_text(fields: Mapping[str, Any]) -> str:
     """Returns the line about the reason and the planned end that were given; empty without them."""
-    from agent.core.views.formatting import age
+    from agent.views.formatting import age
 
     lasts = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
     terms = ": ".join(filter(None, (lasts, fields.get("reason", ""))))
@@ -57,7 +57,7 @@ def _shown_text(fields: Mapping[str, Any]) -> str:
 
 async def _running(targets: Sequence[Target]) -> dict[str, tuple[str, ...]]:
     """Returns the daemons that run on the targets, as those report them. Other daemons can only be counted."""
-    from agent.core.views.daemons import Daemons
+    from agent.views.daemons import Daemons
 
     daemons = Daemons()
 
@@ -118,7 +118,7 @@ async def confirm(scope: Scope, verb: str, targets: Sequence[Target], forecast: 
 
 def forecast_lines(forecast: Forecast) -> list[str]:
     """Formats a forecast as lines."""
-    from agent.core.views.safe_text import pad, width
+    from agent.views.safe_text import pad, width
     from tui.model.blast import age_text
 
     widest = max((width(name) for name, _ in forecast.lines), default=0)

@@ -24,8 +24,8 @@ from tui.cli.show import show_view
 from tui.exit_codes import OK, USAGE, error_line, status_of, text_of
 
 if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
-    from agent.core.views.registry import ViewSpec
+    from agent.views.locator import Locator
+    from agent.views.registry import ViewSpec
     from tui.client.console_node import ConsoleNode
 
 PROMPT = "qd> "
@@ -90,7 +90,7 @@ class SpokenOutput:
         """The line that isn't complete yet."""
 
     def write(self, text: str) -> int:
-        from agent.core.views.plain_text import spoken_lines
+        from agent.views.plain_text import spoken_lines
 
         *lines, self._begun = (self._begun + text).split("\n")
         self._stream.write("".join(f"{line}\n" for line in spoken_lines(lines)))
@@ -113,7 +113,7 @@ class Rows:
 
     def begin(self, spec: ViewSpec, found: list[dict[str, Any]], locator: Locator, me: str) -> str:
         """Returns the first rows of a view as sentences; of events the newest."""
-        from agent.core.views.plain_text import row_sentence
+        from agent.views.plain_text import row_sentence
 
         items = spec.select_rows(found, locator)
         if spec.name in ("events", "logs") and not locator.sort:
@@ -197,7 +197,7 @@ def _has_arguments(words: list[str]) -> bool:
 
 async def _print_state(scope: Scope) -> None:
     """Prints how many nodes there are and everything that is wrong, worst first."""
-    from agent.core.views.plain_text import describe_meshes
+    from agent.views.plain_text import describe_meshes
     from tui.cli.status import read_status, sentence
 
     status = await read_status(scope)

@@ -285,7 +285,7 @@ def is_locator(word: str) -> bool:
 def is_view_alias(word: str) -> bool:
     """Returns True if the word is a common other name of a view, as the console's `:` accepts them. The beginning of a
     command, such as `log`, counts as that command misspelt, and who types `hosts` wants the command."""
-    from agent.core.views.registry import VIEW_ALIASES
+    from agent.views.registry import VIEW_ALIASES
     from tui.cli.guesses import TRIED_WORDS
 
     is_command = word in TRIED_WORDS or any(name.startswith(word) for name in COMMANDS)
@@ -294,7 +294,7 @@ def is_view_alias(word: str) -> bool:
 
 def view_names() -> list[str]:
     """Returns the words that open the console on a view. A command of the same name wins."""
-    from agent.core.views.registry import VIEWS
+    from agent.views.registry import VIEWS
 
     return list(VIEWS)
 

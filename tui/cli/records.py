@@ -44,7 +44,7 @@ def append(scope: Scope, chain: str, file: str) -> int:
 
 
 def _named(chain: str) -> str:
-    from agent.engine.copies.user_chains import is_user_chain
+    from agent.programs.copies.user_chains import is_user_chain
 
     if not is_user_chain(chain):
         raise Fail(USAGE, f"{chain}: not the name of a chain; `qd chains` lists them")
@@ -61,7 +61,7 @@ def _read(file: str) -> bytes:
 async def _append(scope: Scope, chain: str, content: bytes) -> int:
     """Hands the record to the first holder that takes it. One that is being updated is waited for."""
     from agent.core.ops.message import RETRY_CODES
-    from agent.core.views.formatting import elapsed
+    from agent.views.formatting import elapsed
     from tui.ops.sender import OpSender
 
     async with await attach_in_mesh(scope) as client:
@@ -117,7 +117,7 @@ def tail(scope: Scope, chain: str) -> None:
 
 
 async def _tail(scope: Scope, chain: str) -> None:
-    from agent.core.views.event_dedup import SeenLines
+    from agent.views.event_dedup import SeenLines
 
     limit = RECORDS_SHOWN if scope.more["limit"] is None else scope.more["limit"]
     follow, printed = scope.more["follow"], SeenLines()
@@ -159,8 +159,8 @@ async def _tail(scope: Scope, chain: str) -> None:
 
 def record_lines(row: Mapping[str, Any]) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
-    from agent.core.views.formatting import number
-    from agent.core.views.safe_text import clean
+    from agent.views.formatting import number
+    from agent.views.safe_text import clean
     from tui.cli.text_table import printed_time
 
     head = (

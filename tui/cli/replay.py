@@ -30,7 +30,7 @@ def replay(scope: Scope, file: str, admit: bool) -> None:
     Example:
       qd replay events.jsonl
     """
-    from agent.core.reconciler.replay import BadLine, play, read
+    from agent.programs.reconciler.replay import BadLine, play, read
 
     try:
         if file == "-":

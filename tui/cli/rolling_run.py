@@ -187,7 +187,7 @@ def _refuse_old(targets: Sequence[Target]) -> None:
 async def _name_failed_patch(target: Target) -> None:
     """Names the last job that patched, if it has failed: a new one may bring its packages to further hosts."""
     from agent.core.lists.jobs import JOBS
-    from agent.core.views.safe_text import clean
+    from agent.views.safe_text import clean
 
     try:
         rows = (await target.client.fetch(JOBS)).rows
@@ -222,7 +222,7 @@ async def _name_started_by_hand(targets: Sequence[Target]) -> None:
     """Names the services that a reboot would end for good."""
     from agent.core.lists.listing import Query
     from agent.core.lists.services import SERVICES
-    from agent.core.views.safe_text import clean
+    from agent.views.safe_text import clean
 
     query = Query(nodes=tuple(target.id for target in targets), all=True)
     try:
@@ -313,7 +313,7 @@ def _plan_text(
 
 async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Sequence[Target]) -> int:
     """Prints the progress and the output of each host until the end, then how to go on."""
-    from agent.core.views.jobs import hosts_of
+    from agent.views.jobs import hosts_of
     from tui.model.job_plan import host_text, state_text, summary
     from tui.ops.exec_output import CollectedOutput, PrintedOutput
 
@@ -356,7 +356,7 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
 
 def _result(target: Target, job_id: str, job: Mapping[str, Any]) -> dict[str, object]:
     """Returns the row of a host, as `qd run` has it."""
-    from agent.core.views.jobs import hosts_of
+    from agent.views.jobs import hosts_of
 
     host = next(host for host in hosts_of(job) if host["node_id"] == target.id)
     facts = {key: host[key] for key in ("status", "took_ms", "drained", "rebooted", "reason")}

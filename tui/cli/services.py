@@ -43,7 +43,7 @@ def services(scope: Scope, words: tuple[str, ...]) -> int:
 
 
 async def _services(scope: Scope, words: Sequence[str]) -> int:
-    from agent.core.views.services import distinct_services, service_key
+    from agent.views.services import distinct_services, service_key
     from tui.model.service_ref import has_kind, is_named
 
     names = [word for word in words if has_kind(word)]
@@ -127,7 +127,7 @@ def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
 
 def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, key: str, limit: int) -> int:
     """Prints the services of a past minute, by the figure `key`."""
-    from agent.core.views.formatting import date
+    from agent.views.formatting import date
 
     if at_ms > time.time() * 1000 + MINUTE_MS:
         raise Fail(
@@ -168,7 +168,7 @@ def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
 
 def _all_well(rows: Sequence[Row]) -> str:
     """Returns how many services run on hosts where none is in trouble."""
-    from agent.core.views.services import once_per_host
+    from agent.views.services import once_per_host
 
     count = sum(row.get("state") == "running" for row in once_per_host(rows))
     if not count:

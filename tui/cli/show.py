@@ -25,8 +25,8 @@ from tui.client.reconnect import optional_answer, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
 
 if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
-    from agent.core.views.registry import ViewSpec
+    from agent.views.locator import Locator
+    from agent.views.registry import ViewSpec
     from tui.client.client import Client
     from tui.ops.sender import TargetResolver
 
@@ -61,7 +61,7 @@ def nodes(scope: Scope) -> None:
 
 @retry_on_lost_link
 async def _nodes(scope: Scope) -> None:
-    from agent.core.views.fleet import is_host
+    from agent.views.fleet import is_host
     from tui.cli.text_table import nodes_table
 
     async with await scope.attach() as client:
@@ -86,7 +86,7 @@ async def _nodes(scope: Scope) -> None:
 
 def tell_away(away: Any) -> None:
     """Names the missing nodes on stderr, with the time since they went."""
-    from agent.core.views.formatting import age, number
+    from agent.views.formatting import age, number
 
     if not isinstance(away, dict) or not away.get("count"):
         return
@@ -252,7 +252,7 @@ class ViewCommand(click.Command):
     """Ends its help with the names of all views, which are imported only then."""
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from agent.core.views.registry import VIEWS
+        from agent.views.registry import VIEWS
 
         with formatter.section("Views"):
             formatter.write_text(", ".join(VIEWS))
@@ -297,7 +297,7 @@ async def show_view(
     scope: Scope, text: str, shown_as: Callable[[ViewSpec, list[dict[str, Any]], Locator, str], str]
 ) -> None:
     """Prints the view that a locator names, for people in the form of `shown_as`."""
-    from agent.core.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
+    from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
     from tui.cli.lists import read_list, say_missing
     from tui.model.did_you_mean import suggest_correction
 
@@ -329,7 +329,7 @@ async def show_view(
 
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
     """Returns the rows of a view that is not simply a list."""
-    from agent.core.views.audit import with_names
+    from agent.views.audit import with_names
     from tui.cli.lists import daemons_and_trouble
 
     if locator.view in ("fleet", "map"):
@@ -357,7 +357,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
 
 async def _lines(client: Client, locator: Locator) -> list[dict[str, Any]]:
     """Returns the last lines of every log that the locator's `from:` names, each with its source."""
-    from agent.core.views.logs import BACKLOG, selected_sources
+    from agent.views.logs import BACKLOG, selected_sources
 
     names = selected_sources(locator)
     if not names:

@@ -89,7 +89,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
     from difflib import unified_diff
 
-    from agent.core.views.safe_text import clean
+    from agent.views.safe_text import clean
 
     async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
@@ -128,7 +128,7 @@ _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 def describe(history: SpecHistory, spec: ListedSpec) -> str:
     """Describes a spec in a few words."""
-    from agent.core.views.formatting import age
+    from agent.views.formatting import age
 
     now = ", in force" if spec.in_force else ""
     return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"
@@ -148,7 +148,7 @@ def _content(text: str) -> Any:
     """Returns the spec as JSON; None if this version can't read it."""
     import msgspec
 
-    from agent.core.spec.parser import read_spec
+    from agent.spec.parser import read_spec
 
     try:
         return msgspec.to_builtins(read_spec(text, in_force=True))
@@ -158,8 +158,8 @@ def _content(text: str) -> Any:
 
 def _entries(before: str, after: str) -> dict[str, Any]:
     """Returns the entries that differ, as `qd apply --json` lists them; None if this version can't read both specs."""
-    from agent.core.spec.diff import diff_specs
-    from agent.core.spec.parser import read_spec
+    from agent.spec.diff import diff_specs
+    from agent.spec.parser import read_spec
 
     keys = ("added", "removed", "changed", "unchanged")
     try:

@@ -6,8 +6,8 @@ import shutil
 import sys
 from types import TracebackType
 
-from agent.core.views.spans import line_text
-from agent.core.views.tabs import ON_DEMAND, TABS
+from agent.views.spans import line_text
+from agent.views.tabs import ON_DEMAND, TABS
 from tui.client.session import JOINING
 from tui.model.view_tabs import view_tabs
 

@@ -17,13 +17,13 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
-from agent.core.views.alerts import Alerts
-from agent.core.views.chains import Chains
-from agent.core.views.daemons import Daemons
-from agent.core.views.fleet import Fleet
-from agent.core.views.plain_text import without_signs
-from agent.core.views.registry import LIST_VIEWS
-from agent.core.views.spans import line_text
+from agent.views.alerts import Alerts
+from agent.views.chains import Chains
+from agent.views.daemons import Daemons
+from agent.views.fleet import Fleet
+from agent.views.plain_text import without_signs
+from agent.views.registry import LIST_VIEWS
+from agent.views.spans import line_text
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import counted
 from tui.cli.common import Scope, document, out, run, scoped

@@ -18,7 +18,7 @@ from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text
 from tui.ops.op_result import blank_result
 
 if TYPE_CHECKING:
-    from agent.core.views.locator import Locator
+    from agent.views.locator import Locator
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
@@ -78,7 +78,7 @@ async def select_targets(
     if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
         return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
 
-    from agent.core.views.registry import VIEWS, LocatorError, parse_locator
+    from agent.views.registry import VIEWS, LocatorError, parse_locator
     from tui.model.did_you_mean import suggest_correction
     from tui.ops.sender import target_of
 
@@ -144,7 +144,7 @@ def _filtered(
 
 def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
     """Says which of these nodes, which filters leave out, match the filter; empty if none does."""
-    from agent.core.views.registry import VIEWS
+    from agent.views.registry import VIEWS
 
     names = sorted(node.name for node in VIEWS["fleet"].select_rows(rows, locator))
     if not names:
@@ -155,7 +155,7 @@ def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
 
 async def _matches_elsewhere(resolver: TargetResolver, client: Client, locator: Locator, acts: bool) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
-    from agent.core.views.registry import VIEWS
+    from agent.views.registry import VIEWS
 
     rows = [row for row in await client.nodes() if row.get("mesh") != client.mesh and row.get("state")]
     found: dict[str, list[str]] = {}

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.views.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
-from agent.core.views.glyphs import UNICODE
-from agent.core.views.plain_text import table_sentence
-from agent.core.views.safe_text import clean, pad, width
+from agent.views.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
+from agent.views.glyphs import UNICODE
+from agent.views.plain_text import table_sentence
+from agent.views.safe_text import clean, pad, width
 from discovery.lifecycle import CauseCode
 from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
-    from agent.core.views.fleet import NodeRow
-    from agent.core.views.table import Column
-    from agent.core.views.view_spec import ViewSpec
+    from agent.views.fleet import NodeRow
+    from agent.views.table import Column
+    from agent.views.view_spec import ViewSpec
 
 Row = Mapping[str, Any]
 
@@ -67,7 +67,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
 
 def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
-    from agent.core.views.fleet import NodeRow as Whole
+    from agent.views.fleet import NodeRow as Whole
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
@@ -90,9 +90,9 @@ def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
 def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
     """Returns the cells of `qd nodes` by their heading: all for a pipe, and on a terminal those that have something to say
     and room."""
-    from agent.core.views import figure_columns, patch_columns
-    from agent.core.views.fleet_columns import FAR_MS
-    from agent.core.views.table import CellContext
+    from agent.views import figure_columns, patch_columns
+    from agent.views.fleet_columns import FAR_MS
+    from agent.views.table import CellContext
 
     def cells(column: Column[NodeRow]) -> list[str]:
         return [column.cell(row, CellContext(), 0)[0][0] for row in rows]
@@ -172,7 +172,7 @@ def row_note(row: Row) -> str:
 
 
 def _whole(row: Row) -> NodeRow:
-    from agent.core.views.fleet import NodeRow
+    from agent.views.fleet import NodeRow
 
     return NodeRow(row, 0.0)
 
@@ -227,8 +227,8 @@ def events_lines(events: Iterable[Row]) -> str:
 
 def event_line(event: Row) -> str:
     """Formats one event: its sign, time, node, what happened, and the kind that scripts use."""
-    from agent.core.views.event_columns import event_sign
-    from agent.core.views.events import EventRow
+    from agent.views.event_columns import event_sign
+    from agent.views.events import EventRow
 
     kept = EventRow(event, 0)
     when = f"{event_sign(kept, UNICODE)} {printed_time(kept.at_ms)}"
@@ -237,7 +237,7 @@ def event_line(event: Row) -> str:
 
 def meshes_table(rows: Sequence[Row]) -> str:
     """Formats `qd meshes`: the columns of the console's view, trouble first, with what is wrong on the line below."""
-    from agent.core.views.registry import VIEWS
+    from agent.views.registry import VIEWS
 
     found, lines = _view(VIEWS["meshes"], rows)
     if not found:
@@ -254,9 +254,9 @@ def meshes_table(rows: Sequence[Row]) -> str:
 def list_table(name: str, rows: Sequence[Row]) -> str:
     """Formats the rows of a list for its command. Where rows have an explanation, it stands below each, and a sign in
     front."""
-    from agent.core.views.registry import LIST_VIEWS
-    from agent.core.views.spans import line_text
-    from agent.core.views.table import CellContext
+    from agent.views.registry import LIST_VIEWS
+    from agent.views.spans import line_text
+    from agent.views.table import CellContext
 
     view = LIST_VIEWS[name]
     found, lines = _view(view, rows, view.printed)
@@ -277,7 +277,7 @@ def _view(
 ) -> tuple[list[Any], list[str]]:
     """Returns the items of a view, and its table: a line of titles, then a line for each item. With `printed` columns the
     rows keep their order."""
-    from agent.core.views.locator import Locator
+    from agent.views.locator import Locator
 
     found = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
     columns = printed or view.shown_columns(found)
@@ -288,8 +288,8 @@ def _view(
 
 def node_page(page: Row, with_agent: bool = True) -> str:
     """Formats `qd node` as the page that the console shows."""
-    from agent.core.views.fleet import Fleet
-    from agent.core.views.spans import line_text
+    from agent.views.fleet import Fleet
+    from agent.views.spans import line_text
     from tui.model import node_page as model
 
     fleet = Fleet()
@@ -304,7 +304,7 @@ def node_page(page: Row, with_agent: bool = True) -> str:
 
 def result_line(row: Row) -> str:
     """Describes the result of one op in a sentence: verb, target, outcome, reason, and duration."""
-    from agent.core.views.formatting import elapsed
+    from agent.views.formatting import elapsed
 
     phrases = [_text(row, "result") or UNKNOWN]
     if state := _text(row, "state"):

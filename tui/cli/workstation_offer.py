@@ -10,8 +10,8 @@ import click
 import psutil
 
 from agent.core.lists.chains import CHAINS
-from agent.core.views.chains import ChainRow
 from agent.process.home import Home, RunEntry
+from agent.views.chains import ChainRow
 from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
 from tui.cli.common import Scope, say

@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 
 from agent.core.settings.option_parsers import host_port
-from agent.core.views.node_kinds import is_host
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
 from agent.process.home.other_agents import other_agents, starting_agent
+from agent.views.node_kinds import is_host
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.member import Addr

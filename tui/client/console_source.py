@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.core.views.node_kinds import is_host
 from agent.process.home import Home
 from agent.process.linux import IS_LINUX
+from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.console_node import ConsoleNode, start_console_nodes, stop_console_nodes
 from tui.keys.known_hosts import KnownHosts, is_up

@@ -68,7 +68,7 @@ async def ask_meshes(
 async def ask_list(app: QuarterdeckApp, client: Any, spec: ListSpec[Any], query: Query) -> Listing:
     """Returns a list for the mesh of the query, or for all in view. Where other meshes get less of it or nothing, each is
     asked itself; one that doesn't answer counts as silent."""
-    from agent.core.views.chains import mesh_source
+    from agent.views.chains import mesh_source
 
     if spec.other_meshes is None or (spec.asks != "nodes" and app.options.elsewhere is not None):
         answers, quiet = await ask_meshes(

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.journal.load_rollup import LoadSpread, Part, values_of
+from agent.chain.journal.load_rollup import LoadSpread, Part, values_of
 from agent.core.lists import LISTS
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.list_spec import ListSpec, Row

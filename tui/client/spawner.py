@@ -22,9 +22,9 @@ import msgspec
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 
 if TYPE_CHECKING:
-    from agent.core.views.fleet import NodeRow
     from agent.process.home import Home, RunEntry
     from agent.process.home.spawn import NodeSlot
+    from agent.views.fleet import NodeRow
     from discovery.identity import Identity
 
 ANSWER_LIMIT_S = 60.0

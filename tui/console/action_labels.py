@@ -3,9 +3,9 @@ actions."""
 
 from __future__ import annotations
 
-from agent.core.views.daemons import WAITING_STATES, DaemonRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.glyphs import UNSEEN
+from agent.views.daemons import WAITING_STATES, DaemonRow
+from agent.views.fleet import NodeRow
+from agent.views.glyphs import UNSEEN
 from tui.console.keymap import Action
 
 UP = frozenset({"starting", "running"})

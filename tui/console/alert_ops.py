@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.alerts.alert_silence import alert_locator
 from agent.core.ops.message import VERBS
-from agent.core.views.alerts import AlertRow
+from agent.views.alerts import AlertRow
 from discovery.wording import counted
 from tui.model.blast import Forecast
 

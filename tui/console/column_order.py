@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.table import HIDDEN_FACT, Table, select_columns
 from agent.process.home.home import write_private
 from agent.process.system.textfiles import decode_text
+from agent.views.table import HIDDEN_FACT, Table, select_columns
 from tui.console.widgets.column_chooser import ColumnList
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from agent.core.views import formatting
-from agent.core.views.safe_text import clean, elide, shorten, width, wrap
-from agent.core.views.spans import Line, fit, justify, line_width
-from agent.core.views.tabs import ON_DEMAND
+from agent.views import formatting
+from agent.views.safe_text import clean, elide, shorten, width, wrap
+from agent.views.spans import Line, fit, justify, line_width
+from agent.views.tabs import ON_DEMAND
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.keymap import Action, key_sign
 from tui.model.status_lines import alarms, notices, silence_text

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.core.views import formatting
-from agent.core.views.fleet import FleetChange
-from agent.core.views.logs import sources_locator
-from agent.core.views.registry import VIEWS
+from agent.views import formatting
+from agent.views.fleet import FleetChange
+from agent.views.logs import sources_locator
+from agent.views.registry import VIEWS
 from tui.console.export import Export
 from tui.console.global_search import GlobalSearch
 from tui.console.suspend import Suspend

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 
-from agent.core.views import registry
+from agent.views import registry
 from discovery.errors import LocalError
 
 ROWS = frozenset({"fleet", "map", "node"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.views.locator import Locator
+from agent.views.locator import Locator
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp

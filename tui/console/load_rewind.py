@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.safe_text import clean
+from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 from tui.model.past_loads import LoadQuery, PastLoads
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
-from agent.core.views.chains import Chains
+from agent.views.chains import Chains
 from tui.console.fleet_poll import Poll
 from tui.console.trouble_poll import TroublePoll
 
 if TYPE_CHECKING:
-    from agent.core.views.fleet import NodeRow
+    from agent.views.fleet import NodeRow
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
@@ -76,7 +76,7 @@ class MapPoll(Poll):
 
 
 def _after(content: Any) -> dict[str, list[str]]:
-    from agent.core.spec.parser import read_spec
+    from agent.spec.parser import read_spec
 
     text = content.decode() if isinstance(content, bytes) else str(content or "")
     return {one.name: list(one.after) for one in read_spec(text, in_force=True).daemon if one.after}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.formatting import number
+from agent.views.formatting import number
 from discovery.errors import Refused
 
 if TYPE_CHECKING:
-    from agent.core.views.events import RecentEvents
+    from agent.views.events import RecentEvents
     from tui.client.client import Client
 
 Event = dict[str, Any]

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.core.views.locator import Locator, LocatorError
-from agent.core.views.logs import sources_locator
-from agent.core.views.registry import VIEW_ALIASES, VIEWS, parse_locator, parse_typed
 from agent.process.home.home import write_private
 from agent.process.system.textfiles import decode_text
+from agent.views.locator import Locator, LocatorError
+from agent.views.logs import sources_locator
+from agent.views.registry import VIEW_ALIASES, VIEWS, parse_locator, parse_typed
 from tui.console.column_order import ColumnOrder
 from tui.console.keymap import Action
 from tui.console.options import ConsoleOptions

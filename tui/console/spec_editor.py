@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.safe_text import clean
 from agent.process.home.home import write_private
+from agent.views.safe_text import clean
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 from tui.client.mesh_clients import client_for
 from tui.console.applied_specs import AppliedSpecs
@@ -251,7 +251,7 @@ class SpecEditor:
     ) -> None:
         """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
         error in the spec."""
-        from agent.core.spec.parser import read_spec
+        from agent.spec.parser import read_spec
         from tui.ops.apply_spec import change_lines, dead_alerts, diff_with_current, spec_warnings
 
         app = self._app

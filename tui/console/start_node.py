@@ -7,10 +7,10 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views import formatting
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.safe_text import clean
 from agent.process.systemd_unit import NAME as UNIT
+from agent.views import formatting
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.safe_text import clean
 from discovery.errors import LocalError, QuarterdeckError
 from tui.client.workstations import Workstations
 from tui.console.suspend import START

@@ -19,14 +19,14 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
 from agent.core.lists.services import SERVICES
-from agent.core.views.alerts import Alerts
-from agent.core.views.chains import Chains, mesh_source
-from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
-from agent.core.views.fleet import NodeRow
-from agent.core.views.fleet_answers import SILENT_KEPT_S
-from agent.core.views.logs import LogSource, item_text
-from agent.core.views.registry import LIST_VIEWS
-from agent.core.views.services import gaps_of, with_services
+from agent.views.alerts import Alerts
+from agent.views.chains import Chains, mesh_source
+from agent.views.daemons import DaemonRow, Daemons, daemon_key
+from agent.views.fleet import NodeRow
+from agent.views.fleet_answers import SILENT_KEPT_S
+from agent.views.logs import LogSource, item_text
+from agent.views.registry import LIST_VIEWS
+from agent.views.services import gaps_of, with_services
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.model.last_seen import short_text

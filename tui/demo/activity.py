@@ -155,7 +155,7 @@ class DemoActivity:
             await send_spec(goal, now, text, self._signer, LIMIT_S)
 
     async def _keep(self) -> None:
-        from agent.engine.copies.upload import UploadSource
+        from agent.programs.copies.upload import UploadSource
         from tui.ops.put_artifact import put_artifact
 
         client = self._first("alpha").client

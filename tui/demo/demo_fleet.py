@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from agent.daemons.orphans import end_daemons, end_orphans
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home, RunEntry
 from agent.process.home.spawn import (
@@ -34,6 +33,7 @@ from agent.process.home.spawn import (
     start_forked,
     start_node,
 )
+from agent.programs.supervisor.orphans import end_daemons, end_orphans
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.identity import check_kind, check_mesh
 from discovery.wording import counted

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from agent.core.views.node_kinds import is_host
+from agent.views.node_kinds import is_host
 from discovery.identity import NODE_NAME
 from tui.keys.known_hosts import KnownHost
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from agent.engine.copies.member_fitness import CONSOLE
 from agent.process.system.interpreter import AgentPython
+from agent.programs.copies.member_fitness import CONSOLE
 from discovery.wording import some_names
 from tui.deploy.python_builds import Build
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from agent.core.views.chains import ChainRow
-from agent.engine.copies.member_fitness import CONSOLE
+from agent.programs.copies.member_fitness import CONSOLE
+from agent.views.chains import ChainRow
 
 Row = Mapping[str, Any]
 

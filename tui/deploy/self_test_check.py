@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.core.self_test_result import SelfTestResult
-from agent.core.views.formatting import date
+from agent.views.formatting import date
 from discovery.levels import too_old
 
 Verdict = tuple[bool | None, str]

@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.settings.option_parsers import host_port
-from agent.core.views.node_kinds import is_host
 from agent.process.home import Home, write_private
+from agent.views.node_kinds import is_host
 from discovery.errors import LocalError
 from discovery.member import Addr
 

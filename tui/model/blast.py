@@ -12,12 +12,12 @@ from typing import Any
 
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.rights import max_role_for
-from agent.core.views import formatting
-from agent.core.views.chains import ChainRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.glyphs import UNSEEN
-from agent.core.views.meshes import MeshRow
-from agent.core.views.safe_text import clean
+from agent.views import formatting
+from agent.views.chains import ChainRow
+from agent.views.fleet import NodeRow
+from agent.views.glyphs import UNSEEN
+from agent.views.meshes import MeshRow
+from agent.views.safe_text import clean
 from discovery.levels import STANDING_IN, supports
 from discovery.wording import counted
 

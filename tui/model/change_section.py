@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.core.views.formatting import mappings, number
-from agent.core.views.safe_text import clean
-from agent.core.views.spans import Line
 from agent.host.changes.hint import hint_text, is_bookkeeping
+from agent.views.formatting import mappings, number
+from agent.views.safe_text import clean
+from agent.views.spans import Line
 from tui.model.node_sections import wrapped
 
 SHOWN_MAX = 8

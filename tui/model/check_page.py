@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from agent.core.lists.checks import CHECKS, HostResult, ListedCheck, Period
-from agent.core.views import formatting
-from agent.core.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
-from agent.core.views.formatting import mappings
-from agent.core.views.glyphs import UNICODE, Glyphs, spark
-from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line, Span, line_width
-from agent.core.views.table import CellContext
+from agent.views import formatting
+from agent.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
+from agent.views.formatting import mappings
+from agent.views.glyphs import UNICODE, Glyphs, spark
+from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.views.spans import Line, Span, line_width
+from agent.views.table import CellContext
 from discovery.wording import span_text
 from tui.model.page_parts import LABEL_CELLS, fact, section
 

@@ -14,7 +14,7 @@ from difflib import get_close_matches
 from pathlib import PurePath
 from typing import Any
 
-from agent.core.views.registry import SECOND_NAMES
+from agent.views.registry import SECOND_NAMES
 from discovery.errors import LocalError
 
 FIELD = re.compile(r"\{([a-z_]+(?:\.[^{}\s]+)?)\}")

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from typing import Any
 
-from agent.core.views.glyphs import UNICODE
-from agent.core.views.locator import Locator, Term, split_values
-from agent.core.views.registry import VIEWS, ViewSpec
-from agent.core.views.table import Table
+from agent.views.glyphs import UNICODE
+from agent.views.locator import Locator, Term, split_values
+from agent.views.registry import VIEWS, ViewSpec
+from agent.views.table import Table
 
 SIMILARITY_MIN = 0.7
 """Accepts two swapped letters in a word of four, but not `dead` for `degraded`."""

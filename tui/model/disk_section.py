@@ -7,15 +7,15 @@ from typing import Any
 
 from agent.core.host_figures import FIGURES
 from agent.core.lists.disks import DISKS, OK
-from agent.core.views import formatting
-from agent.core.views.disks import SIGNS, DiskRow, disk_key
-from agent.core.views.fleet import NodeRow
-from agent.core.views.fleet_columns import load_role
-from agent.core.views.formatting import figure_text, mappings, number
-from agent.core.views.glyphs import Glyphs, bar
-from agent.core.views.safe_text import elide, pad, width, wrap
-from agent.core.views.spans import Line
-from agent.core.views.table import CellContext
+from agent.views import formatting
+from agent.views.disks import SIGNS, DiskRow, disk_key
+from agent.views.fleet import NodeRow
+from agent.views.fleet_columns import load_role
+from agent.views.formatting import figure_text, mappings, number
+from agent.views.glyphs import Glyphs, bar
+from agent.views.safe_text import elide, pad, width, wrap
+from agent.views.spans import Line
+from agent.views.table import CellContext
 from tui.model import page_rows
 
 ROWS_MAX = 8

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.core.views import formatting
-from agent.core.views.fleet import Fleet, NodeRow
-from agent.core.views.formatting import number
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.safe_text import clean, pad, shorten, width
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.fleet import Fleet, NodeRow
+from agent.views.formatting import number
+from agent.views.glyphs import Glyphs
+from agent.views.safe_text import clean, pad, shorten, width
+from agent.views.spans import Line
 from tui.model import node_sections
 from tui.model.page_parts import fact
 

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core.lists.hardware import HARDWARE
-from agent.core.views.formatting import mappings
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.hardware import VERDICTS, HardwareRow, hardware_key
-from agent.core.views.safe_text import elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line, line_width
-from agent.core.views.table import CellContext
+from agent.views.formatting import mappings
+from agent.views.glyphs import Glyphs
+from agent.views.hardware import VERDICTS, HardwareRow, hardware_key
+from agent.views.safe_text import elide, pad, shorten, width, wrap
+from agent.views.spans import Line, line_width
+from agent.views.table import CellContext
 from discovery.wording import counted
 
 ROWS_MAX = 8

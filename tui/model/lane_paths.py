@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from agent.core.views import formatting
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.meshes import MeshRow
-from agent.core.views.safe_text import width
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.glyphs import Glyphs
+from agent.views.meshes import MeshRow
+from agent.views.safe_text import width
+from agent.views.spans import Line
 
 TRUNK_CELLS = 2
 """Width of the trunk at the left, which leads to lanes further down."""

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core.quantities import size_text
-from agent.core.views import formatting
-from agent.core.views.formatting import mappings, number
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.safe_text import clean, shorten, width, wrap
-from agent.core.views.spans import Line
 from agent.process.system.log_levels import level_of
+from agent.views import formatting
+from agent.views.formatting import mappings, number
+from agent.views.glyphs import Glyphs
+from agent.views.safe_text import clean, shorten, width, wrap
+from agent.views.spans import Line
 from tui.model import service_sections
 
 LINES_MAX = 12

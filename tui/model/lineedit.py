@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.core.views.safe_text import clean, width
-from agent.core.views.spans import Line
+from agent.views.safe_text import clean, width
+from agent.views.spans import Line
 
 CHARS_MAX = 500
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from agent.core.views import formatting
-from agent.core.views.fleet import Fleet
-from agent.core.views.glyphs import UNICODE, Glyphs
-from agent.core.views.mesh_columns import mesh_lead, state_counts
-from agent.core.views.meshes import MeshRow
-from agent.core.views.safe_text import elide, pad, wrap
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.fleet import Fleet
+from agent.views.glyphs import UNICODE, Glyphs
+from agent.views.mesh_columns import mesh_lead, state_counts
+from agent.views.meshes import MeshRow
+from agent.views.safe_text import elide, pad, wrap
+from agent.views.spans import Line
 from tui.model.node_page import gauge
 from tui.model.page_parts import LABEL_CELLS, fact, section
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.ops.message import VERBS
-from agent.core.views import formatting
-from agent.core.views.fleet import Fleet, NodeRow
-from agent.core.views.formatting import number
-from agent.core.views.safe_text import clean, elide, width, wrap
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.fleet import Fleet, NodeRow
+from agent.views.formatting import number
+from agent.views.safe_text import clean, elide, width, wrap
+from agent.views.spans import Line
 
 RESULTS = ("done", "accepted", "failed", "refused", "unreachable", "unknown")
 """All possible results. Agents never answer `failed`: only this console's own actions end like this."""

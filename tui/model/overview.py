@@ -6,17 +6,17 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agent.core.views.alerts import AlertRow
-from agent.core.views.chains import ChainRow
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.events import EventRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.fleet_answers import ReportedRow
-from agent.core.views.fleet_columns import node_detail
-from agent.core.views.glyphs import RANK, UNSEEN
-from agent.core.views.meshes import MeshRow
-from agent.core.views.node_causes import DAEMON_CODES, ailments, only_busy
-from agent.core.views.safe_text import clean, width
+from agent.views.alerts import AlertRow
+from agent.views.chains import ChainRow
+from agent.views.daemons import DaemonRow
+from agent.views.events import EventRow
+from agent.views.fleet import NodeRow
+from agent.views.fleet_answers import ReportedRow
+from agent.views.fleet_columns import node_detail
+from agent.views.glyphs import RANK, UNSEEN
+from agent.views.meshes import MeshRow
+from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
+from agent.views.safe_text import clean, width
 
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""

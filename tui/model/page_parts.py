@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.core.views import formatting
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.safe_text import pad, width, wrap
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.glyphs import Glyphs
+from agent.views.safe_text import pad, width, wrap
+from agent.views.spans import Line
 
 LABEL_CELLS = 12
 

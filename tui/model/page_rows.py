@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from agent.core.views.spans import Line, Span
+from agent.views.spans import Line, Span
 
 CONTEXT_LINES = 1
 """Number of lines that stay visible above and below the cursor."""

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.lists.listing import Listing
-from agent.core.views import formatting
-from agent.core.views.fleet_answers import ROWS_MAX, SILENT_MAX
-from agent.core.views.formatting import list_of
-from agent.core.views.safe_text import clean
+from agent.views import formatting
+from agent.views.fleet_answers import ROWS_MAX, SILENT_MAX
+from agent.views.formatting import list_of
+from agent.views.safe_text import clean
 from discovery.bounded_dict import BoundedDict
 from discovery.wording import counted
 

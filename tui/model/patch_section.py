@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.core.views import formatting
-from agent.core.views.formatting import mappings
-from agent.core.views.patches import PatchRow, package_text
-from agent.core.views.safe_text import shorten
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.formatting import mappings
+from agent.views.patches import PatchRow, package_text
+from agent.views.safe_text import shorten
+from agent.views.spans import Line
 from tui.model.node_sections import wrapped
 
 SHOWN_MAX = 8

@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from agent.core.lists.listing import Query
 from agent.core.quantities import size_text
-from agent.core.views import formatting
-from agent.core.views.fleet_columns import load_role
-from agent.core.views.formatting import mappings, number
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.graph import LABEL_CELLS
-from agent.core.views.safe_text import clean, elide, wrap
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.fleet_columns import load_role
+from agent.views.formatting import mappings, number
+from agent.views.glyphs import Glyphs
+from agent.views.graph import LABEL_CELLS
+from agent.views.safe_text import clean, elide, wrap
+from agent.views.spans import Line
 
 STEPS = 60
 """Points in a plot; in that of an hour each is a minute."""

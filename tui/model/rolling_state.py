@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.core.ops.message import VERBS
-from agent.core.views.formatting import number
-from agent.core.views.node_causes import causes_of
-from agent.core.views.safe_text import clean
+from agent.views.formatting import number
+from agent.views.node_causes import causes_of
+from agent.views.safe_text import clean
 from discovery.lifecycle import Cause, CauseCode
 from discovery.wording import some_names
 

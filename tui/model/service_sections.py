@@ -7,15 +7,15 @@ from typing import Any
 
 from agent.core.lists.listing import Listing
 from agent.core.quantities import size_text
-from agent.core.views import daemon_columns, formatting
-from agent.core.views.daemons import DaemonRow, Daemons, daemon_key
-from agent.core.views.fleet_columns import load_role
-from agent.core.views.formatting import mappings, number
-from agent.core.views.glyphs import Glyphs
-from agent.core.views.plumbing import is_plumbing
-from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.core.views.services import with_services
-from agent.core.views.spans import Line
+from agent.views import daemon_columns, formatting
+from agent.views.daemons import DaemonRow, Daemons, daemon_key
+from agent.views.fleet_columns import load_role
+from agent.views.formatting import mappings, number
+from agent.views.glyphs import Glyphs
+from agent.views.plumbing import is_plumbing
+from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.views.services import with_services
+from agent.views.spans import Line
 from tui.model import page_rows
 
 Doc = Mapping[str, Any]

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from difflib import unified_diff
 from typing import TYPE_CHECKING
 
-from agent.core.views.safe_text import clean, wrap
-from agent.core.views.spans import Line
+from agent.views.safe_text import clean, wrap
+from agent.views.spans import Line
 from discovery.wording import counted
 
 if TYPE_CHECKING:
-    from agent.core.spec.diff import SpecDiff
+    from agent.spec.diff import SpecDiff
 
 CONTEXT_LINES = 2
 """Number of unchanged lines around a changed one."""

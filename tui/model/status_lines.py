@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from agent.core.views import formatting
-from agent.core.views.fleet import Fleet, NodeRow
-from agent.core.views.glyphs import UNICODE, Glyphs
-from agent.core.views.meshes import MeshRow, impostor_text
-from agent.core.views.safe_text import clean, elide, width
-from agent.core.views.spans import Line
-from agent.core.views.table import Table
+from agent.views import formatting
+from agent.views.fleet import Fleet, NodeRow
+from agent.views.glyphs import UNICODE, Glyphs
+from agent.views.meshes import MeshRow, impostor_text
+from agent.views.safe_text import clean, elide, width
+from agent.views.spans import Line
+from agent.views.table import Table
 from discovery.wording import counted
 from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, Trouble, notice
 

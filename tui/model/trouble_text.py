@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from agent.core.views import formatting
-from agent.core.views.glyphs import RANK, UNICODE, Glyphs
-from agent.core.views.safe_text import elide, shorten, shorten_reason, width
-from agent.core.views.spans import Line, fit, line_text, line_width
+from agent.views import formatting
+from agent.views.glyphs import RANK, UNICODE, Glyphs
+from agent.views.safe_text import elide, shorten, shorten_reason, width
+from agent.views.spans import Line, fit, line_text, line_width
 from tui.model.overview import NAMES_MAX, Trouble, name_list
 
 LINES_MAX = 5

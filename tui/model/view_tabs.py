@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agent.core.views.spans import Line, line_width
+from agent.views.spans import Line, line_width
 
 KEPT_LONGEST = (
     *("fleet", "daemons", "alerts", "map", "meshes", "checks", "disks", "events", "patches"),

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import left_out
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import left_out
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 from tui.client.client import Client

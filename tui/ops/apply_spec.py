@@ -18,8 +18,8 @@ from tui.ops.condition import Condition, with_condition
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
-    from agent.core.spec.diff import SpecDiff
-    from agent.core.spec.spec_file import FleetSpec
+    from agent.spec.diff import SpecDiff
+    from agent.spec.spec_file import FleetSpec
     from tui.client.client import Client, Row
     from tui.keys.signers import Signer
 
@@ -79,7 +79,7 @@ class CurrentSpec:
 
 def describe_spec(now: CurrentSpec) -> str:
     """Describes the spec in force in a few words."""
-    from agent.core.views.formatting import age
+    from agent.views.formatting import age
 
     if not now.op_id:
         return "none"
@@ -93,7 +93,7 @@ def dead_alerts(spec: FleetSpec, now: CurrentSpec) -> str:
     if not spec.alert or now.spec is None:
         return ""
     from agent.alerts.matchers import can_never_fire
-    from agent.core.spec.builtin_alerts import rules_in_force
+    from agent.spec.builtin_alerts import rules_in_force
 
     known = {alert.when for alert in now.spec.alert}
     found = (
@@ -130,8 +130,8 @@ async def find_target(client: Client, rows: Sequence[Row], mesh: str) -> SpecTar
 
 async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
     """Returns the spec in force, as that node has it."""
-    from agent.core.spec.parser import read_spec
-    from agent.core.spec.spec_file import FleetSpec
+    from agent.spec.parser import read_spec
+    from agent.spec.spec_file import FleetSpec
 
     asked, asked_wall = time.monotonic(), time.time()
     answer = await goal.ask("spec", {}, timeout_s)
@@ -179,8 +179,8 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
 
 def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[Row]) -> SpecDiff | None:
     """Returns what the file changes for the nodes in view; None if the spec in force isn't known."""
-    from agent.core.spec.diff import diff_specs
-    from agent.core.spec.patch_entries import preview
+    from agent.spec.diff import diff_specs
+    from agent.spec.patch_entries import preview
 
     if now.spec is None:
         return None
@@ -190,8 +190,8 @@ def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[Row]) ->
 
 
 def _candidate(row: Row, now: CurrentSpec) -> Any:
-    from agent.core.spec.placement import Candidate, may_run
-    from agent.core.spec.resources import Capacity
+    from agent.spec.placement import Candidate, may_run
+    from agent.spec.resources import Capacity
 
     try:
         number = int(str(row.get("id")), 16)
@@ -218,9 +218,9 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
 
 async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
-    from agent.core.spec.builtin_alerts import BUILTIN
-    from agent.core.spec.check_rules import check_warnings
-    from agent.core.spec.command_warnings import command_warnings
+    from agent.spec.builtin_alerts import BUILTIN
+    from agent.spec.check_rules import check_warnings
+    from agent.spec.command_warnings import command_warnings
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
     unheard = (

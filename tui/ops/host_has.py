@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agent.core.ops.message import VERBS
-from agent.core.views.node_kinds import is_host
+from agent.views.node_kinds import is_host
 from discovery.errors import Unreachable
 from discovery.wording import some_names
 from tui.client.all_nodes import all_nodes

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from agent.core.ops.message import ROLES, VERBS, role_suffices
 
 if TYPE_CHECKING:
-    from agent.core.views.fleet import NodeRow
+    from agent.views.fleet import NodeRow
 
 Ask = Callable[[Any, str], Awaitable[tuple[str, str] | None]]
 """Takes (client, node id) and returns the key's roles (on that host, in its whole mesh), empty for none; None if

@@ -12,7 +12,7 @@ from discovery.errors import RemoteError
 from tui.keys.signers import Signer, sign_op
 
 if TYPE_CHECKING:
-    from agent.engine.copies.upload import UploadSource
+    from agent.programs.copies.upload import UploadSource
     from tui.client.client import Client
 
 

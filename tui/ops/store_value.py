@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.core.ops.secret_args import UNREACHED
-from agent.core.secrets.envelope import digest_of, seal
-from agent.core.secrets.secret_store import may_hold_secrets
+from agent.secrets.envelope import digest_of, seal
+from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
 from discovery.levels import too_old

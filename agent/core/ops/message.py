@@ -224,7 +224,7 @@ class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Gives a name to an artifact. `hash` is that of the whole artifact, `list` that of the list of its chunk
-    hashes (`agent.engine.copies.chunks.list_digest`)."""
+    hashes (`agent.programs.copies.chunks.list_digest`)."""
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
     hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -290,7 +290,7 @@ class Verb(msgspec.Struct, frozen=True):
     """True if the engine executes the op, under its wire name, or under the verb for a `set_state`."""
     once: bool = False
     """True if the target executes the op once. The fold of the admin chain only lists such an op. Every other op changes
-    the desired state, and the fold needs to know how (`agent/core/chain/admin/admin_rules.py`)."""
+    the desired state, and the fold needs to know how (`agent/chain/admin/admin_rules.py`)."""
     stops_daemons: bool = False
     """True if daemons of the target stop because of the op."""
     ends_process: bool = False

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from agent.core.maintenance_state import MaintenanceState
 from agent.core.quantities import YEAR_MS, duration_ms, duration_text, parse_keep_bytes, size_text
-from agent.core.reconciler.maintenance_state import MaintenanceState
 from agent.core.rights import ADMIN
 from agent.core.settings import option_parsers as parse
 from discovery.identity import check_kind, check_mesh, check_node_name

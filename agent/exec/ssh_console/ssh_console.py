@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.exec.ssh_console.console_process import ConsoleProcess, SessionInfo
 from agent.process.home import Home
 from agent.process.home.spawn import agent_environment

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.journal.effects import EFFECT_KIND, effect_key
-from agent.core.chain.record import Record
+from agent.chain.journal.effects import EFFECT_KIND, effect_key
+from agent.chain.record import Record
 from agent.core.ops.message import VERBS
 from agent.host.changes.change import CHANGES_KIND, Change, changes_in
 

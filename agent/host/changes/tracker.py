@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import OK, ListedDisk
 from agent.core.lists.listing import Query, Report
 from agent.host.disks.disk_states import Disk, DiskMemory, Reading, judge, shortened, trouble_text

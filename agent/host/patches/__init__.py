@@ -1,1 +1,2 @@
-"""Pending upgrades of the host's packages, and their installation. The agent itself loads only `package_state`."""
+"""Entry points of `agent.patches` in short-lived processes. Agents start them by name, also older ones that still run
+after their files were replaced, so these names stay."""

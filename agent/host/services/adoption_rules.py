@@ -10,8 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
+from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.host.services.service import State
 from agent.host.services.timer_jobs import TimerJob
 

@@ -8,8 +8,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import NamedTuple
 
-from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons.reported_health import HEALTHY_CONDITION, Condition
+from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.host.services.service import State, signal_text
 from agent.process.host_time import host_time_ms
 

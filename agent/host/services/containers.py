@@ -10,9 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.core.reconciler.inputs import DaemonHealth
-from agent.daemons.daemon_log import escaped
-from agent.daemons.log_query import SentLine
+from agent.core.daemon_health import DaemonHealth
+from agent.host.log_query import SentLine, escaped
 from agent.host.services.container_state import (
     PODMAN_CLEANUP_MS,
     container_health,

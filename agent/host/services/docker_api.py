@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from agent.daemons.log_query import ALL_LINES
+from agent.host.log_query import ALL_LINES
 from agent.host.services.engine_sockets import denied_access, status_command
 from agent.process.host_text import host_json
 from discovery.errors import Refused, Unreachable

@@ -16,8 +16,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import CUT, Query, Report
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
-from agent.core.spec.unit_names import possible_names
-from agent.daemons.log_query import LogQuery, SentLine, select_lines
+from agent.host.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
 from agent.host.services.engine_sockets import of_other_users
@@ -46,6 +45,7 @@ from agent.host.services.service import (
 from agent.host.services.systemd_services import SystemdServices, user_bus_notes
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
+from agent.spec.unit_names import possible_names
 from discovery.errors import Refused
 
 HIDDEN = "/proc hides the processes of other users (hidepid), so they are not shown; an agent that runs as root shows them"

@@ -11,8 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.daemons.daemon_log import escaped
-from agent.daemons.log_query import LogQuery, Position, next_position, split_position
+from agent.host.log_query import LogQuery, Position, escaped, next_position, split_position
 from agent.host.services.process_table import user_of
 from agent.host.services.service import KILLED_UNWARNED
 from agent.process.host_text import host_json, host_text
@@ -251,7 +250,7 @@ def failure_line(lines: list[JournalLine]) -> str:
             restarts = False  # keeps the error of the last run, in case the start limit allows no further one
         elif line.line.startswith(("Starting ", "Stopped ")):
             messages, early = [], []
-    from agent.core.views.safe_text import (
+    from agent.views.safe_text import (
         shorten,  # imported here because an agent needs it only after a failure
     )
 

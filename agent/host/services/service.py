@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.core.spec.unit_names import is_protected, possible_names
+from agent.spec.unit_names import is_protected, possible_names
 from discovery.errors import Refused
 
 Kind = Literal["daemon", "unit", "container"]

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from agent.core.spec.unit_names import SUFFIX
 from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
 from discovery.errors import Refused, Unreachable
 
 NAME = "org.freedesktop.systemd1"

@@ -11,8 +11,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.spec.unit_names import OTHER_SUFFIXES, SUFFIX
-from agent.daemons.log_query import LogQuery, SentLine
+from agent.host.log_query import LogQuery, SentLine
 from agent.host.services.journalctl import (
     FailureMessages,
     may_read_journal,
@@ -55,6 +54,7 @@ from agent.host.services.unit_details import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
 from discovery.errors import Refused, Unreachable
 
 JOB_TIMEOUT_S = 20.0

@@ -12,8 +12,7 @@ import os
 import re
 from pathlib import Path
 
-from agent.core.spec.unit_names import SUFFIX
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.host.services.journalctl import (
     LINES_READ,
     MESSAGE_TIMEOUT_S,
@@ -27,6 +26,7 @@ from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_fol
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
 from discovery.errors import Refused
 
 SYSTEM_RUNTIME_FOLDER = Path("/run")

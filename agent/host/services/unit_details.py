@@ -7,11 +7,11 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from agent.core.spec.unit_names import SUFFIX
 from agent.host.services.service import unit_reason
 from agent.host.services.systemd_dbus import SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.host_text import host_text
+from agent.spec.unit_names import SUFFIX
 from discovery.errors import Refused
 
 TRIGGER_TIMES = {

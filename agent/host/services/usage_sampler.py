@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from heapq import nlargest
 
-from agent.core.chain.journal.usage_records import KEY, Usage, UsageWriter
+from agent.chain.journal.usage_records import KEY, Usage, UsageWriter
 from agent.host.services.host_services import ProcessOwners
 from agent.host.services.largest_processes import TICKS_A_SECOND, Use, UseReader
 from agent.host.services.process_table import Process, ProcessScan, read_process, read_text

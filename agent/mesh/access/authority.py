@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from agent.core.chain.admin.admin_state import AdminState, Grant, parse_grant
-from agent.core.chain.hlc import Position
+from agent.chain.admin.admin_state import AdminState, Grant, parse_grant
+from agent.chain.hlc import Position
 from agent.core.ops.message import higher_role, role_suffices
 from agent.core.ops.operators_file import Line, LoginSource, Operator, Operators, Peer, match_operator
 from discovery.errors import Refused, RemoteError

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 
-from agent.core.chain import Gated, OpEntry
-from agent.core.node_context import NodeContext
+from agent.chain import Gated, OpEntry
+from agent.context.node_context import NodeContext
 from agent.core.ops.answers import Challenge, OpAnswer
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.ops.message import (
@@ -123,7 +123,7 @@ class Applier(Protocol):
 
 
 class Ledger(Protocol):
-    """The mesh's admin chain: `agent.engine.node_chains.NodeChains`."""
+    """The mesh's admin chain: `agent.programs.node_chains.NodeChains`."""
 
     async def commit(
         self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None

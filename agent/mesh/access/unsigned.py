@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from agent.core.chain.admin.audit_rows import ACCEPTED_KIND
-from agent.core.node_context import NodeContext
+from agent.chain.admin.audit_rows import ACCEPTED_KIND
+from agent.context.node_context import NodeContext
 from agent.core.ops.message import new_ulid
 from agent.process.event_log import wall_ms
 from discovery.identity import id_text

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.core.ops.operators_file import parse_operators
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.invitations import JoinBundle, MeshPreview, key_checksum
@@ -141,7 +141,7 @@ def load_genesis(home: Home, mesh: str) -> str:
     A home of an earlier build has no such file, and a crash can leave an empty one. Then the current operators
     of this host are used and stored.
     """
-    from agent.core.chain.admin.admin_state import genesis_roster
+    from agent.chain.admin.admin_state import genesis_roster
 
     path = home.mesh_genesis_file(mesh)
     try:

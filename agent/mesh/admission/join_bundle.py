@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.admission.bootstrap import SEEDS_MAX, make_join_bundle
 from agent.mesh.admission.invitations import JoinBundle, key_checksum
 from agent.mesh.admission.key_rotation import KeyRotation

@@ -11,7 +11,7 @@ import contextlib
 import fcntl
 from typing import NamedTuple
 
-from agent.core.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
+from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
 from discovery.errors import LocalError, Refused

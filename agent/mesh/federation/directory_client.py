@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_frame import Frame, PackedSummary
 from agent.mesh.network.router import Router
 from agent.process.home import RunEntry

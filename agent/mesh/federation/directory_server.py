@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from agent.context.node_context import NodeContext
 from agent.core.host_figures import shown_disk
-from agent.core.node_context import NodeContext
 from agent.mesh.federation.directory_frame import Frame
 from agent.mesh.federation.missing_nodes import MISSING_MAX, encode_missing, from_inventory
 from discovery.directory import NodeEntry, encode_entries, entry_of

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.federation.directory_frame import PackedSummary

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
-from agent.core.chain.journal.journal import Journal
-from agent.core.node_context import NodeContext
+from agent.chain.journal.journal import Journal
+from agent.context.node_context import NodeContext
 from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
 from agent.mesh.federation.directory_client import publisher_member
 from agent.mesh.network.relay_choice import relays_among

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
-from agent.core.node_context import NodeContext
 from discovery.directory import MeshEntry
 from discovery.identity import id_text
 from discovery.lifecycle import State

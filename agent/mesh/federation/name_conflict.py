@@ -16,7 +16,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.network.seeds import Seeds

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.peer_cache import PeerCache

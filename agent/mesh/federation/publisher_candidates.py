@@ -12,7 +12,7 @@ import time
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.relay_choice import relays_among
 from agent.process.shutdown import Shutdown

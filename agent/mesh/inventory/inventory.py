@@ -16,8 +16,8 @@ from zlib import crc32
 
 import msgspec
 
-from agent.core.chain.admin.admin_state import AdminState, Ended
-from agent.core.node_context import NodeContext
+from agent.chain.admin.admin_state import AdminState, Ended
+from agent.context.node_context import NodeContext
 from agent.mesh.inventory.inventory_entry import (
     AWAY_MAX,
     NAMES_MAX,

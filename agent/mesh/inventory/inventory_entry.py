@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from agent.core.chain.admin.admin_state import Ended
+from agent.chain.admin.admin_state import Ended
 from discovery.errors import RemoteError
 from discovery.host_facts import HostFacts
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State

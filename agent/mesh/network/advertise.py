@@ -11,7 +11,7 @@ import contextlib
 import time
 from itertools import count
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.process.shutdown import Shutdown
 from agent.process.system.addresses import is_loopback, is_missing, is_numeric, is_own, numeric_host
 from agent.process.system.bind_scope import is_interface, own_addrs

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.identity import Identity

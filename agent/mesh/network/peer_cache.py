@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections.abc import Iterable, Mapping
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from discovery.member import Addr

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.network.advertise import BIND_CHECK_S, AdvertisedAddrs
 from agent.process.system.bind_scope import LOOPBACK, BindScope
 from agent.process.tasks import Tasks

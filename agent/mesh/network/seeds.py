@@ -9,8 +9,8 @@ import asyncio
 import contextlib
 import time
 
-from agent.core.chain.journal.journal import REMEMBERED
-from agent.core.node_context import NodeContext
+from agent.chain.journal.journal import REMEMBERED
+from agent.context.node_context import NodeContext
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.peer_cache import PeerCache

@@ -12,7 +12,7 @@ import hmac
 import time
 from typing import Any
 
-from agent.core.node_context import NodeContext
+from agent.context.node_context import NodeContext
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.network.call_params import mapping, octets
 from agent.process.tasks import Tasks

@@ -16,10 +16,10 @@ from agent.alerts.messages import make_digest
 from agent.alerts.notifiers import Notification
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import rules_in_force
-from agent.core.spec.parser import read_spec
-from agent.core.views.registry import VIEWS
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.parser import read_spec
+from agent.views.registry import VIEWS
 from discovery.identity import id_text
 
 ME = 1

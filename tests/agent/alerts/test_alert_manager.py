@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from agent.alerts.alert_manager import AlertManager
-from agent.core.chain.journal.postmortem import Postmortem
+from agent.chain.journal.postmortem import Postmortem
 from discovery.errors import Refused
 
 

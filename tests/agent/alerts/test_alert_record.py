@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.alerts.alert_record import CLOSED_KEPT_MS, Alert, KnownAlerts
-from agent.core.chain.hlc import Position
+from agent.chain.hlc import Position
 
 BEGUN = Alert(id="a1", name="x", row="r", subject="s", began_ms=1)
 

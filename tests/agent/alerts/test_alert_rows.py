@@ -9,10 +9,10 @@ import pytest
 from agent.alerts.alert_methods import alert_row, with_operator
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import alert_locator, silences_by_alert
-from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.core.chain.admin.secrets import Contact
-from agent.core.views.alerts import VIEW, AlertRow
-from agent.core.views.table import CellContext, layout
+from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.chain.admin.secrets import Contact
+from agent.views.alerts import VIEW, AlertRow
+from agent.views.table import CellContext, layout
 
 OWN = alert_locator("k3f9a2", "host down", "web-1")
 RACK = "fleet tag.rack=3"

@@ -9,7 +9,7 @@ import msgspec
 from agent.alerts.check_matches import owned_lines
 from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
 from agent.core.lists.listing import Listing
-from agent.core.views.checks import with_line_row
+from agent.views.checks import with_line_row
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import START_MS, Mesh
 

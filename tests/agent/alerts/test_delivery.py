@@ -7,8 +7,8 @@ import pytest
 
 from agent.alerts.alert_record import Alert
 from agent.alerts.send_attempt import SendFailure
-from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.core.chain.hlc import Position
+from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.chain.hlc import Position
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, about, rule
 

@@ -9,7 +9,7 @@ import pytest
 
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import alert_locator
-from agent.core.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, rule
 

@@ -13,9 +13,9 @@ from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import BUILTIN
 from agent.node.announcements import ANNOUNCED
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
 
 GONE = 7

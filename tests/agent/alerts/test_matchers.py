@@ -14,17 +14,17 @@ from agent.alerts.alert_silence import alert_locator
 from agent.alerts.matchers import RuleMatcher, SilenceMatcher, can_never_fire
 from agent.alerts.notifier_election import DEFAULT, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receivers
-from agent.core.chain.admin.admin_state import Silence
-from agent.core.spec import compat
-from agent.core.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
-from agent.core.spec.builtin_alerts import JOB_ALERT, rules_in_force
-from agent.core.spec.parser import read_spec
-from agent.core.views.alerts import AlertRow
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.failures import FailureRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.locator import compile_filter
-from agent.core.views.registry import VIEWS, parse_locator
+from agent.chain.admin.admin_state import Silence
+from agent.spec import compat
+from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
+from agent.spec.builtin_alerts import JOB_ALERT, rules_in_force
+from agent.spec.parser import read_spec
+from agent.views.alerts import AlertRow
+from agent.views.daemons import DaemonRow
+from agent.views.failures import FailureRow
+from agent.views.fleet import NodeRow
+from agent.views.locator import compile_filter
+from agent.views.registry import VIEWS, parse_locator
 from discovery.errors import LocalError
 
 WHOLE = """

@@ -13,9 +13,9 @@ from agent.alerts.notifier_election import (
     Capabilities,
     rank_notifiers,
 )
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.assignment_bits import AssignmentBits
-from agent.core.spec.builtin_alerts import BUILTIN
+from agent.spec.alert_rules import AlertRule
+from agent.spec.assignment_bits import AssignmentBits
+from agent.spec.builtin_alerts import BUILTIN
 from discovery.member import MAX_TELLS_BYTES
 
 NOW_MS = 1_750_000_000_000

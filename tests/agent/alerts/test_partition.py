@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agent.alerts.partition import SAME_CAUSE_S, MeshSight, judge_losses
-from agent.core.views.fleet import NodeRow
+from agent.views.fleet import NodeRow
 
 AGO = SAME_CAUSE_S + 1
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import inf
 
 from agent.alerts.poll_schedule import CALM_AFTER_S, PollSchedule
-from agent.core.spec.builtin_alerts import BUILTIN
 from agent.host.host_events import FIRST_WAIT_MS
 from agent.node.announcements import ANNOUNCED, APART_S
+from agent.spec.builtin_alerts import BUILTIN
 
 CALM_S = 1000.0
 

@@ -19,14 +19,14 @@ from agent.alerts.matchers import RuleMatcher, ViewRows
 from agent.alerts.messages import make_digest, make_notification
 from agent.alerts.recent_starts import RecentStarts
 from agent.core.lists.listing import Listing
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.spec.builtin_alerts import BUILTIN, rules_in_force
-from agent.core.spec.parser import read_spec
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.failures import FailureRow
-from agent.core.views.fleet import NodeRow
-from agent.core.views.jobs import JobRow
-from agent.core.views.services import with_services
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import BUILTIN, rules_in_force
+from agent.spec.parser import read_spec
+from agent.views.daemons import DaemonRow
+from agent.views.failures import FailureRow
+from agent.views.fleet import NodeRow
+from agent.views.jobs import JobRow
+from agent.views.services import with_services
 from tui.ops.alert_rules import rules_toml
 
 WEB = {"node": "web-1", "node_id": "01", "mesh": "lab"}

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.heartbeat_verdict import judge_heartbeat
 from agent.checks.reports import Runs, Verdict
-from agent.core.spec.spec_file import CheckSpec
 from agent.process.home.heartbeat_spool import Report
+from agent.spec.spec_file import CheckSpec
 
 NIGHTLY = "0 3 * * *"
 

@@ -8,7 +8,7 @@ from agent.checks.own_probes import BATCH, RUNNING_MAX, OwnProbes
 from agent.checks.probers import Target
 from agent.checks.reports import HostView
 from agent.core.ops.probe_result import ProbeResult
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.spec_file import CheckSpec
 
 
 def probing(count: int) -> OwnProbes:

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from agent.core.reconciler.actions import DispatchError
-from agent.core.reconciler.daemon_controls import BackpressureOn, DrainStart
-from agent.core.spec.spec_file import DaemonSpec, Resources
-from tests.agent.daemons.supervisor_fixture import install_class, supervised, wait_until
+from agent.daemons.daemon_controls import BackpressureOn, DrainStart
+from agent.programs.reconciler.actions import DispatchError
+from agent.spec.spec_file import DaemonSpec, Resources
+from tests.agent.programs.supervisor.supervisor_fixture import install_class, supervised, wait_until
 
 SPEC = DaemonSpec(name="d", entry_point="inner")
 CLASS = """

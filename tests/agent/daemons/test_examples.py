@@ -10,10 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.core.reconciler.daemon_controls import BackpressureOn, DrainStart
-from agent.core.spec.parser import read_spec
-from agent.core.spec.spec_file import DaemonSpec
-from tests.agent.daemons.supervisor_fixture import install_class, supervised
+from agent.daemons.daemon_controls import BackpressureOn, DrainStart
+from agent.spec.parser import read_spec
+from agent.spec.spec_file import DaemonSpec
+from tests.agent.programs.supervisor.supervisor_fixture import install_class, supervised
 from tests.free_port import free_port
 from tests.needs import needs
 

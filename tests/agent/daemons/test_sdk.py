@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from agent.core.reconciler.daemon_controls import BackpressureOn, DrainStart
-from agent.core.spec.spec_file import DaemonSpec
-from tests.agent.daemons.supervisor_fixture import environment_of, spec, supervised, wait_until
+from agent.daemons.daemon_controls import BackpressureOn, DrainStart
+from agent.spec.spec_file import DaemonSpec
+from tests.agent.programs.supervisor.supervisor_fixture import environment_of, spec, supervised, wait_until
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
@@ -64,7 +64,7 @@ def test_sdk_when_imported_loads_no_agent_and_no_console() -> None:
         "zeroconf",
         "sqlite3",
         "agent.node.node",
-        "agent.engine.loop",
+        "agent.programs.loop",
     ]
     code = f"import sys, agent.daemons.sdk; print([n for n in {names} if n in sys.modules])"
     found = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)

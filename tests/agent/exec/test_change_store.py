@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.engine.copies.chunks import Sha256
 from agent.exec.change_store import Change, ChangeStore
 from agent.process.host_text import host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.file_access import access_of
+from agent.programs.copies.chunks import Sha256
 
 NEW = b"new"
 

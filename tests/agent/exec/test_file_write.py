@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from agent.core.ops.exec_args import CopyArgs
-from agent.engine.copies.chunks import ChunkHasher, list_digest
 from agent.exec.file_write import FileWrite, is_open_to_all
+from agent.programs.copies.chunks import ChunkHasher, list_digest
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tests.needs import need, small_disk
 

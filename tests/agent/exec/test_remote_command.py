@@ -14,11 +14,11 @@ from typing import Any
 import psutil
 import pytest
 
-from agent.daemons.failed_commands import BYTES_MAX, keep_lines, kept_lines
 from agent.exec import command_monitor
 from agent.exec.command_monitor import STDERR, STDOUT, Output
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output, program_environment
 from agent.exec.running_commands import describe
+from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines, kept_lines
 from discovery.errors import Refused
 
 RECORD = CommandRecord("01ABC", "ops1", "SHA256:x", "token", 0)

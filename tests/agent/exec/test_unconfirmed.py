@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
-from agent.engine.copies.chunks import Sha256
 from agent.exec.unconfirmed import UnconfirmedChanges
 from agent.exec.undo_command import undo_overdue
+from agent.programs.copies.chunks import Sha256
 from discovery.errors import Refused
 
 WAIT_S = 60.0

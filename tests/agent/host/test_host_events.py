@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.chain.journal.journal import Journal
-from agent.core.chain.journal.postmortem import VITALS_KIND
+from agent.chain.journal.journal import Journal
+from agent.chain.journal.postmortem import VITALS_KIND
 from agent.core.lists.failures import FAILURES
 from agent.host import host_events
 from agent.host.host_events import FIRST_WAIT_MS, HostEvents

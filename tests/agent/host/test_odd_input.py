@@ -20,9 +20,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from agent.daemons import notify_socket
-from agent.daemons.daemon_log import decode_line
-from agent.daemons.exec_errors import exec_error
 from agent.host.changes.change import Change, record_bodies
 from agent.host.changes.folder_tree import owner_name
 from agent.host.changes.host_parts import disks
@@ -44,6 +41,9 @@ from agent.process.host_time import LATEST_MS
 from agent.process.process_id import name_of
 from agent.process.system.mounts import read_mounts
 from agent.process.system.os_info import host_facts, system_name
+from agent.programs.supervisor import notify_socket
+from agent.programs.supervisor.daemon_log import decode_line
+from agent.programs.supervisor.exec_errors import exec_error
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_lines, odd_names, odd_seconds, odd_times
 
 odd_dates = st.sampled_from(["0000-00-00", "0001-01-01", "1969-12-31", "2026-02-30", "9999-12-31"])

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.admin.admin_state import AdminState, Cut, parse_grant
-from agent.core.chain.hlc import BEGINNING
+from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators
 from agent.core.rights import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority

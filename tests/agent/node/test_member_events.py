@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.node_topics import NodeTopics
+from agent.context.node_topics import NodeTopics
 from agent.node.member_events import MemberEvents
 from agent.process.shutdown import Shutdown
 from agent.rpc.member_rows import MemberRows

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.admin import admin_record
-from agent.core.chain.admin.admin_fold import AdminFold
-from agent.core.chain.hlc import Stamp
+from agent.chain.admin import admin_record
+from agent.chain.admin.admin_fold import AdminFold
+from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE, ROLES, VERBS, build_op, decode_op
 from agent.core.ops.operators_file import Operators
 from agent.core.rights import RIGHTS as RIGHTS_OF_METHODS
@@ -39,7 +39,7 @@ from discovery.links import Login, TunnelMethod
 from discovery.links.limits import LoginKind, Role
 from discovery.sshkey import blob_of, strings
 from tests import needs
-from tests.agent.core.chain.chain_records import (
+from tests.agent.chain.chain_records import (
     MESH,
     NODES,
     NONCE,

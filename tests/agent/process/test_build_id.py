@@ -48,7 +48,7 @@ def test_fingerprint_covers_the_sources_of_this_very_checkout() -> None:
         "agent/process/build_id.py",
         "discovery/identity.py",
         "tui/__init__.py",
-        "agent/core/reconciler/state.py",
+        "agent/programs/reconciler/state.py",
     } <= files
     assert all(name.endswith(".py") for name in files)
 

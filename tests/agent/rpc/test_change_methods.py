@@ -7,14 +7,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from agent.core.chain.replication.rendezvous import node_chain
+from agent.chain.replication.rendezvous import node_chain
 from agent.core.lists.listing import Query
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.mesh.federation.fanout import Answers
 from agent.process.event_log import wall_ms
 from agent.rpc.change_methods import ChangeMethods, interleaved
 from discovery.identity import id_text
-from tests.agent.core.chain.feed_stores import ME, OTHER, copied, opened
+from tests.agent.chain.feed_stores import ME, OTHER, copied, opened
 
 GONE = id_text(OTHER.id)
 

@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.chain.admin.admin_state import AdminState, Desired, Planned
-from agent.core.chain.admin.orders import Order
+from agent.chain.admin.admin_state import AdminState, Desired, Planned
+from agent.chain.admin.orders import Order
 from agent.core.ops.order_args import OrderArgs
-from agent.core.views.fleet import NodeRow
 from agent.mesh.inventory.inventory_entry import DepartedNode, Entry, KnownNode
 from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows, spawned_row, stamp
+from agent.views.fleet import NodeRow
 from discovery import wire
 from discovery.directory import RemoteNode
 from discovery.identity import Identity, id_text, verify

@@ -10,7 +10,7 @@ import pytest
 
 from agent.core.lists.listing import Listing, Query
 from agent.core.unanswered import Unanswered
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.rpc.search_hits import HITS_MAX, KEPT_OF_EACH_KIND, TEXT_CHARS, Hits, newest_hits
 from agent.rpc.search_methods import SearchMethods
 from discovery.errors import Refused, RemoteError

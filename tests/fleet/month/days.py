@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.lists import LISTS
-from agent.host.patches.package_state import REFRESH_FILE
+from agent.patches.package_state import REFRESH_FILE
 from agent.process.nursery import Nursery
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, ROOT, Agent, Fleet, wait_for

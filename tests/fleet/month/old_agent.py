@@ -34,12 +34,12 @@ def main() -> None:
         from agent.node import command, node  # noqa: F401
 
         # isort: split
-        from agent.core.chain.journal.journal_log import JournalLog
-        from agent.core.chain.journal.load_records import FIGURES_KEY
-        from agent.core.chain.journal.postmortem import VITALS_KIND
+        from agent.chain.journal.journal_log import JournalLog
+        from agent.chain.journal.load_records import FIGURES_KEY
+        from agent.chain.journal.postmortem import VITALS_KIND
         from agent.core.host_figures import FIGURES
-        from agent.engine import engine
         from agent.process.event_log import RING_EVENTS, EventLog
+        from agent.programs import engine
 
     append, load = JournalLog.append, LOAD | {FIGURES_KEY: [1000] * len(FIGURES)}
 

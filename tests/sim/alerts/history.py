@@ -8,8 +8,8 @@ from itertools import combinations
 from typing import NamedTuple
 
 from agent.alerts.send_attempt import SendFailure
-from agent.core.spec.builtin_alerts import rules_in_force
-from agent.core.spec.spec_file import AlertSpec
+from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.spec_file import AlertSpec
 from tests.sim.alerts.world import START_MS, Arrival, Host, World
 
 RECEIVERS = ("phone", "mail")

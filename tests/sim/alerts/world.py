@@ -25,10 +25,10 @@ from agent.alerts.gossip_peers import BOOT_S
 from agent.alerts.notifier_election import Candidate, Capabilities, rank_notifiers
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
-from agent.core.chain.hlc import Position
-from agent.core.spec.alert_rules import AlertRule
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.failures import FailureRow
+from agent.chain.hlc import Position
+from agent.spec.alert_rules import AlertRule
+from agent.views.daemons import DaemonRow
+from agent.views.failures import FailureRow
 from discovery.identity import id_text
 
 START_MS = 1_750_000_000_000

@@ -20,8 +20,8 @@ from agent.checks.probers import Host, Target
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.listing import Query
 from agent.core.ops.probe_result import ProbeResult
-from agent.core.spec.check_rules import timeout_ms
-from agent.core.spec.spec_file import CheckSpec
+from agent.spec.check_rules import timeout_ms
+from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
 from discovery.nat import is_public
 

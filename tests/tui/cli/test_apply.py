@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain.journal.journal import Journal
+from agent.chain.journal.journal import Journal
 from agent.core.ops.message import NAMESPACE, Op, decode_op
 from agent.core.ops.operators_file import Operators
-from agent.core.spec.parser import read_spec
 from agent.mesh.access.processor import ApplyResult, OpProcessor
 from agent.process.home import Home, make_identity
+from agent.spec.parser import read_spec
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.lifecycle import State

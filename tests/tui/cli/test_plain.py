@@ -8,8 +8,8 @@ from typing import TextIO, cast
 
 import click
 
-from agent.core.views.locator import Locator
-from agent.core.views.registry import VIEWS
+from agent.views.locator import Locator
+from agent.views.registry import VIEWS
 from tests.tui.console.fake_client import daemons, event
 from tui.cli.plain import PAGE, Rows, SpokenOutput
 from tui.cli.text_table import SPOKEN, table

@@ -16,8 +16,8 @@ from typing import Any
 import click
 import pytest
 
-from agent.core.views.registry import VIEWS, parse_typed
 from agent.process.home import Home, read_identity
+from agent.views.registry import VIEWS, parse_typed
 from discovery.sshkey import pub_fingerprint
 from tests.needs import need
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from agent.core.views.fleet import Fleet, node_marks
+from agent.views.fleet import Fleet, node_marks
 from tui.client.session import as_seen_here
 from tui.model.status_lines import silence_text
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
-from agent.daemons.log_query import LogQuery, select_lines
+from agent.host.log_query import LogQuery, select_lines
 from discovery.errors import Refused, Unreachable
 
 WALL_MS = 1_767_089_000_000

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.views.alerts import AlertRow
+from agent.views.alerts import AlertRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, delta, first_frame
 from tui.console.alert_ops import forecast_alerts, ops_of

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from agent.core.lists import LISTS
-from agent.core.views.spans import line_text
-from agent.core.views.tabs import ON_DEMAND
+from agent.views.spans import line_text
+from agent.views.tabs import ON_DEMAND
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console, screen_text
 from tests.tui.console.fake_client import FakeClient, delta, event, first_frame, fleet, row, send_done

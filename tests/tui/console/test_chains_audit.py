@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.views.audit import REREAD_ROWS, Audit, AuditHistory, merge_histories
-from agent.core.views.chains import Chains
-from agent.core.views.registry import VIEWS, parse_locator
+from agent.views.audit import REREAD_ROWS, Audit, AuditHistory, merge_histories
+from agent.views.chains import Chains
+from agent.views.registry import VIEWS, parse_locator
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, audit, chain, chains, op, row

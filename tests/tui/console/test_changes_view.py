@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.lists.changes import CHANGES
-from agent.core.views.changes import ChangeRow
+from agent.views.changes import ChangeRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, first_frame
 

@@ -12,8 +12,8 @@ import pytest
 from textual._compositor import CompositorUpdate
 from textual.app import App
 
-from agent.core.views.safe_text import char_width
-from agent.core.views.spans import Line
+from agent.views.safe_text import char_width
+from agent.views.spans import Line
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console, console
 from tests.tui.console.fake_client import delta, event, first_frame, fleet
 from tui.console.widgets.direct_paint import Strokes

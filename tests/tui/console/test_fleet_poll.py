@@ -59,7 +59,7 @@ def test_daemons_are_asked_for_while_shown_and_never_while_hidden(monkeypatch: p
 
 
 def _change() -> Any:
-    from agent.core.views.fleet import FleetChange
+    from agent.views.fleet import FleetChange
 
     return FleetChange(full=True)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.views.logs import GAP, LogSource
+from agent.views.logs import GAP, LogSource
 from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, event

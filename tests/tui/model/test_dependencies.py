@@ -6,10 +6,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agent.core.views.chains import ChainRow
-from agent.core.views.daemons import Daemons
-from agent.core.views.fleet import NodeRow
-from agent.core.views.spans import line_text
+from agent.views.chains import ChainRow
+from agent.views.daemons import Daemons
+from agent.views.fleet import NodeRow
+from agent.views.spans import line_text
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import chain, daemon, first_frame, fleet, row
 from tui.model import mesh_map

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core.views.registry import VIEWS, parse_locator
+from agent.views.registry import VIEWS, parse_locator
 from tests.tui.console.fake_client import fleet
 from tui.model.did_you_mean import suggest, suggest_correction, suggest_node
 

@@ -6,8 +6,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agent.core.views.events import EventRow, RecentEvents
-from agent.core.views.spans import line_text
+from agent.views.events import EventRow, RecentEvents
+from agent.views.spans import line_text
 from discovery.errors import Refused
 from discovery.lifecycle import THERE_BEFORE
 from tests.tui.console.console_fixture import NORMAL, WIDE, console

@@ -9,14 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.views.daemons import Daemons, resources_text
-from agent.core.views.failures import Failures
-from agent.core.views.fleet import NodeRow
-from agent.core.views.fleet_answers import SILENT_KEPT_S, STALE_S
-from agent.core.views.fleet_columns import node_detail, node_height
-from agent.core.views.glyphs import ASCII, UNICODE
-from agent.core.views.locator import Locator
-from agent.core.views.logs import (
+from agent.process.system.log_levels import level_of
+from agent.views.daemons import Daemons, resources_text
+from agent.views.failures import Failures
+from agent.views.fleet import NodeRow
+from agent.views.fleet_answers import SILENT_KEPT_S, STALE_S
+from agent.views.fleet_columns import node_detail, node_height
+from agent.views.glyphs import ASCII, UNICODE
+from agent.views.locator import Locator
+from agent.views.logs import (
     LEVELS,
     LogBuffer,
     LogSource,
@@ -26,9 +27,8 @@ from agent.core.views.logs import (
     sources_locator,
     with_min_level,
 )
-from agent.core.views.registry import VIEWS, parse_locator
-from agent.core.views.spans import line_text
-from agent.process.system.log_levels import level_of
+from agent.views.registry import VIEWS, parse_locator
+from agent.views.spans import line_text
 from tests.tui.console.fake_client import daemon, daemons, failure, failures, log_of, row
 from tui.cli.text_table import list_table
 from tui.model import node_sections

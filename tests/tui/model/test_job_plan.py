@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order
-from agent.core.views.jobs import JobRow
+from agent.views.jobs import JobRow
 from tui.model.job_plan import has_ended, summary
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agent.core.views.glyphs import UNICODE
-from agent.core.views.spans import line_text
+from agent.views.glyphs import UNICODE
+from agent.views.spans import line_text
 from tests.tui.console.console_fixture import console
 from tui.model.last_seen import NOT_ALLOWED, last_seen, section_title, short_text
 

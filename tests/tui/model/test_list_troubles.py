@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from agent.core.lists.listing import Listing
-from agent.core.views.registry import LIST_VIEWS
+from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
 from tui.cli.status import sentence

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.core.views.fleet import Fleet
-from agent.core.views.fleet import node_rows as nodes_of
-from agent.core.views.glyphs import ASCII
-from agent.core.views.mesh_columns import MESHES, mesh_facts
-from agent.core.views.meshes import MeshRow, mesh_rows
-from agent.core.views.registry import VIEWS, parse_locator
-from agent.core.views.spans import line_text, line_width
-from agent.core.views.table import CellContext, layout
+from agent.views.fleet import Fleet
+from agent.views.fleet import node_rows as nodes_of
+from agent.views.glyphs import ASCII
+from agent.views.mesh_columns import MESHES, mesh_facts
+from agent.views.meshes import MeshRow, mesh_rows
+from agent.views.registry import VIEWS, parse_locator
+from agent.views.spans import line_text, line_width
+from agent.views.table import CellContext, layout
 from tests.tui.console.fake_client import (
     delta,
     first_frame,

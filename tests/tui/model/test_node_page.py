@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.views.events import EventRow
-from agent.core.views.fleet import Fleet
-from agent.core.views.glyphs import UNICODE
-from agent.core.views.spans import line_text, line_width
+from agent.views.events import EventRow
+from agent.views.fleet import Fleet
+from agent.views.glyphs import UNICODE
+from agent.views.spans import line_text, line_width
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import daemon, first_frame, row

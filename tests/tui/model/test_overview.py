@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-from agent.core.views.alerts import Alerts
-from agent.core.views.chains import Chains
-from agent.core.views.daemons import Daemons
-from agent.core.views.fleet import Fleet, NodeRow
-from agent.core.views.spans import line_text, line_width
+from agent.views.alerts import Alerts
+from agent.views.chains import Chains
+from agent.views.daemons import Daemons
+from agent.views.fleet import Fleet, NodeRow
+from agent.views.spans import line_text, line_width
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen

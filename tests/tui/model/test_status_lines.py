@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.views.fleet import Fleet, node_marks
+from agent.views.fleet import Fleet, node_marks
 from tests.tui.console.fake_client import first_frame, row
 from tui.model.status_lines import notices, reject_text, unconfirmed_texts
 

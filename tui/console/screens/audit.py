@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.listing import Listing
-from agent.core.views import audit
-from agent.core.views.audit import AuditHistory, merge_histories
-from agent.core.views.chains import mesh_source
-from agent.core.views.fleet import NodeRow
-from agent.core.views.logs import sources_locator
-from agent.core.views.spans import Line
+from agent.views import audit
+from agent.views.audit import AuditHistory, merge_histories
+from agent.views.chains import mesh_source
+from agent.views.fleet import NodeRow
+from agent.views.logs import sources_locator
+from agent.views.spans import Line
 from tui.client.mesh_clients import ask_meshes
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView

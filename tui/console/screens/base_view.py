@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from textual.containers import Container
 
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.locator import Locator
-from agent.core.views.safe_text import shorten
-from agent.core.views.spans import Line
 from agent.rpc.search_hits import Hit
+from agent.views.daemons import DaemonRow
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.locator import Locator
+from agent.views.safe_text import shorten
+from agent.views.spans import Line
 from tui.console import action_labels
 from tui.console.clipboard import copy
 from tui.console.export import Export

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views.changes import PackageRun, with_package_runs
-from agent.core.views.locator import Locator
+from agent.views.changes import PackageRun, with_package_runs
+from agent.views.locator import Locator
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.screens.tables import is_hit

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
-from agent.core.views import formatting
-from agent.core.views.checks import CheckRow
-from agent.core.views.spans import Line
+from agent.views import formatting
+from agent.views.checks import CheckRow
+from agent.views.spans import Line
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
 from tui.console.screens.base_view import ConsoleView

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.core.views import daemon_columns
-from agent.core.views.daemons import DaemonRow, Daemons, by_state
-from agent.core.views.locator import Locator
-from agent.core.views.logs import sources_locator
-from agent.core.views.plumbing import is_plumbing
-from agent.core.views.spans import Line
 from agent.rpc.search_hits import Hit
+from agent.views import daemon_columns
+from agent.views.daemons import DaemonRow, Daemons, by_state
+from agent.views.locator import Locator
+from agent.views.logs import sources_locator
+from agent.views.plumbing import is_plumbing
+from agent.views.spans import Line
 from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.disks import DU
 from agent.core.lists.listing import Listing, Query
-from agent.core.views.du import EntryRow
-from agent.core.views.fleet import FleetChange
-from agent.core.views.locator import Locator
-from agent.core.views.spans import Line
+from agent.views.du import EntryRow
+from agent.views.fleet import FleetChange
+from agent.views.locator import Locator
+from agent.views.spans import Line
 from tui.client.mesh_clients import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView

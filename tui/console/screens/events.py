@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 from textual.app import ComposeResult
 from textual.containers import Container
 
-from agent.core.views import formatting
-from agent.core.views.event_columns import event_lead
-from agent.core.views.events import EVENTS_MAX, EventRow
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.locator import Locator
-from agent.core.views.registry import VIEWS
-from agent.core.views.safe_text import wrap
-from agent.core.views.spans import Line, justify
 from agent.rpc.search_hits import Hit
+from agent.views import formatting
+from agent.views.event_columns import event_lead
+from agent.views.events import EVENTS_MAX, EventRow
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.locator import Locator
+from agent.views.registry import VIEWS
+from agent.views.safe_text import wrap
+from agent.views.spans import Line, justify
 from discovery.errors import QuarterdeckError
 from tui.console.fleet_poll import FleetPoll
 from tui.console.keymap import Action

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.views import failures
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.spans import Line
+from agent.views import failures
+from agent.views.daemons import DaemonRow
+from agent.views.spans import Line
 from tui.console import action_labels
 from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView

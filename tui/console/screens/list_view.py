@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import ComposeResult
 
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.core.views.locator import Locator
-from agent.core.views.registry import VIEWS
-from agent.core.views.safe_text import wrap
-from agent.core.views.spans import Line, fit, justify, line_width
-from agent.core.views.view_spec import PolledView
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.locator import Locator
+from agent.views.registry import VIEWS
+from agent.views.safe_text import wrap
+from agent.views.spans import Line, fit, justify, line_width
+from agent.views.view_spec import PolledView
 from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
 from tui.console.screens.tables import TableBased

@@ -9,12 +9,12 @@ from textual.app import ComposeResult
 from textual.containers import Horizontal
 from textual.strip import Strip
 
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.locator import Locator
-from agent.core.views.mesh_columns import state_counts
-from agent.core.views.registry import VIEWS
-from agent.core.views.safe_text import elide, wrap
-from agent.core.views.spans import Line, justify
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.locator import Locator
+from agent.views.mesh_columns import state_counts
+from agent.views.registry import VIEWS
+from agent.views.safe_text import elide, wrap
+from agent.views.spans import Line, justify
 from tui.console.export import Export
 from tui.console.map_poll import MapPoll
 from tui.console.screens.base_view import ConsoleView

@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.views import mesh_columns
-from agent.core.views.fleet import FleetChange
-from agent.core.views.locator import Locator
-from agent.core.views.meshes import MeshRow
-from agent.core.views.registry import VIEWS
-from agent.core.views.spans import Line, justify
+from agent.views import mesh_columns
+from agent.views.fleet import FleetChange
+from agent.views.locator import Locator
+from agent.views.meshes import MeshRow
+from agent.views.registry import VIEWS
+from agent.views.spans import Line, justify
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import PanedTable
 from tui.console.widgets.table_view import TableView

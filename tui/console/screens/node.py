@@ -15,13 +15,13 @@ from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
-from agent.core.views.daemons import DaemonRow
-from agent.core.views.disks import DiskRow
-from agent.core.views.fleet import FleetChange, NodeRow
-from agent.core.views.locator import Locator
-from agent.core.views.logs import sources_locator
-from agent.core.views.safe_text import clean
-from agent.core.views.spans import Line, justify, line_text
+from agent.views.daemons import DaemonRow
+from agent.views.disks import DiskRow
+from agent.views.fleet import FleetChange, NodeRow
+from agent.views.locator import Locator
+from agent.views.logs import sources_locator
+from agent.views.safe_text import clean
+from agent.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
 from tui.client.mesh_clients import client_for
 from tui.console import action_labels

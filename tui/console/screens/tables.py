@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from textual.app import ComposeResult
 from textual.containers import Horizontal
 
-from agent.core.views import formatting
-from agent.core.views.locator import Locator
-from agent.core.views.registry import VIEWS
-from agent.core.views.spans import Line
-from agent.core.views.table import Table
 from agent.rpc.search_hits import Hit
+from agent.views import formatting
+from agent.views.locator import Locator
+from agent.views.registry import VIEWS
+from agent.views.spans import Line
+from agent.views.table import Table
 from tui.console.export import Export
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.lines import Lines

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.core.views.locator import LocatorError
-from agent.core.views.table import Table
+from agent.views.locator import LocatorError
+from agent.views.table import Table
 from tui.console.prompt import Prompt
 from tui.console.screens.tables import FollowingTable
 from tui.model.time_input import TIME_FORMS, parse_time_ms

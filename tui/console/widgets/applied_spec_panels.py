@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from agent.core.views.formatting import UNKNOWN, date
-from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line
+from agent.views.formatting import UNKNOWN, date
+from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog, highlight
 from tui.console.widgets.spec_panels import Key, key_lines
 from tui.model.spec_change import changed_lines, text_lines

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from agent.core.views.safe_text import pad, shorten
-from agent.core.views.spans import Line
+from agent.views.safe_text import pad, shorten
+from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog, highlight
 
 Keys = Sequence[str]

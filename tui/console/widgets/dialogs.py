@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 
 from agent.core.ops.message import REASON_MAX
 from agent.core.quantities import YEAR_MS, duration_ms
-from agent.core.views import formatting
-from agent.core.views.daemons import STATE_ROLES as DAEMON_ROLES
-from agent.core.views.glyphs import GLYPH_SETS
-from agent.core.views.safe_text import elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line, line_text, line_width
+from agent.views import formatting
+from agent.views.daemons import STATE_ROLES as DAEMON_ROLES
+from agent.views.glyphs import GLYPH_SETS
+from agent.views.safe_text import elide, pad, shorten, width, wrap
+from agent.views.spans import Line, line_text, line_width
 from tui.console.keymap import GROUPS, Action, key_sign
 from tui.console.widgets.panel import Dialog, highlight
 from tui.model.blast import Forecast, age_text

@@ -17,7 +17,7 @@ from textual.geometry import Region
 from textual.strip import Strip
 from textual.widget import Widget
 
-from agent.core.views.spans import Line, merge_spans
+from agent.views.spans import Line, merge_spans
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp

@@ -10,7 +10,7 @@ from textual.scroll_view import ScrollView
 from textual.strip import Strip
 from textual.widget import Widget
 
-from agent.core.views.spans import Line, changed_part, fit, line_width, merge_spans
+from agent.views.spans import Line, changed_part, fit, line_width, merge_spans
 from tui.console.theme import DARK, Theme
 from tui.console.widgets.direct_paint import DirectPaint
 

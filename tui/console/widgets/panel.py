@@ -7,9 +7,9 @@ from collections.abc import Callable
 from textual import events
 from textual.strip import Strip
 
-from agent.core.views.glyphs import UNICODE, Glyphs
-from agent.core.views.safe_text import head, width
-from agent.core.views.spans import Line, fit
+from agent.views.glyphs import UNICODE, Glyphs
+from agent.views.safe_text import head, width
+from agent.views.spans import Line, fit
 from tui.console.widgets.lines import Themed
 
 MARGIN_MIN = 4

@@ -10,7 +10,7 @@ from textual import events
 from textual.geometry import Size
 from textual.strip import Strip
 
-from agent.core.views.spans import Line
+from agent.views.spans import Line
 from tui.console.theme import Theme
 from tui.console.widgets.lines import Sheet, paint
 from tui.model.page_rows import RowLine, move_cursor

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from agent.core.views.formatting import moment
-from agent.core.views.logs import highlight as mark_text
-from agent.core.views.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.core.views.spans import Line
 from agent.rpc.search_hits import Hit
+from agent.views.formatting import moment
+from agent.views.logs import highlight as mark_text
+from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog, highlight
 from tui.model.lineedit import LineEdit
 from tui.model.search_results import SearchResults

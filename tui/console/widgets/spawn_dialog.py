@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agent.core.views.safe_text import pad, wrap
-from agent.core.views.spans import Line
+from agent.views.safe_text import pad, wrap
+from agent.views.spans import Line
 from discovery.errors import LocalError
 from tui.console.widgets.panel import Dialog
 from tui.model.lineedit import LineEdit

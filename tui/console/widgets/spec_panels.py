@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from agent.core.views.safe_text import width, wrap
-from agent.core.views.spans import Line
+from agent.views.safe_text import width, wrap
+from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog
 from tui.model.lineedit import LineEdit
 from tui.model.spec_change import StoppedDaemons, forecast_lines

@@ -11,10 +11,10 @@ from textual.geometry import Size
 from textual.message import Message
 from textual.strip import Strip
 
-from agent.core.views.glyphs import UNICODE, Glyphs
-from agent.core.views.safe_text import pad, shorten_reason
-from agent.core.views.spans import Line, line_width
-from agent.core.views.table import CellContext, PlacedColumn, Table, spaced_layout
+from agent.views.glyphs import UNICODE, Glyphs
+from agent.views.safe_text import pad, shorten_reason
+from agent.views.spans import Line, line_width
+from agent.views.table import CellContext, PlacedColumn, Table, spaced_layout
 from tui.console.widgets.lines import Sheet, paint
 
 HOUR_MS = 3_600_000

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.chain.record import DISPATCHED, Record
+from agent.chain.record import DISPATCHED, Record
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.host.changes.journal_reader import JournalChanges
 

@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from agent.core.reconciler.actions import DispatchError
-from agent.core.reconciler.inputs import DaemonHealth, DaemonLifecycle
-from agent.core.spec.spec_file import DaemonSpec, HealthCheck
-from agent.daemons.reported_health import Condition
-from agent.host.services import adopted_service, container_manager, docker_api
-from agent.host.services.adopted_service import AdoptedService
-from agent.host.services.adoption import ServiceAdoption, ServiceManagers
+from agent.core.daemon_health import Condition, DaemonHealth
+from agent.host.services import container_manager, docker_api
+from agent.programs import adopted_service
+from agent.programs.adopted_service import AdoptedService
+from agent.programs.adoption import ServiceAdoption, ServiceManagers
+from agent.programs.reconciler.actions import DispatchError
+from agent.programs.reconciler.inputs import DaemonLifecycle
+from agent.spec.spec_file import DaemonSpec, HealthCheck
 from tests.agent.host.services.fake_engine import FakeEngine, container_engine
 from tests.fleet.harness import wait_for
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.reconciler.inputs import DaemonHealth
+from agent.core.daemon_health import DaemonHealth
 from agent.host.services.container_state import (
     EndEvent,
     container_health,

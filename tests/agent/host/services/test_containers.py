@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.host.services import containers as containers_module
 from agent.host.services import docker_api
 from agent.host.services.container_state import parse_time_ms

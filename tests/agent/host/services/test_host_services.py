@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from agent.core.ops.message import Service
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.host.services.host_services import HIDDEN, HostServices, ProcessOwners, unseen_notes
 from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.service import Service as ServiceRow
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scenario
+from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 

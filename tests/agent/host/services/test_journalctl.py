@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.daemons.log_query import LogQuery, next_position
+from agent.host.log_query import LogQuery, next_position
 from agent.host.services import journalctl
 from agent.host.services.journalctl import TOO_LONG, JournalLine, may_read_journal, read_journal
 from discovery.errors import Refused

@@ -5,7 +5,7 @@ import os
 import signal
 
 from agent.host.services.systemd_dbus import find_buses, open_systemd
-from tests.agent.host.services.test_adoption import run_scenario
+from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 

@@ -10,7 +10,7 @@ from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scenario
+from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 HOUR_MS = 3_600_000

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemons.log_query import LogQuery
+from agent.host.log_query import LogQuery
 from agent.host.services import systemd_services, unit_crashes
 from agent.host.services.journalctl import JournalLine
 from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_crashes import crash_reason
 from agent.process.event_log import wall_ms
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scenario
+from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 

@@ -12,7 +12,7 @@ from agent.host.services.systemd_services import SystemdServices
 from agent.host.services.unit_details import condition_text
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
-from tests.agent.host.services.test_adoption import run_scenario
+from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
 PATH = ["ConditionPathExists", False, False, "/etc/web.conf", -1]

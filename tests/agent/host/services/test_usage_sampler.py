@@ -7,7 +7,7 @@ import os
 from types import SimpleNamespace
 from typing import Any
 
-from agent.core.chain.journal.usage_records import KEY
+from agent.chain.journal.usage_records import KEY
 from agent.host.services.largest_processes import Use
 from agent.host.services.usage_sampler import UsageSampler, used_ticks
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain import Journal
+from agent.chain import Journal
 from agent.core.ops.message import NAMESPACE, Op, build_op, new_ulid
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.processor import ApplyResult, OpProcessor

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.chain.admin.admin_state import AdminState, Cut, Grant, parse_grant
-from agent.core.chain.hlc import BEGINNING, Position
+from agent.chain.admin.admin_state import AdminState, Cut, Grant, parse_grant
+from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.bootstrap import create_mesh, load_genesis

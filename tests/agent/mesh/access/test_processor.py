@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.chain import OpEntry
+from agent.chain import OpEntry
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
 from agent.core.ops.operators_file import match_operator as judge_key
 from agent.core.ops.operators_file import parse_operators

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.chain import Journal
+from agent.chain import Journal
 from agent.core.ops.operators_file import parse_operators
 from agent.mesh.admission.bootstrap import (
     create_mesh,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.chain.journal.journal import STANDING, Journal
-from agent.core.node_folder import NodeFolder
+from agent.chain.journal.journal import STANDING, Journal
+from agent.context.node_folder import NodeFolder
 from agent.core.settings.config import load
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.mesh.admission.rekey import rekey

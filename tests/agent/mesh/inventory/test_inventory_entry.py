@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.chain.admin.admin_state import Ended
+from agent.chain.admin.admin_state import Ended
 from agent.mesh.inventory.inventory_entry import (
     FORGOTTEN_GRACE_MS,
     DepartedNode,

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.node_topics import NodeTopics
+from agent.context.node_topics import NodeTopics
 from agent.mesh.network import advertise as module
 from agent.mesh.network.advertise import AdvertisedAddrs
 from discovery.errors import Refused

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.chain import Journal
+from agent.chain import Journal
 from agent.process.system.disk_reserve import PIECE_BYTES, PIECES, DiskReserve
 from agent.rpc.disk_check import disk_check
 from discovery.errors import Refused

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.engine.copies.copy_files import CopyFiles
 from agent.process.system.small_files import write_file
+from agent.programs.copies.copy_files import CopyFiles
 from tests.needs import small_disk
 
 

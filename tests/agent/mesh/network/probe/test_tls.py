@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from agent.core.spec.spec_file import HealthCheck
-from agent.daemons.health_checks import check_once
 from agent.mesh.network.probe import tls
 from agent.mesh.network.probe.certificates import Lifetime, names_host
-from tests.agent.daemons.supervisor_fixture import spec
+from agent.programs.supervisor.health_checks import check_once
+from agent.spec.spec_file import HealthCheck
 from tests.agent.mesh.network.probe.servers import OK, probed, served
+from tests.agent.programs.supervisor.supervisor_fixture import spec
 from tests.needs import needs
 
 DAY_S = 86_400

@@ -1,0 +1,28 @@
+"""Append-only, hash-linked, signed logs: a record of each thing that a node did, which others can verify later."""
+
+from agent.chain.journal.journal import Handover, Journal, OpEntry
+from agent.chain.journal.journal_tables import Damage, Report
+from agent.chain.record import (
+    Dispatched,
+    Disposition,
+    EmptyRecord,
+    Failed,
+    Gated,
+    Record,
+    UnsupportedVersion,
+)
+
+__all__ = [
+    "Damage",
+    "Dispatched",
+    "Disposition",
+    "EmptyRecord",
+    "Failed",
+    "Gated",
+    "Handover",
+    "Journal",
+    "OpEntry",
+    "Record",
+    "Report",
+    "UnsupportedVersion",
+]

@@ -1,0 +1,38 @@
+"""Secrets and contacts as the admin chain knows them: without their values. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX, AddContact, SetSecret
+
+
+class Secret(msgspec.Struct, frozen=True):
+    """A stored value. `agent.secrets.secret_store` has its bytes."""
+
+    sha256: str
+    """Hash of the encrypted value."""
+    by: str
+    at_ms: int
+    keys: tuple[str, ...]
+    """Fingerprints of the key that signed it and, for a certificate, of its CA."""
+
+
+class Contact(Secret, frozen=True):
+    """A stored URL that alerts are sent to, or that is requested every `ping_ms`."""
+
+    service: str
+    builtin: bool
+    """True if the built-in alerts go there."""
+    ping_ms: int | None = None
+
+
+def past_limit(args: object, secrets: Collection[str], contacts: Collection[str]) -> str:
+    """Returns why the mesh has no room for the secret or contact of an op; empty if it has."""
+    if isinstance(args, SetSecret) and args.name not in secrets and len(secrets) >= SECRETS_MAX:
+        return f"a mesh holds {SECRETS_MAX} secrets at most; remove one with `qd secrets remove NAME`"
+    if isinstance(args, AddContact) and args.name not in contacts and len(contacts) >= CONTACTS_MAX:
+        return f"a mesh holds {CONTACTS_MAX} contacts at most; remove one with `qd contacts remove NAME`"
+    return ""

@@ -1,0 +1,238 @@
+"""Request for the lines of a log: how many, of which time, and with which text; and the form in which they are sent."""
+
+from __future__ import annotations
+
+import asyncio
+import unicodedata
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, NotRequired, TypedDict
+
+import msgspec
+
+from agent.mesh.network.call_params import LIMIT_MAX, limit_of, mapping
+from agent.process.host_text import host_text
+from agent.process.system.log_levels import LEVELS, is_as_loud
+from discovery.errors import RemoteError
+
+LINES_DEFAULT = 2048
+ALL_LINES = 2**31 - 1
+"""Stands for all lines where a number of them is asked for."""
+TEXT_MAX_CHARS = 1024
+POSITION_MAX_CHARS = 512
+GROUP_LINES = 500
+GROUP_CHARS = 100_000
+"""A message may not exceed 1 MiB."""
+YIELD_EVERY = 200
+"""Lines after which other tasks of the agent get their turn."""
+
+
+Position = int | str
+"""Place of a line in its log: its number, the oldest being 0. In the journal of a systemd service, which can't count its
+lines, it is `CURSOR#K`: line K of a message."""
+
+
+class SentLine(TypedDict):
+    """A line of any log, as it is sent."""
+
+    at_ms: int | None
+    line: str
+    number: NotRequired[Position]
+    """Its place, where places were asked for."""
+    kept_by: NotRequired[str]
+    """The node that has kept it for one that is away."""
+
+
+def next_position(position: Position) -> Position:
+    """Returns the place behind a line."""
+    if isinstance(position, int):
+        return position + 1
+    cursor, line = split_position(position)
+    return f"{cursor}#{line + 1}"
+
+
+def split_position(position: str) -> tuple[str, int]:
+    """Returns the cursor of a message in a journal, and the number of the line in it. RemoteError if it is neither."""
+    cursor, _, line = position.partition("#")
+    if not cursor or not line.isdecimal() or len(position) > POSITION_MAX_CHARS:
+        raise RemoteError(f"{position[:64]!r}: not the place of a line")
+    return cursor, int(line)
+
+
+class LogQuery(msgspec.Struct, frozen=True):
+    """Lines that somebody asks for. Without a limit: all that are on the disk."""
+
+    limit: int | None = LINES_DEFAULT
+    follow: bool = False
+    since_ms: int | None = None
+    until_ms: int | None = None
+    text: str = ""
+    """Text that each line has. Without capital letters it matches capitals, too, as with journalctl."""
+    level: str = ""
+    """Only lines of this level and louder ones: `debug`, `info`, `warn` or `error`."""
+    from_line: Position | None = None
+    """Place of the first line to look at; 0 is the oldest one on the disk. Lines are sent with their places then, as
+    `number`."""
+    to_line: Position | None = None
+    """Place of the line before which to stop."""
+    oldest: bool = False
+    """With a limit: the first of the wanted lines, not the last."""
+    grouped: bool = False
+    """Send many lines in one message, as `{"lines"}`, which is several times as fast."""
+
+    @classmethod
+    def of(cls, params: Any) -> LogQuery:
+        """Returns the query in the parameters of a call. 0.2.0 sends no more than `limit` and `follow`."""
+        given = mapping(params)
+        since_ms, until_ms, text = given.get("since_ms"), given.get("until_ms"), given.get("text", "")
+        for key, value in (("since_ms", since_ms), ("until_ms", until_ms)):
+            if value is not None and not isinstance(value, int):
+                raise RemoteError(f"{key}: a time in milliseconds expected")
+        if not isinstance(text, str) or len(text) > TEXT_MAX_CHARS:
+            raise RemoteError(f"text: at most {TEXT_MAX_CHARS} characters expected")
+        limit = None if given.get("all") is True else limit_of(params, LINES_DEFAULT)
+        from_line, to_line = given.get("from_line"), given.get("to_line")
+        for key, value in (("from_line", from_line), ("to_line", to_line)):
+            if isinstance(value, str):
+                split_position(value)
+            elif value is not None and (not isinstance(value, int) or value < 0):
+                raise RemoteError(f"{key}: the number of a line expected")
+        oldest = given.get("oldest") is True
+        level = given.get("level", "")
+        if level not in ("", *LEVELS):
+            raise RemoteError(f"level: one of {', '.join(LEVELS)} expected")
+        follow = given.get("follow") is True
+        return cls(
+            limit,
+            follow,
+            since_ms,
+            until_ms,
+            text,
+            level,
+            from_line,
+            to_line,
+            oldest,
+            given.get("grouped") is True,
+        )
+
+    def params(self) -> dict[str, int | str]:
+        """Returns the parameters of a call. A node of 0.2.0 reads `limit` and `follow` alone."""
+        limit = LIMIT_MAX if self.limit is None else self.limit
+        asked: dict[str, int | str] = {"limit": limit, "follow": self.follow}
+        if self.limit is None:
+            asked["all"] = True
+        more = {
+            "since_ms": self.since_ms,
+            "until_ms": self.until_ms,
+            "text": self.text or None,
+            "level": self.level or None,
+            "from_line": self.from_line,
+            "to_line": self.to_line,
+            "oldest": self.oldest or None,
+            "grouped": self.grouped or None,
+        }
+        return asked | {key: value for key, value in more.items() if value is not None}
+
+    def lines_between(self) -> tuple[int, int | None]:
+        """Returns `from_line` and `to_line` for a log whose lines have numbers. RemoteError for places in a journal."""
+        first, end = self.from_line or 0, self.to_line
+        if isinstance(first, str) or isinstance(end, str):
+            raise RemoteError("this log has other lines now; open it again")
+        return first, end
+
+    @property
+    def selects(self) -> bool:
+        """True if not every line is wanted."""
+        return self.looks_at_lines or self.oldest or self.from_line is not None or self.to_line is not None
+
+    @property
+    def looks_at_lines(self) -> bool:
+        """True if time or text of a line decide whether it is wanted."""
+        return bool(self.text or self.level) or self.since_ms is not None or self.until_ms is not None
+
+    @property
+    def first_known_ms(self) -> int | None:
+        """Time of lines without one before the first that has one. Where lines are counted they are the oldest."""
+        return None if self.from_line is None else 0
+
+    @property
+    def lines_to_read(self) -> int:
+        """Number of last lines among which the wanted ones are."""
+        return ALL_LINES if self.selects or self.limit is None else self.limit
+
+    def is_in_time(self, at_ms: int | None) -> bool:
+        """Returns True for a time at which lines are wanted. One without a known time is not left out for its time."""
+        return at_ms is None or (
+            (self.since_ms is None or at_ms >= self.since_ms)
+            and (self.until_ms is None or at_ms <= self.until_ms)
+        )
+
+    def matches(self, at_ms: int | None, line: str) -> bool:
+        """Returns True for a wanted line."""
+        if not self.is_in_time(at_ms):
+            return False
+        if self.text not in (line if self.text != self.text.lower() else line.lower()):
+            return False
+        return not self.level or is_as_loud(line, self.level)
+
+
+async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    """Yields the wanted ones of lines that come oldest first."""
+    last: deque[SentLine] = deque(maxlen=query.limit)
+    number = sent = 0
+    first, end = query.lines_between()
+    known_ms = query.first_known_ms
+    async for item in lines:
+        if number == end:
+            break
+        number += 1
+        if number % YIELD_EVERY == 0:
+            await asyncio.sleep(0)
+        known_ms = known_ms if item["at_ms"] is None else item["at_ms"]
+        if number <= first or not query.matches(known_ms, item["line"]):
+            continue
+        found: SentLine = item if query.from_line is None else {**item, "number": number - 1}
+        if query.follow or query.oldest or query.limit is None:
+            yield found
+            sent += 1
+            if query.oldest and sent == query.limit:
+                break
+        else:
+            last.append(found)
+    for item in last:
+        yield item
+
+
+async def messages(
+    lines: AsyncIterator[SentLine], query: LogQuery
+) -> AsyncIterator[SentLine | dict[str, list[SentLine]]]:
+    """Yields the lines as they are sent: each by itself, or in groups."""
+    group: list[SentLine] = []
+    chars = 0
+    async for line in lines:
+        if not query.grouped or query.follow:
+            yield line
+            continue
+        group.append(line)
+        chars += len(line["line"])
+        if len(group) == GROUP_LINES or chars >= GROUP_CHARS:
+            yield {"lines": group}
+            group, chars = [], 0
+    if group:
+        yield {"lines": group}
+
+
+def escaped(text: str) -> str:
+    """Returns text with everything that could control a terminal as `\\xNN` or `\\uNNNN`.
+
+    That is: control and format characters, line separators and lone surrogates."""
+    if text.isascii() and text.isprintable():
+        return text
+    return "".join(map(_escape, host_text(text).replace("\t", "    ")))
+
+
+def _escape(character: str) -> str:
+    if unicodedata.category(character) not in ("Cc", "Cf", "Cs", "Zl", "Zp"):
+        return character
+    code = ord(character)
+    return f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}" if code < 65536 else f"\\U{code:08x}"

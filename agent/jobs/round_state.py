@@ -1,0 +1,91 @@
+"""Progress of this host in a job, as it is kept on disk."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from agent.jobs.job_state import Stage
+
+STATE_FILE = "round.json"
+COMMAND_FOLDER = "command"
+Result = Literal["done", "timed_out", "refused", "unreachable"]
+
+
+class RoundState(msgspec.Struct, kw_only=True):
+    """Progress of this host in one job. A field that 0.3.0 didn't store needs a default."""
+
+    job: str
+    began_ms: int
+    attempt: int = 0
+    """Number of times that operators had this host try again."""
+    stage: Stage = "begin"
+    services: list[str] | None = None
+    """Units and containers that ran before, as `KIND:NAME`."""
+    daemons: dict[str, int] = {}
+    """Daemons that ran here before, with the number of nodes beside this one and its batch that ran each well."""
+    ports: dict[str, list[int]] = {}
+    """TCP ports on which services and daemons listened before, by `KIND:NAME`."""
+    checks: list[str] = []
+    """Checks that were up before."""
+    by_hand: list[str] = []
+    """Services that ran before, and that a start of the host doesn't bring back."""
+    drained: bool = False
+    """True if this job drained the host, and so has to resume it."""
+    status: int | None = None
+    output: str | None = None
+    """Last lines of the command."""
+    packages: list[str] = []
+    """Upgrades of a job that patches, as texts."""
+    remark: str | None = None
+    """Says what such a job could not fetch or install."""
+    rebooted: bool = False
+    boot: str = ""
+    """Boot in which the reboot was asked for."""
+    went_down: bool = False
+    """True once the agent was stopped for the reboot."""
+    result: Result | None = None
+    reason: str | None = None
+
+    def next_attempt(self, attempt: int, now_ms: int) -> RoundState:
+        """Returns the state in which the host begins again. It is compared with the time before its first attempt, so that
+        what this one broke still counts."""
+        return RoundState(
+            job=self.job,
+            began_ms=now_ms,
+            attempt=attempt,
+            services=self.services,
+            daemons=self.daemons,
+            ports=self.ports,
+            checks=self.checks,
+            by_hand=self.by_hand,
+            drained=self.drained,
+            packages=self.packages,
+        )
+
+
+class RoundFailed(Exception):
+    """Raised when the host fails; the job then stops."""
+
+    def __init__(self, result: Result, reason: str) -> None:
+        super().__init__(reason)
+        self.result = result
+
+
+def stored_rounds(folder: Path) -> list[RoundState]:
+    """Returns the rounds of this host that are on disk, oldest first."""
+    found = []
+    for path in sorted(folder.glob(f"*/{STATE_FILE}")):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            found.append(msgspec.json.decode(path.read_bytes(), type=RoundState))
+    return found
+
+
+def delete_old_rounds(folder: Path, keep: int) -> None:
+    """Deletes all but the last rounds, with the output of their commands. Ids sort by time."""
+    for old in sorted(path for path in folder.glob("*") if path.is_dir())[:-keep]:
+        shutil.rmtree(old, ignore_errors=True)

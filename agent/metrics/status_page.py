@@ -1,0 +1,211 @@
+"""The page for a phone or a wall: HTML without a script, and without anything from elsewhere. Pure.
+
+It has no login. So it shows only names, states, figures and ages: never a reason, a message, an address or a line of a log.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from agent.alerts.alert_record import CUT_OFF, DEAD
+from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UP, ListedCheck
+from agent.views.formatting import age, load_share, number, rtt, zoned_date
+from agent.views.node_causes import causes_of, only_busy
+from agent.views.safe_text import clean
+from discovery.lifecycle import State
+from discovery.wording import counted
+
+Row = Mapping[str, Any]
+
+CONTENT_TYPE = "text/html; charset=utf-8"
+REFRESH_S = 30
+OLD_AFTER_S = 3 * REFRESH_S
+"""Time after which a page that wasn't reloaded says so, by a delayed animation."""
+NAME_MAX_CHARS = 128
+BAD, WARN, QUIET, GOOD = TONES = ("bad", "warn", "quiet", "good")
+"""Classes of the style sheet, trouble first."""
+_HOST_TONES = {State.ALIVE.word: GOOD, State.DEAD.word: BAD, State.DEGRADED.word: WARN}
+_CHECK_TONES = {UP: GOOD, DOWN: BAD, PARTIAL: WARN, PENDING: QUIET}
+_BAR_TONES = {"u": GOOD, "d": BAD, "p": WARN}
+
+STYLE = f"""
+:root {{ color-scheme: light dark; --page: #f3f4f6; --card: #fff; --text: #16181d; --faint: #565d69; --line: #d9dce1;
+  --good: #17733a; --warn: #8f5a00; --bad: #c21f24; }}
+@media (prefers-color-scheme: dark) {{ :root {{ --page: #101216; --card: #1c1f26; --text: #e9ebef; --faint: #a1a8b5;
+  --line: #363b46; --good: #4ec878; --warn: #f0b43c; --bad: #ff7470; }} }}
+* {{ box-sizing: border-box; margin: 0; padding: 0; }}
+body {{ background: var(--page); color: var(--text); font: 1rem/1.4 system-ui, sans-serif; padding: 1rem;
+  overflow-wrap: anywhere; }}
+h1 {{ font-size: 1.4rem; }}
+h2 {{ font-size: 1rem; margin: 1.25rem 0 .5rem; }}
+ul {{ list-style: none; display: grid; gap: .5rem;
+  grid-template-columns: repeat(auto-fill, minmax(min(19rem, 100%), 1fr)); }}
+li {{ background: var(--card); border: 1px solid var(--line); border-left: .3rem solid var(--tone); border-radius: .4rem;
+  padding: .5rem .7rem; }}
+li > p:first-child {{ display: flex; justify-content: space-between; gap: .75rem; }}
+.state {{ color: var(--tone); font-weight: 600; flex: none; }}
+.facts {{ color: var(--faint); font-size: .875rem; }}
+.facts span {{ white-space: nowrap; }}
+.bar {{ display: flex; gap: 2px; height: .7rem; margin-top: .35rem; }}
+.bar i {{ flex: 1; border-radius: 2px; background: var(--tone); }}
+.bar .quiet {{ background: var(--line); }}
+.good {{ --tone: var(--good); }} .warn {{ --tone: var(--warn); }}
+.bad {{ --tone: var(--bad); }} .quiet {{ --tone: var(--faint); }}
+#old {{ visibility: hidden; position: fixed; inset: 0 0 auto; padding: 1rem; background: var(--warn); color: var(--page);
+  animation: appear 1ms {OLD_AFTER_S}s forwards; }}
+@keyframes appear {{ to {{ visibility: visible; }} }}
+"""
+_STYLE_HASH = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
+POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'"
+"""Has the browser refuse every script, and everything but this page."""
+
+
+class Snapshot(NamedTuple):
+    """A mesh as one node sees it."""
+
+    mesh: str
+    node: str
+    at_ms: int
+    hosts: Sequence[Row]
+    """Rows as in `qd nodes`, without consoles and workstations."""
+    checks: Sequence[ListedCheck]
+    alerts: Sequence[Row]
+    """Rows as in `qd alerts`, of those that haven't ended, each with `cause` and `planned` as in `Alert`."""
+
+
+class _Card(NamedTuple):
+    tone: str
+    name: object
+    state: object
+    facts: Sequence[str]
+    bar: str = ""
+
+
+def render_status(seen: Snapshot) -> str:
+    """Returns the page. In each section trouble comes first."""
+    check_names = {check.name for check in seen.checks}
+    sections = {
+        "alert": [_alert_card(row, check_names) for row in _one_for_each_absence(seen.alerts)],
+        "host": [_host_card(row) for row in seen.hosts],
+        "check": [_check_card(check, seen.at_ms) for check in seen.checks],
+    }
+    tone, summary = _summary(sections)
+    body = "".join(_section(f"{noun.title()}s", cards) for noun, cards in sections.items() if cards)
+    return f"""<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="{POLICY}">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta http-equiv="refresh" content="{REFRESH_S}">
+<title>{_text(seen.mesh)}: {summary}</title>
+<style>{STYLE}</style>
+</head>
+<body>
+<p id="old">This page is more than {OLD_AFTER_S} s old. Reload it.</p>
+<h1 class="{tone}">{_text(seen.mesh)}: <span class="state">{summary}</span></h1>
+<p class="facts">As of <span>{zoned_date(seen.at_ms)}</span></p>
+<p class="facts">Seen from {_text(seen.node)}; reloads every {REFRESH_S} s</p>
+{body}</body>
+</html>
+"""
+
+
+def _summary(sections: Mapping[str, Sequence[_Card]]) -> tuple[str, str]:
+    """Returns the worst tone, and the trouble in a few words."""
+    troubled = {
+        noun: [card.tone for card in cards if card.tone in (BAD, WARN)] for noun, cards in sections.items()
+    }
+    parts = [counted(len(troubled[noun]), noun) for noun in ("host", "check") if troubled[noun]]
+    words = [f"{' and '.join(parts)} in trouble"] if parts else []
+    words += [counted(len(troubled["alert"]), "alert")] if troubled["alert"] else []
+    return min((GOOD, *(tone for each in troubled.values() for tone in each)), key=TONES.index), ", ".join(
+        words
+    ) or "no trouble"
+
+
+def _one_for_each_absence(alerts: Sequence[Row]) -> list[Row]:
+    """Several rules have an alert for a host that is missing, as `check failed` for its checks. The one sent is kept."""
+    ordered = sorted(alerts, key=lambda row: row.get("told_at_ms") is not None)
+    return list(
+        {
+            (row["cause"], row.get("node")) if row.get("cause") in (DEAD, CUT_OFF) else at: row
+            for at, row in enumerate(ordered)
+        }.values()
+    )
+
+
+def _alert_card(row: Row, check_names: set[str]) -> _Card:
+    """The subject of an alert can be any text, so only the name of a check is shown."""
+    about = row.get("subject") if row.get("subject") in check_names else row.get("node")
+    name = f"{row.get('name')}: {about}" if about else row.get("name")
+    if row.get("cause") == CUT_OFF:
+        name = f"{about} lost contact to its mesh"
+    state = row.get("state")
+    if state == "silenced" and row.get("planned"):  # one that was sent is older than the work
+        state = "planned work" if row.get("told_at_ms") is None else "firing"
+    return _Card(BAD if state == "firing" else WARN, name, state, _since(row.get("since_ms")))
+
+
+def _host_card(row: Row) -> _Card:
+    state = "suspect" if row.get("suspect") else str(row.get("state"))
+    tone = WARN if row.get("suspect") or row.get("overdue") else _HOST_TONES.get(state, QUIET)
+    if state == State.DEGRADED.word and only_busy(causes_of(row)) and not row.get("overdue"):
+        tone, state = QUIET, "busy"
+    figures = {"CPU": "cpu", "memory": "mem", "disk": "disk"}
+    facts = [
+        f"{label} {load_share(key, number(row[key]))}"
+        for label, key in figures.items()
+        if row.get(key) is not None
+    ]
+    if facts:
+        facts.append(f"{age(number(row.get('vitals_age_ms')))} ago")
+    elif row.get("last_seen_ms") is not None:
+        facts.append(f"last heard {age(number(row['last_seen_ms']))} ago")
+    return _Card(
+        tone, row.get("name"), state, facts if tone == GOOD else [*_since(row.get("since_ms")), *facts]
+    )
+
+
+def _check_card(check: ListedCheck, now_ms: int) -> _Card:
+    tone, facts = _CHECK_TONES.get(check.state, WARN), _since(check.since_ms)
+    is_job = check.kind == "heartbeat"
+    if check.took_ms is not None and not is_job:
+        facts.append(rtt(check.took_ms))
+    if check.uptime is not None:
+        facts.append(f"{int(check.uptime * 10_000) / 100:g}% up")
+    if check.expiring and check.cert_expires_at_ms is not None:
+        left_ms = check.cert_expires_at_ms - now_ms
+        facts.append(f"certificate ends in {age(left_ms)}" if left_ms > 0 else "certificate has ended")
+        tone = min(tone, WARN, key=TONES.index)
+    if ages := [result.age_ms for result in check.results if result.age_ms is not None]:
+        facts.append(f"{'ran' if is_job else 'probed'} {age(min(ages))} ago")
+    return _Card(tone, check.name, check.state, facts, check.recent)
+
+
+def _since(ms: object) -> list[str]:
+    return [] if ms is None else [f"for {age(number(ms))}"]
+
+
+def _section(title: str, cards: Iterable[_Card]) -> str:
+    ordered = sorted(cards, key=lambda card: (TONES.index(card.tone), str(card.name)))
+    return f"<h2>{title}</h2>\n<ul>\n{''.join(map(_item, ordered))}</ul>\n"
+
+
+def _item(card: _Card) -> str:
+    facts = " · ".join(f"<span>{_text(fact)}</span>" for fact in card.facts)
+    bar = "".join(f'<i class="{_BAR_TONES.get(letter, QUIET)}"></i>' for letter in card.bar)
+    return (
+        f'<li class="{card.tone}"><p><b>{_text(card.name)}</b> <span class="state">{_text(card.state)}</span></p>'
+        f'<p class="facts">{facts}</p>'
+        + (f'<p class="bar" role="img" aria-label="The last 12 hours">{bar}</p>' if bar else "")
+        + "</li>\n"
+    )
+
+
+def _text(value: object) -> str:
+    return html.escape(clean(value)[:NAME_MAX_CHARS])

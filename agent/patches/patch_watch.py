@@ -1,0 +1,223 @@
+"""Keeps the count of this host's pending upgrades current, and fetches new lists when they are old.
+
+The agent only looks at the times of some files. A short-lived process reads the packages when these have changed, and the
+result stays on disk; in memory are only the counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from agent.context.node_context import NodeContext
+from agent.core.lists.listing import Query, Report
+from agent.core.lists.patches import PATCHES, ListedPatches
+from agent.patches.package_state import STATE_FILE, PackageState, load, stamp_files
+from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import call_on_path
+from agent.process.tasks import Tasks
+from agent.process.ticker import tick
+from discovery.errors import Refused
+from discovery.member import PatchCounts
+
+FIRST_LOOK_S, LOOK_EVERY_S = 60.0, 15.0
+QUIET_S = 2.0
+"""Time without a change of the files after which a package manager has probably ended."""
+ANSWER_S = 4.0
+"""Time that a question waits for a reading."""
+READ_LIMIT_S, REFRESH_LIMIT_S = 300.0, PATCHES.refresh_s - 10
+READ_AGAIN_S = 600.0
+"""Time after which a reading that failed is repeated, though nothing has changed."""
+REFRESH_AGE_MS = 86_400_000
+FIRST_REFRESH_S, REFRESH_AGAIN_S = 3600.0, 3 * 3600.0
+COUNT_MAX = 65535
+
+
+def state_folder(context: NodeContext) -> Path:
+    """Returns the folder of the readings, which the nodes of a mesh in one home share."""
+    return context.place.path.parent
+
+
+def patch_command(context: NodeContext, step: str, *options: str) -> list[str]:
+    """Returns the command line of a step of `agent.patches.patch_main`."""
+    own = (f"--node={context.name}", f"--state={state_folder(context)}")
+    return [sys.executable, "-P", "-m", "agent.host.patches.patch_main", step, *own, *options]
+
+
+class PatchWatch:
+    """The packages of one host. `is_reporter()` is False while another node of the mesh reads them."""
+
+    def __init__(self, context: NodeContext, is_reporter: Callable[[], bool]) -> None:
+        self._context = context
+        self._is_reporter = is_reporter
+        self._folder = state_folder(context)
+        self._last = PackageState(stamp="")
+        """The last reading. Its packages are left out if they are on disk."""
+        self._counts: tuple[int, int] | None = None
+        self._failed_at: float | None = None
+        self._refresh_at = time.monotonic() + FIRST_REFRESH_S
+        self._refresh_error: str | None = None
+        self._work: asyncio.Task[None] | None = None
+        self._wants_refresh = False
+        self._tasks = Tasks("patches")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def counts(self) -> PatchCounts | None:
+        """Returns the figures for gossip; None before the first reading."""
+        if self._last.reboot_needed is None:
+            return None
+        counts = self._counts if self._last.as_of(wall_ms()).packages is not None else None
+        pending, security = counts or (None, None)
+        return PatchCounts(pending, security, self._last.reboot_needed)
+
+    async def run(self) -> None:
+        """Follows the packages as long as the node runs. A reading of the last agent process is taken at once."""
+        if self._context.settings.kind == "console":
+            return
+        if (self._folder / STATE_FILE).exists():
+            self._take_stored(await self._stamp())
+        first_at = time.monotonic() + FIRST_LOOK_S
+        while True:
+            await tick(LOOK_EVERY_S)
+            is_mine = (
+                time.monotonic() >= first_at
+                and not self._context.settings.workstation
+                and self._is_reporter()
+            )
+            if is_mine and self._is_refresh_due():
+                self._refresh_at = time.monotonic() + REFRESH_AGAIN_S
+                await self._update(refresh=True)
+            elif is_mine or self._last.stamp:
+                stamp = await self._stamp()
+                if not self._is_current(stamp):
+                    await asyncio.sleep(QUIET_S)
+                    if stamp == await self._stamp():
+                        await self._update()
+
+    async def patches(self, query: Query) -> Report[ListedPatches]:
+        """Returns this host's row. If a reading takes long, the row says so, and the next question gets its result."""
+        if not query.brief:
+            await asyncio.wait(
+                [self._update(refresh=query.refresh)], timeout=REFRESH_LIMIT_S if query.refresh else ANSWER_S
+            )
+        elif not self._last.stamp:
+            self._take_stored(await self._stamp())
+        stored, now_ms, counts = load(self._folder / STATE_FILE, PackageState), wall_ms(), self.counts()
+        is_same = stored is not None and stored.stamp == self._last.stamp
+        state = (stored if stored is not None and is_same else self._last).as_of(now_ms)
+        row = ListedPatches(
+            manager=state.manager,
+            pending=counts.pending if counts else None,
+            security=counts.security if counts else None,
+            reboot_needed=state.reboot_needed,
+            reboot_reason=state.reboot_reason,
+            lists_age_ms=None if state.fetched_ms is None else max(0, now_ms - state.fetched_ms),
+            reason=state.reason if state.stamp else "its packages have not been read yet",
+            packages=state.packages or [],
+            kept_back=state.kept_back,
+            busy=self._work is not None and not self._work.done(),
+        )
+        return Report([row], [self._refresh_error] if self._refresh_error and query.refresh else [])
+
+    def _is_refresh_due(self) -> bool:
+        last = self._last
+        is_old = last.fetched_ms is None or wall_ms() - last.fetched_ms > REFRESH_AGE_MS
+        is_allowed = self._context.settings.refresh_patches and last.can_refresh
+        return is_allowed and is_old and time.monotonic() >= self._refresh_at
+
+    def _is_current(self, stamp: str) -> bool:
+        is_retry_due = self._failed_at is not None and time.monotonic() - self._failed_at > READ_AGAIN_S
+        return stamp == self._last.stamp and not is_retry_due
+
+    async def _stamp(self) -> str:
+        return await call_on_path("the package database", partial(stamp_files, self._folder))
+
+    def _update(self, *, refresh: bool = False) -> asyncio.Task[None]:
+        """Returns the one task that brings the reading up to date."""
+        self._wants_refresh |= refresh
+        if self._work is None or self._work.done():
+            self._work = self._tasks.spawn(self._refresh_and_read())
+        return self._work
+
+    async def _refresh_and_read(self) -> None:
+        while True:
+            if forced := self._wants_refresh:
+                try:
+                    self._refresh_error = await self._refresh()
+                finally:
+                    self._wants_refresh = False
+            await self._read(forced=forced)
+            await self._read()  # a question that came meanwhile expects the changes before it
+            if not self._wants_refresh:
+                return
+
+    async def _refresh(self) -> str | None:
+        """Fetches the lists, in a scope of its own: the memory would count as the agent's. Returns why it didn't try."""
+        from agent.exec.remote_command import CommandRecord, RemoteCommand  # late: most days it isn't needed
+
+        if os.geteuid() != 0:
+            return "its lists were not fetched, because its agent does not run as root"
+        folder, now_ms = self._context.place.path / "refresh", wall_ms()
+        if (left := RemoteCommand.find(folder)) is not None:
+            await left.wait()
+        shutil.rmtree(folder, ignore_errors=True)
+        record = CommandRecord(f"refresh-{os.getpid()}-{now_ms}", "", "", "", now_ms)
+        try:
+            command = await RemoteCommand.start(
+                folder, record, patch_command(self._context, "refresh"), {}, REFRESH_LIMIT_S
+            )
+        except Refused as why:
+            return f"its lists were not fetched: {why.sentence}"
+        ending = await command.wait()
+        command.delete()
+        return f"its lists were not fetched within {REFRESH_LIMIT_S:g} s" if ending.timed_out else None
+
+    async def _read(self, *, forced: bool = False) -> None:
+        """Reads the packages if their files have changed, and in any case if `forced`."""
+        from agent.process.reader import Reader, ReaderFailed
+
+        stamp = await self._stamp()
+        if forced:
+            with contextlib.suppress(OSError):
+                (self._folder / STATE_FILE).unlink()
+        elif self._is_current(stamp) or self._take_stored(stamp):
+            return
+        reader = Reader("agent.host.patches.reading:read_state", str, PackageState)
+        try:
+            state = await reader.run(str(self._folder), READ_LIMIT_S)
+        except ReaderFailed as why:
+            self._take(PackageState(stamp=stamp, reason=f"its packages can't be read: {why}"))
+            self._failed_at = time.monotonic()
+        else:
+            if not self._take_stored(state.stamp):  # the disk is full
+                self._take(state)
+
+    def _take_stored(self, stamp: str) -> bool:
+        """Takes the reading that is on disk. Returns False unless it has this stamp."""
+        stored = load(self._folder / STATE_FILE, PackageState)
+        if stored is None or stored.stamp != stamp:
+            return False
+        self._take(stored)
+        if stored.packages:
+            self._last = msgspec.structs.replace(stored, packages=[], kept_back=[])
+        return True
+
+    def _take(self, state: PackageState) -> None:
+        found = state.packages
+        self._last, self._failed_at = state, None
+        self._counts = (
+            None
+            if found is None
+            else (min(len(found), COUNT_MAX), sum(p.security for p in found[:COUNT_MAX]))
+        )

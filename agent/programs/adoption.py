@@ -1,0 +1,136 @@
+"""Adopted services of this host: watched while a spec wants them here, started and stopped through their own manager.
+
+They keep running unchanged when the agent ends or the spec no longer names them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from agent.process.process_id import boot_id
+from agent.spec.spec_file import DaemonSpec
+from discovery.errors import Refused
+
+if TYPE_CHECKING:  # loaded when it is first needed
+    from agent.host.services.manager_watch import ServiceManager
+    from agent.programs.adopted_service import AdoptedService, SendEvent
+
+NOTE_FILE = "adopted.json"
+LEAVING_FILE = "leaving"
+"""File in a node's folder while `qd undeploy` drains the node. The host keeps its own services, so none of them is
+stopped.
+"""
+
+
+class ServiceAdoption:
+    """Adopted services of one node.
+
+    `manager(kind)` returns the manager of units or containers. For the other arguments see AdoptionContext.
+    """
+
+    def __init__(
+        self,
+        place: Path,
+        *,
+        manager: Callable[[str], ServiceManager],
+        send_event: SendEvent,
+        report_problem: Callable[[str, str], None],
+        on_change: Callable[[], object],
+    ) -> None:
+        self._place = place
+        self._manager = manager
+        self._callbacks = send_event, report_problem, on_change, (place.parent / LEAVING_FILE).exists
+        self._services: dict[str, AdoptedService] = {}
+
+    def set_specs(self, specs: Mapping[str, DaemonSpec]) -> None:
+        """Sets the adopted services. All others are released and stay as they are."""
+        for name, service in tuple(self._services.items()):
+            spec = specs.get(name)
+            if spec is None or spec.adopts != service.spec.adopts:
+                self._services.pop(name).detach(
+                    "this node no longer manages it: it is left as it is", forget=True
+                )
+            else:
+                service.define(spec)
+        for name, spec in specs.items():
+            if name not in self._services and spec.adopts is not None:
+                from agent.programs.adopted_service import AdoptedService, AdoptionContext
+
+                context, note = AdoptionContext(*self._callbacks), self._place / name / NOTE_FILE
+                self._services[name] = AdoptedService(context, spec, note, self._manager(spec.adopts[0]))
+
+    def noted(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
+        """Returns the daemons whose service the last agent found on this host, each with True if it ran since this boot."""
+        found = {}
+        for name, spec in specs.items():
+            from agent.programs.adopted_service import read_note
+
+            if spec.adopts is None:
+                continue
+            note = read_note(self._place / name / NOTE_FILE)
+            if note is not None and note.what == ":".join(spec.adopts):
+                found[name] = note.was == "running" and note.boot == boot_id()
+        return found
+
+    def release(self) -> None:
+        """Releases all services, because the agent ends. They keep running."""
+        for service in self._services.values():
+            service.detach("the agent stops: it is left as it is")
+        self._services = {}
+
+    @property
+    def present(self) -> frozenset[str]:
+        """Daemons whose service exists on this host."""
+        return frozenset(name for name, service in self._services.items() if service.present)
+
+    @property
+    def running(self) -> frozenset[str]:
+        """Daemons whose service runs."""
+        return frozenset(name for name, service in self._services.items() if service.up)
+
+    @property
+    def hold_reasons(self) -> dict[str, str]:
+        """Daemons that must not be started because somebody stopped or masked them on this host, with the reason."""
+        return {name: service.hold_reason for name, service in self._services.items() if service.hold_reason}
+
+    def daemon_names(self) -> dict[tuple[str, str], str]:
+        """Maps (kind, name on this host) to the daemon's name in the spec."""
+        return {service.name_on_host: name for name, service in self._services.items() if service.present}
+
+    def allow_start(self, name: str) -> None:
+        """Allows the start of a service that was stopped on its host, because an operator asked for it. Refused
+        `failed` if it is masked.
+        """
+        if (service := self._services.get(name)) is not None:
+            if service.masked:
+                raise Refused("failed", f"{name}: {service.hold_reason}")
+            service.stopped_on_host = False
+            service.unpause()
+
+    def of(self, name: str) -> AdoptedService | None:
+        return self._services.get(name)
+
+    def all(self) -> tuple[AdoptedService, ...]:
+        return tuple(self._services.values())
+
+
+class ServiceManagers:
+    """One manager for each kind of service, created for the first adopted service of that kind."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._managers: dict[str, ServiceManager] = {}
+
+    def get(self, kind: str) -> ServiceManager:
+        if kind not in self._managers:
+            from agent.host.services.container_manager import ContainerManager
+            from agent.host.services.containers import Containers
+            from agent.host.services.service_managers import SystemdManager
+
+            containers = Containers(dict, lambda name: None)
+            self._managers[kind] = (
+                SystemdManager(self._node) if kind == "unit" else ContainerManager(containers)
+            )
+        return self._managers[kind]

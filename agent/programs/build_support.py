@@ -1,0 +1,140 @@
+"""Support of the nodes' builds for what is about to be committed: a spec, an order for a host that is off, a role.
+
+Each node says itself which spec it can read; for version 0.1.0, which has no such method, this is derived. A node that can't
+read a spec would keep running the one before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from agent.core.rights import require_max_role
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.network.call_params import octets
+from agent.spec import compat
+from agent.spec.parser import read_spec
+from discovery.errors import LocalError, Refused
+from discovery.identity import id_text
+from discovery.levels import BOUND_CERTIFICATES, ORDERS, ROLE_APPEND, SECRETS, UNDOING, supports, too_old
+from discovery.links import Link
+from discovery.member import Record
+from discovery.sshkey import Certificate
+from discovery.sshsig import SignerKey
+from discovery.swim import Swim
+from discovery.wording import some_names
+
+METHOD = "reads_spec"
+TRIALS = "own_unconfirmed"
+"""Method by which a node reports which spec is on trial there."""
+CONFIRM_TIMEOUT_S = 2.0
+NO_HOSTS = ("console",)
+"""Kinds of nodes that run nothing of the spec."""
+
+
+async def reads_spec(link: Link, params: Any) -> Any:
+    """Returns `{why}`: the reason why this build can't read the spec in `content`, or None if it can."""
+    try:
+        read_spec(octets(params, "content").decode())
+    except (LocalError, UnicodeDecodeError) as why:
+        return {"why": str(why)}
+    return {"why": None}
+
+
+class BuildSupport:
+    """Checks if the nodes of this mesh support a record that is about to be committed."""
+
+    def __init__(self, swim: Swim, fanout: Fanout, inventory: Inventory) -> None:
+        self._swim = swim
+        self._fanout = fanout
+        self._inventory = inventory
+
+    async def refuse_unread(self, content: bytes) -> None:
+        """Raises Refused `old_build` with the names of live nodes that can't read a spec which this node reads. Nodes
+        that don't answer are skipped: they read the spec in force when they are back."""
+        news = compat.unsupported_keys(content.decode())
+        if news is None:
+            return  # every version reads the spec
+        answers = await self._fanout.ask(
+            self._fanout.live_members(), METHOD, {"content": content}, needs=None
+        )
+        unread = [member.record.name for member, answer in answers.given if answer.get("why") is not None]
+        if old := [*answers.missing.old, *unread]:
+            raise Refused("old_build", too_old(*old, to=f"read {news}"))
+
+    def hosts(self) -> dict[str, str]:
+        """Returns the names of the other hosts in view that run daemons, by id."""
+        others = (member for member in self._swim.members.values() if member is not self._swim.local)
+        records = (member.record for member in others if member.present)
+        return {id_text(r.id): r.name for r in records if r.is_host}
+
+    def refuse_without_trial(self) -> None:
+        """Raises Refused `old_build` with the names of live nodes that can't go back to an earlier spec by themselves."""
+        _require(self._live_hosts(), UNDOING, "go back to the spec before by itself")
+
+    def refuse_without_secrets(self) -> None:
+        """Raises Refused `old_build` with the names of live hosts that know no secrets and no stored contacts."""
+        _require(self._live_hosts(), SECRETS, "store contacts and secrets")
+
+    def _live_hosts(self) -> list[Record]:
+        hosts = self.hosts()
+        return [member.record for member in self._fanout.live_members() if id_text(member.id) in hosts]
+
+    async def refuse_unanswered(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
+        """Raises Refused `no_answer` or `too_late` unless each of these hosts (name by id) still has this spec on trial."""
+        members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
+        answers = await self._fanout.ask(members, TRIALS, {}, CONFIRM_TIMEOUT_S)
+        answered = {id_text(member.id) for member, _ in answers.given}
+        if silent := {hosts[node] for node in hosts.keys() - answered} - answers.missing.old:
+            raise Refused(
+                "no_answer",
+                f"{some_names(sorted(silent))}: no answer, so nothing is confirmed; all hosts go back to the spec before "
+                "when the time is over",
+            )
+        having = {id_text(member.id) for member, row in answers.rows() if row.get("id") == confirm_id}
+        if gone := sorted(hosts[node] for node in answered - having):
+            raise Refused("too_late", f"{some_names(gone)}: went back to the spec before already")
+
+    def refuse_old_host(self, node: int) -> None:
+        """Raises Refused `old_build` for a host that would not obey an order when it is back, by its last record."""
+        entry = self._inventory.entry(node)
+        if entry is not None and not supports(entry.record, ORDERS):
+            raise Refused(
+                "old_build",
+                f"{entry.record.name} ran an older version when it was last seen, which can't do this; try again when it "
+                "is back",
+            )
+
+    def refuse_limited(self, node: int, needed: str, what: str) -> None:
+        """Raises Refused `max_role` for a host that doesn't allow the role `needed`, by its last record."""
+        swim = self._swim
+        known = swim.local if node == swim.local.id else swim.members.get(node) or self._inventory.entry(node)
+        if known is not None:
+            require_max_role(known.record.name, known.record.max_role, needed, what)
+
+    def refuse_role_append(self, *, instead: bool) -> None:
+        """Raises Refused `old_build` with the names of nodes that don't know the role `append`. They ignore such a grant. If
+        the key gets it `instead` of another role, it would keep that one there, so hosts that are away count, too."""
+        records = [member.record for member in self._swim.members.values() if member.present]
+        if instead:
+            records += [entry.record for entry in self._inventory.away()]
+        _require(
+            (record for record in records if record.kind not in NO_HOSTS), ROLE_APPEND, "give the role append"
+        )
+
+    def refuse_bound(self, signer: SignerKey) -> None:
+        """Raises Refused `old_build` if live nodes run version 0.1.0 and the signer's certificate has a `source-address`.
+        That version would treat records signed with the certificate as void: it checks the address for each record again."""
+        certificate = signer.certificate
+        if certificate is not None and "source-address" in Certificate.parse(certificate).critical:
+            records = (member.record for member in self._fanout.live_members())
+            _require(
+                records, BOUND_CERTIFICATES, "read a command signed by a certificate with source-address"
+            )
+
+
+def _require(records: Iterable[Record], feature: int, to: str) -> None:
+    """Raises Refused `old_build` with the names of the nodes that lack a feature."""
+    if old := {record.name for record in records if not supports(record, feature)}:
+        raise Refused("old_build", too_old(*old, to=to))

@@ -1,0 +1,111 @@
+"""Checks of an op before it is committed. They look at more than the admin chain: members, builds, a running trial."""
+
+from __future__ import annotations
+
+import contextlib
+
+from agent.chain.admin.admin_chain import AdminChain
+from agent.chain.admin.admin_state import Spec, parse_grant
+from agent.core.ops.job_args import JobArgs
+from agent.core.ops.message import ApplySpec, Forget, Grant, Op
+from agent.core.ops.order_args import OrderArgs
+from agent.core.rights import max_role_for
+from agent.process.event_log import wall_ms
+from agent.programs.build_support import BuildSupport
+from agent.programs.spec_trial import SpecTrial
+from agent.spec.alert_rules import check_mesh
+from agent.spec.parser import read_spec
+from discovery.errors import LocalError, Refused
+from discovery.sshsig import SignerKey
+from discovery.swim import Swim
+
+
+class CommitChecks:
+    """Checks an op against the spec in force, the members and their builds."""
+
+    def __init__(self, swim: Swim, build_support: BuildSupport, admin: AdminChain, trial: SpecTrial) -> None:
+        self._swim = swim
+        self._build_support = build_support
+        self._admin = admin
+        self._trial = trial
+
+    async def check(self, op: Op, signer: SignerKey, content: bytes | None, spec: Spec | None) -> None:
+        """Raises Refused if the op must not be committed. `content`: the spec that it applies; `spec`: the one in force."""
+        if op.verb == "apply":
+            content = self._check_spec(op, content, spec)
+            if isinstance(op.args, ApplySpec):
+                await self._check_trial(op.args)
+            await self._build_support.refuse_unread(content)
+        if isinstance(op.args, Grant):
+            self._check_grant(op.args)
+        if isinstance(op.args, OrderArgs):
+            self._build_support.refuse_old_host(int(op.args.node, 16))
+            self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
+        for host in op.args.hosts if isinstance(op.args, JobArgs) else ():
+            self._build_support.refuse_limited(int(host, 16), op.role, "a job")
+        if isinstance(op.args, Forget):
+            self._check_forget(op.args)
+        if op.mesh_wide:
+            self._build_support.refuse_bound(signer)
+
+    async def _check_trial(self, args: ApplySpec) -> None:
+        """Refused `unconfirmed` while another spec waits to be confirmed. The same spec without a condition confirms it,
+        if all hosts that have it answer."""
+        spec, trial = self._trial.running, self._trial
+        if args.confirm is not None:
+            self._build_support.refuse_without_trial()
+        if spec is None or spec.confirm is None:
+            return
+        if args.confirm is not None or (args.sha256, args.base) != (spec.sha256, spec.op_id):
+            raise Refused(
+                "unconfirmed",
+                f"a spec by {spec.by} waits to be confirmed; run `qd confirm {spec.confirm.id}`, or wait "
+                f"{trial.left_ms / 1000:.0f} s until it is undone",
+            )
+        nodes = self._admin.state().nodes
+        ended = {node for node, each in nodes.items() if each.ended and each.ended.at_ms >= spec.at_ms}
+        hosts = {node: name for node, name in trial.hosts.items() if node not in ended}
+        await self._build_support.refuse_unanswered(spec.confirm.id, hosts)
+
+    def _check_grant(self, args: Grant) -> None:
+        """Raises Refused for a key that has expired already, and for a role that older nodes don't know."""
+        with contextlib.suppress(LocalError):  # the fold reports a bad line
+            grant, line = parse_grant(args.line)
+            if line.expires_s is not None and line.expires_s * 1000 <= wall_ms():
+                raise Refused(
+                    "bad_line", f"the key of {grant.comment} has expired; give it a later expiry-time"
+                )
+            if grant.role == "append":
+                held = self._admin.state().roster.get(grant.fingerprint)
+                self._build_support.refuse_role_append(instead=held is not None and held.role != grant.role)
+
+    def _check_forget(self, args: Forget) -> None:
+        """Raises Refused if the node to forget is present."""
+        node = int(args.node, 16)
+        if node == self._swim.local.id or node in self._swim.present:
+            raise Refused(
+                "alive",
+                f"{args.name} is running; `qd kill {args.name}` stops it, and it won't be listed as away",
+            )
+
+    def _check_spec(self, op: Op, content: bytes | None, held: Spec | None) -> bytes:
+        if content is None:
+            raise Refused("malformed", "apply_spec: the spec is missing")
+        base = getattr(op.args, "base", None)
+        if base is not None and base != (held.op_id if held is not None else ""):
+            who = f"by {held.by}" if held is not None else "none"
+            raise Refused(
+                "superseded", f"another spec was applied in the meantime ({who}); check the difference again"
+            )
+        try:
+            spec = read_spec(content.decode("utf-8"))
+            if spec.alert:
+                check_mesh(spec.alert, self._swim.local.record.mesh)
+        except (LocalError, UnicodeDecodeError) as why:
+            raise Refused("bad_spec", str(why)) from why
+        pinged = {name for name, contact in self._admin.state().contacts.items() if contact.ping_ms}
+        for alert in spec.alert:
+            for name in pinged.intersection(alert.to or ()):
+                what = f"alert {alert.name}: `to`: {name} was added with --ping, and gets no messages"
+                raise Refused("bad_spec", f"{what}; name another contact")
+        return content

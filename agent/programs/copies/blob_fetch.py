@@ -1,0 +1,254 @@
+"""Blob download: fetches ranges from any holder, verifies each chunk, and resumes wherever it stopped.
+
+It uses a stream of the link instead of a separate SFTP session, for three reasons. Either end may have dialled a link,
+but SSH lets only the dialling end open a session, so nothing could be pulled from a holder that can't be dialled. The
+link does not notice an SFTP session: it would close as idle in the middle of a transfer, and none of its limits would
+apply. And SFTP is slower: for 128 MiB over loopback (asyncssh 2.24, same ciphers) it took 1.2 to 2 times as long as
+this stream. The useful features of SFTP exist here too: reads by range that can resume, read-only, and only of
+published blobs by their hash.
+
+A download needs the memory of one chunk and one window of the link, whatever its size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+
+from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.programs.copies.chunks import HASH_BYTES, check_list, chunk_count, chunk_length
+from agent.programs.copies.partial_file import BadChunk, PartialFile
+from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.links import Link
+
+LIST_TIMEOUT_S = 10.0
+STALL_TIMEOUT_S = 15.0
+"""Time without data after which another source is tried."""
+BUSY_RETRY_S = 0.5
+BUSY_RETRIES_MAX = 40
+"""Retries while a source has too many readers."""
+FAILED_ROUNDS_MAX = 2
+"""Rounds through all sources without a new chunk before the download fails."""
+
+
+class BlobSource(Protocol):
+    """Source that may have a blob."""
+
+    @property
+    def name(self) -> str: ...
+
+    async def chunk_list(self, hash: str, size: int) -> bytes:
+        """Hashes of the blob's chunks, not yet verified."""
+
+    def read(self, hash: str, offset: int, length: int) -> AsyncIterator[bytes]:
+        """Bytes of that range, in pieces of any size, not yet verified."""
+
+    async def suspect(self, hash: str, index: int) -> None:
+        """Reports to the source that a chunk of its copy arrived damaged."""
+
+
+class LinkSource:
+    """Source at the other end of a link. `link()` returns the link and dials if necessary."""
+
+    def __init__(self, name: str, link: Callable[[], Any], prefix: str = "blob") -> None:
+        self._name = name
+        self._link = link
+        self._prefix = prefix
+
+    @property
+    def name(self) -> str:
+        return self._name
+
+    async def chunk_list(self, hash: str, size: int) -> bytes:
+        link: Link = await self._link()
+        hashes = bytearray()
+        while len(hashes) < chunk_count(size) * HASH_BYTES:
+            params = {"hash": hash, "from": len(hashes) // HASH_BYTES}
+            answer = await link.call(f"{self._prefix}_list", params, LIST_TIMEOUT_S)
+            part = answer.get("list") if isinstance(answer, dict) else None
+            if not isinstance(part, bytes) or not part or len(part) % HASH_BYTES:
+                raise RemoteError(f"{self._name}: its list of chunks is invalid")
+            hashes += part
+        return bytes(hashes)
+
+    async def read(self, hash: str, offset: int, length: int) -> AsyncIterator[bytes]:
+        link: Link = await self._link()
+        items: Any = link.stream(self._prefix, {"hash": hash, "offset": offset, "length": length})
+        async with contextlib.aclosing(items):
+            async for item in items:
+                if not isinstance(item, bytes):
+                    raise RemoteError(f"{self._name}: its data is invalid")
+                yield item
+
+    async def suspect(self, hash: str, index: int) -> None:
+        link: Link = await self._link()
+        await link.call(f"{self._prefix}_suspect", {"hash": hash, "chunk": index}, LIST_TIMEOUT_S)
+
+
+class WantedBlob(msgspec.Struct, frozen=True):
+    """Blob to be fetched. `list` is the signed digest of its chunk list; None if no one signed one."""
+
+    hash: str
+    size: int
+    list: str | None
+
+
+class SourceStalled(Unreachable):
+    """Error for a source that stopped sending."""
+
+
+class LocalDiskRefusal(Refused):
+    """Refusal by this node's own disk. Another source would not help."""
+
+
+OnBadChunk = Callable[[str, int], None]
+"""`(name of the source, chunk)`: the source sent a damaged chunk."""
+
+
+async def fetch(
+    want: WantedBlob,
+    sources: Sequence[BlobSource],
+    open_part: Callable[[bytes], PartialFile],
+    *,
+    progress: Callable[[int], None] = lambda done: None,
+    on_bad: OnBadChunk = lambda source, chunk: None,
+    stall_s: float = STALL_TIMEOUT_S,
+) -> PartialFile:
+    """Fetches a complete blob, from the first source that can send it. Returns the open partial file, which the caller
+    closes.
+
+    `open_part(list)` creates the partial file. `progress(bytes)` is called with the verified size. After an error the
+    verified chunks stay on disk. Refused `disk_full` and `disk` come from this node's disk, `corrupt` means that no
+    source has an intact copy; any other error is that of the last source.
+    """
+    if not sources:
+        raise Unreachable("no node has it")
+    if not 0 <= want.size <= SIZE_MAX_BYTES:
+        raise RemoteError(f"an artifact can't have {want.size} bytes")
+    wrong_lists: set[bytes] = set()
+    while True:
+        hashes = await _fetch_list(want, sources, wrong_lists)
+        part = await asyncio.to_thread(open_part, hashes)
+        try:
+            await part.in_thread(part.open)
+            progress(part.verified)
+            await _fetch_chunks(part, sources, progress, on_bad, stall_s)
+            if want.list is None and not part.intact:
+                wrong_lists.add(hashes)
+                part.close()
+                continue
+            return part
+        except BaseException:
+            part.close()
+            raise
+
+
+async def _fetch_list(want: WantedBlob, sources: Sequence[BlobSource], refused: set[bytes]) -> bytes:
+    """Chunk list of the blob, from the first source whose list can be right."""
+    if want.size == 0:
+        return b""
+    last_error: QuarterdeckError = Unreachable("no node has it")
+    for source in sources:
+        try:
+            hashes = await source.chunk_list(want.hash, want.size)
+            check_list(hashes, want.size, want.list)
+        except QuarterdeckError as why:
+            last_error = why
+            continue
+        if hashes not in refused:
+            return hashes
+        last_error = Refused("corrupt", f"{source.name}: its list of chunks belongs to another artifact")
+    raise last_error
+
+
+async def _fetch_chunks(
+    part: PartialFile,
+    sources: Sequence[BlobSource],
+    progress: Callable[[int], None],
+    on_bad: OnBadChunk,
+    stall_s: float,
+) -> None:
+    """Fetches all missing chunks."""
+    failures, attempt, busy_retries = 0, 0, 0
+    corrupt_sources: set[str] = set()
+    """Sources that sent the next chunk damaged."""
+    last_error: QuarterdeckError = Unreachable("no node has it")
+    while not part.complete:
+        if part.has_seed:
+            before = part.verified
+            await part.in_thread(part.add_seed_chunks)
+            if part.verified > before:
+                progress(part.verified)
+                failures, corrupt_sources = 0, set()
+                continue
+        if failures >= FAILED_ROUNDS_MAX * len(sources):
+            if len(corrupt_sources) == len({source.name for source in sources}):
+                names = ", ".join(sorted(corrupt_sources))
+                raise Refused(
+                    "corrupt", f"chunk {part.next_chunk} is damaged on all nodes that have it ({names})"
+                )
+            raise last_error
+        source = sources[attempt % len(sources)]
+        before = part.verified
+        try:
+            await _read_chunks(source, part, progress, stall_s)
+        except BadChunk as why:
+            corrupt_sources = corrupt_sources if part.verified == before else set()
+            corrupt_sources.add(source.name)
+            on_bad(source.name, why.index)
+            last_error = RemoteError(f"{source.name}: {why}")
+            with contextlib.suppress(QuarterdeckError, TimeoutError):
+                async with asyncio.timeout(1.0):
+                    await source.suspect(part.hash, why.index)
+        except LocalDiskRefusal:
+            raise
+        except Refused as why:
+            last_error = why
+            if why.code == "busy" and busy_retries < BUSY_RETRIES_MAX:
+                busy_retries += 1
+                failures -= 1
+                await asyncio.sleep(BUSY_RETRY_S)
+        except QuarterdeckError as why:
+            last_error = why
+        if part.verified > before:
+            failures = 0
+        if not part.complete:
+            attempt += 1
+            failures += 1
+
+
+async def _read_chunks(
+    source: BlobSource, part: PartialFile, progress: Callable[[int], None], stall_s: float
+) -> None:
+    """Reads chunks from one source until all are complete. Raises BadChunk and the errors of the source.
+
+    If a damaged local copy exists, only the next chunk is read, because that copy may have the one after it.
+    """
+    length = chunk_length(part.size, part.next_chunk) if part.has_seed else part.size - part.verified
+    end = part.verified + length
+    buffer = bytearray()
+    pieces: Any = source.read(part.hash, part.verified, length)
+    async with contextlib.aclosing(pieces):
+        while part.verified < end:
+            needed = chunk_length(part.size, part.next_chunk)
+            while len(buffer) < needed:
+                try:
+                    async with asyncio.timeout(stall_s):
+                        buffer += await anext(pieces)
+                except StopAsyncIteration:
+                    raise RemoteError(
+                        f"{source.name}: closed the connection before everything was sent"
+                    ) from None
+                except TimeoutError:
+                    raise SourceStalled(f"{source.name}: sent nothing for {stall_s:g} s") from None
+            chunk, buffer = bytes(buffer[:needed]), buffer[needed:]
+            try:
+                await part.in_thread(partial(part.add_chunk, chunk))
+            except Refused as why:
+                raise LocalDiskRefusal(why.code, why.sentence) from why
+            progress(part.verified)

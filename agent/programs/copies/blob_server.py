@@ -1,0 +1,124 @@
+"""Blob server: sends ranges of this node's blobs over links, by hash. People also get blobs of other nodes through it.
+
+A hash is 64 hex digits and names a complete blob that belongs to a named artifact. Every other request is refused as
+`unknown`, so no path can be reached and nothing can be listed. The server writes nothing. Each reader costs the memory
+of one chunk and of its link's window.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.programs.copies.blobs import BlobStore
+from agent.programs.copies.chunks import CHUNK_BYTES, HASH_BYTES, is_hash
+from discovery.errors import Refused, RemoteError
+from discovery.links import Handler, Link, Login
+
+PIECE_BYTES = 32 * 2**10
+"""Bytes per frame. Another call on the same link waits for one frame at most."""
+LIST_PAGE_BYTES = 8192 * HASH_BYTES
+
+
+class ServingLimits(msgspec.Struct, frozen=True):
+    """Limits on concurrent readers of this node's blobs."""
+
+    max_streams: int = 32
+    max_streams_per_login: int = 4
+
+
+class BlobServer:
+    """Serves `blob`, `blob_list` and `blob_suspect` of one node. `suspect(hash, chunk)` has the node check its own
+    copy.
+    """
+
+    def __init__(
+        self,
+        store: BlobStore,
+        *,
+        suspect: Callable[[str, int], None] = lambda hash, chunk: None,
+        limits: ServingLimits | None = None,
+    ) -> None:
+        self._store = store
+        self._suspect = suspect
+        self._limits = limits or ServingLimits()
+        self._readers: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
+        """Refusals by code as `blob_CODE` (`login`, `unknown`, `malformed`, `busy`), and `blob_bytes` that were sent."""
+
+    def methods(self) -> Mapping[str, Handler]:
+        return {"blob": self.blob, "blob_list": self.blob_list, "blob_suspect": self.blob_suspect}
+
+    async def blob_list(self, link: Link, params: Any) -> Any:
+        """`{"hash", "from": chunk}` → `{"size", "list": bytes}`: the chunks' hashes from there on, as many as fit into
+        one answer.
+        """
+        hash = self._requested_hash(params)
+        first = self._number(params, "from", 0)
+        hashes = await asyncio.to_thread(self._store.chunk_list, hash)
+        at = first * HASH_BYTES
+        return {"size": self._store.size(hash), "list": hashes[at : at + LIST_PAGE_BYTES]}
+
+    async def blob(self, link: Link, params: Any) -> AsyncIterator[bytes]:
+        """`{"hash", "offset", "length"}` → that range of bytes, in pieces."""
+        hash = self._requested_hash(params)
+        offset = self._number(params, "offset", 0)
+        end = offset + self._number(params, "length", SIZE_MAX_BYTES)
+        with self._reader_slot(link.login):
+            while offset < end:
+                data = await asyncio.to_thread(self._store.read, hash, offset, min(CHUNK_BYTES, end - offset))
+                if not data:
+                    return
+                for at in range(0, len(data), PIECE_BYTES):
+                    piece = data[at : at + PIECE_BYTES]
+                    yield piece
+                    self.counters["blob_bytes"] += len(piece)
+                offset += len(data)
+
+    async def blob_suspect(self, link: Link, params: Any) -> Any:
+        """`{"hash", "chunk"}` reports that a reader got this chunk damaged; this node then checks its copy."""
+        hash = self._requested_hash(params)
+        self._suspect(hash, self._number(params, "chunk", 0))
+        return {}
+
+    def _requested_hash(self, params: Any) -> str:
+        hash = params.get("hash") if isinstance(params, dict) else None
+        if not isinstance(hash, str) or not is_hash(hash) or not self._store.is_published(hash):
+            raise self._refused("unknown", "this node doesn't have this blob")
+        return hash
+
+    def _number(self, params: Any, key: str, default: int) -> int:
+        value = params.get(key, default)
+        if type(value) is not int or not 0 <= value <= SIZE_MAX_BYTES:
+            self.counters["blob_malformed"] += 1
+            raise RemoteError(f"{key}: a number of at most {SIZE_MAX_BYTES} expected")
+        return value
+
+    @contextlib.contextmanager
+    def _reader_slot(self, login: Login) -> Iterator[None]:
+        """Counts one reader of this login while the context is open. Refused `busy` at the limit."""
+        fingerprint, limits = login.fingerprint, self._limits
+        if (
+            self._readers.total() >= limits.max_streams
+            or self._readers[fingerprint] >= limits.max_streams_per_login
+        ):
+            raise self._refused(
+                "busy", f"{self._readers.total()} blobs are already being read here; try again"
+            )
+        self._readers[fingerprint] += 1
+        try:
+            yield
+        finally:
+            self._readers[fingerprint] -= 1
+            if not self._readers[fingerprint]:
+                del self._readers[fingerprint]
+
+    def _refused(self, code: str, sentence: str) -> Refused:
+        self.counters[f"blob_{code}"] += 1
+        return Refused(code, sentence)

@@ -1,0 +1,325 @@
+"""Blob store of one node: files named by their SHA-256, and for each artifact name the put that it refers to.
+
+    blobs/HASH          complete and verified, synced to disk before it got this name
+    lists/HASH          the hashes of its chunks
+    parts/HASH.part     partly downloaded: verified chunks from its start, kept after a crash or with a full disk
+    names/NAME.json     the put of that name: the signed bytes, and their decoded fields
+    quarantine/HASH     damaged: its good chunks are reused for the repair, then it is deleted
+
+A blob without a name can't be used and is deleted. All methods block; code on an event loop uses a thread for data
+larger than a chunk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from agent.process.system.small_files import TEMPORARY_SUFFIX, sync_folder, write_file
+from agent.programs.copies import disk_errors
+from agent.programs.copies.chunks import (
+    CHUNK_BYTES,
+    chunk_count,
+    chunk_length,
+    chunk_matches,
+    hash_chunks,
+    is_hash,
+    list_digest,
+)
+from agent.programs.copies.partial_file import PartialFile
+from agent.programs.copies.put_op import Put, decode_put
+from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
+
+RESERVE_BYTES = 256 * 2**20
+"""Disk space that artifacts leave free for everything else on this host."""
+
+ABANDONED_S = 7 * 24 * 3600
+
+
+class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """Named artifact, as its put describes it. `put_by` is the fingerprint of the key that signed `message`."""
+
+    name: str
+    hash: str
+    list: str
+    size: int
+    replicas: int
+    put_by: str
+    at_ms: int
+    op_id: str
+    message: bytes
+    signature: str
+
+    @property
+    def stamp(self) -> tuple[int, str]:
+        """Order of puts: of two entries with the same name, the one with the greater stamp is in force."""
+        return self.at_ms, self.op_id
+
+    @classmethod
+    def of(cls, put: Put, put_by: str, message: bytes, signature: str) -> ArtifactEntry:
+        args = put.args
+        return cls(
+            name=args.name,
+            hash=args.hash,
+            list=args.list,
+            size=args.size,
+            replicas=args.replicas,
+            put_by=put_by,
+            at_ms=put.message.issued_at_ms,
+            op_id=put.message.op_id,
+            message=message,
+            signature=signature,
+        )
+
+
+class BlobStore:
+    """Stores artifacts in the folder `folder`. `reserve_bytes` of the disk stay free."""
+
+    def __init__(self, folder: Path, reserve_bytes: int = RESERVE_BYTES) -> None:
+        self.folder = folder
+        self.reserve_bytes = reserve_bytes
+        self.counters: Counter[str] = Counter()
+        """`bad_entry`, `stray`, `bad_chunk`, `quarantined`, `mended`, `kept`, `dropped`."""
+        self._entries: dict[str, ArtifactEntry] = {}
+        self._sizes: dict[str, int] = {}
+        """Size of each complete blob by hash."""
+        self._names_lock = threading.Lock()
+        """Lock for changes of names, because two threads may save the same entry at the same moment."""
+
+    def load(self) -> BlobStore:
+        """Reads the folder and returns the store, which is empty until then. LocalError if the folder can't be used."""
+        try:
+            for kind in ("blobs", "lists", "parts", "names", "quarantine"):
+                (self.folder / kind).mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._load()
+        except OSError as why:
+            raise LocalError(
+                f"artifacts {self.folder}: {why.strerror or why}; it needs a disk that you can write to"
+            ) from why
+        return self
+
+    def _load(self) -> None:
+        for folder in ("names", "lists"):
+            for leftover in (self.folder / folder).glob(f"*{TEMPORARY_SUFFIX}"):
+                leftover.unlink(missing_ok=True)
+        for path in sorted((self.folder / "names").glob("*.json")):
+            try:
+                entry = msgspec.json.decode(path.read_bytes(), type=ArtifactEntry)
+                put = decode_put(entry.message)
+                if (
+                    path.stem != entry.name
+                    or ArtifactEntry.of(put, entry.put_by, entry.message, entry.signature) != entry
+                ):
+                    raise RemoteError("its content differs from what was signed")
+                self._entries[entry.name] = entry
+            except (ValueError, OSError, QuarterdeckError):
+                self.counters["bad_entry"] += 1
+                path.replace(self.folder / "quarantine" / path.name)
+        for path in (self.folder / "blobs").iterdir():
+            if is_hash(path.name):
+                self._sizes[path.name] = path.stat().st_size
+        for entry in list(self._entries.values()):
+            if self._sizes.get(entry.hash, entry.size) != entry.size:
+                self.quarantine(entry.hash)
+        self._delete_unnamed()
+
+    # --- names
+
+    def entry(self, name: str) -> ArtifactEntry | None:
+        return self._entries.get(name)
+
+    def entries(self) -> list[ArtifactEntry]:
+        return list(self._entries.values())
+
+    def complete_entries(self) -> list[ArtifactEntry]:
+        """Entries whose bytes are complete on this node."""
+        return [entry for entry in self._entries.values() if entry.hash in self._sizes]
+
+    def save_entry(self, entry: ArtifactEntry) -> None:
+        """Makes the name refer to this entry, durably, unless a later put is in force. Refused after a disk error."""
+        with self._names_lock:
+            known = self._entries.get(entry.name)
+            if known is not None and known.stamp >= entry.stamp:
+                return
+            try:
+                write_file(self._name_file(entry.name), msgspec.json.encode(entry), durable=True)
+            except OSError as why:
+                raise disk_errors.disk_refusal(why, f"artifact {entry.name}") from why
+            self._entries[entry.name] = entry
+            self.counters["kept"] += 1
+            if known is not None and known.hash != entry.hash:
+                self._delete_if_unnamed(known.hash)
+
+    def delete_entry(self, name: str) -> None:
+        """Deletes a name, and its bytes if no other name refers to them. Refused after a disk error."""
+        with self._names_lock:
+            entry = self._entries.get(name)
+            if entry is None:
+                return
+            try:
+                self._name_file(name).unlink(missing_ok=True)
+                sync_folder(self.folder / "names")
+            except OSError as why:
+                raise disk_errors.disk_refusal(why, f"artifact {name}") from why
+            del self._entries[name]
+            self.counters["dropped"] += 1
+            self._delete_if_unnamed(entry.hash)
+
+    # --- bytes
+
+    def has(self, hash: str) -> bool:
+        """Returns True if the blob is complete on this node."""
+        return hash in self._sizes
+
+    def is_published(self, hash: str) -> bool:
+        """Returns True if other nodes may read the blob: it is complete, and a name refers to it."""
+        return hash in self._sizes and any(entry.hash == hash for entry in self._entries.values())
+
+    def size(self, hash: str) -> int:
+        return self._sizes[hash]
+
+    def chunk_list(self, hash: str) -> bytes:
+        """Hashes of a blob's chunks. The file may be damaged, so the reader compares it with the digest in the put.
+
+        Refused `unknown` if the blob is not here, `disk` if it can't be read.
+        """
+        if hash not in self._sizes:
+            raise Refused("unknown", "this node doesn't have this blob")
+        try:
+            return (self.folder / "lists" / hash).read_bytes()
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "list of chunks") from why
+
+    def read(self, hash: str, offset: int, length: int) -> bytes:
+        """Reads up to `length` bytes of a blob. Refused `unknown` if it is not here, `disk` if it can't be read."""
+        if hash not in self._sizes:
+            raise Refused("unknown", "this node doesn't have this blob")
+        try:
+            handle = os.open(self.blob_file(hash), os.O_RDONLY)
+            try:
+                return os.pread(handle, length, offset)
+            finally:
+                os.close(handle)
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "blob") from why
+
+    def check_space(self, more: int) -> None:
+        """Refused `disk_full` if `more` further bytes would use up the reserve."""
+        try:
+            free = disk_errors.free_bytes(self.folder)
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "artifacts") from why
+        if free - more < self.reserve_bytes:
+            raise Refused(
+                "disk_full",
+                f"{free // 2**20} MiB are free, {more // 2**20} MiB more are needed and "
+                f"{self.reserve_bytes // 2**20} MiB stay in reserve; it continues when there is free space",
+            )
+
+    def partial_file(self, hash: str, size: int, hashes: bytes) -> PartialFile:
+        """Partial file of a blob on its way here; chunks of an earlier download are kept."""
+        return PartialFile(
+            self.folder / "parts" / f"{hash}.part",
+            hash,
+            size,
+            hashes,
+            check_space=self.check_space,
+            seed=self.folder / "quarantine" / hash,
+        )
+
+    def add_blob(self, part: PartialFile) -> None:
+        """Adds a blob whose last chunk has arrived: checks its hash, writes it durably, and gives it its final name.
+
+        RemoteError if the hash of the whole is wrong although every chunk matches the list.
+        """
+        part.finish()
+        try:
+            write_file(self.folder / "lists" / part.hash, part.hashes, durable=True)
+            part.path.replace(self.blob_file(part.hash))
+            sync_folder(self.folder / "blobs")
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "blob") from why
+        self._sizes[part.hash] = part.size
+        seed = self.folder / "quarantine" / part.hash
+        if seed.exists():
+            self.counters["mended"] += 1
+            seed.unlink()
+
+    def blob_file(self, hash: str) -> Path:
+        return self.folder / "blobs" / hash
+
+    # --- damage
+
+    def check_chunk(self, hash: str, index: int, hashes: bytes) -> bool:
+        """Returns True if the chunk is intact, False if it is damaged or can't be read."""
+        try:
+            data = self.read(hash, index * CHUNK_BYTES, chunk_length(self.size(hash), index))
+        except Refused:
+            return False
+        return chunk_matches(hashes, index, data)
+
+    def verified_list(self, entry: ArtifactEntry) -> bytes:
+        """Chunk list of an entry, checked against the signed digest. A damaged list file is rebuilt from an intact
+        blob.
+
+        Refused `corrupt` if both are damaged.
+        """
+        hashes = b""
+        with contextlib.suppress(Refused):
+            hashes = self.chunk_list(entry.hash)
+        if list_digest(hashes) == entry.list:
+            return hashes
+        hashes = hash_chunks(self._chunks(entry.hash)).list
+        if list_digest(hashes) != entry.list:
+            raise Refused("corrupt", f"artifact {entry.name}: its content and its list of chunks are damaged")
+        with contextlib.suppress(OSError):
+            write_file(self.folder / "lists" / entry.hash, hashes, durable=True)
+        return hashes
+
+    def quarantine(self, hash: str) -> None:
+        """Takes a damaged blob out of use. Its good chunks are reused for the repair."""
+        self.counters["quarantined"] += 1
+        self._sizes.pop(hash, None)
+        with contextlib.suppress(OSError):
+            self.blob_file(hash).replace(self.folder / "quarantine" / hash)
+
+    # --- internal
+
+    def _chunks(self, hash: str) -> Iterator[bytes]:
+        size = self._sizes.get(hash, 0)
+        for index in range(chunk_count(size)):
+            yield self.read(hash, index * CHUNK_BYTES, CHUNK_BYTES)
+
+    def _name_file(self, name: str) -> Path:
+        return self.folder / "names" / f"{name}.json"
+
+    def _delete_if_unnamed(self, hash: str) -> None:
+        if any(entry.hash == hash for entry in self._entries.values()):
+            return
+        self._sizes.pop(hash, None)
+        files = (f"blobs/{hash}", f"lists/{hash}", f"quarantine/{hash}", f"parts/{hash}.part")
+        for path in (self.folder / name for name in files):
+            with contextlib.suppress(OSError):
+                path.unlink(missing_ok=True)
+
+    def delete_abandoned(self, now_s: float) -> None:
+        """Deletes partial and damaged files that no download has gone on with for ABANDONED_S. OSError."""
+        for path in (*self.folder.glob("parts/*"), *self.folder.glob("quarantine/*")):
+            if now_s - path.stat().st_ctime > ABANDONED_S:
+                path.unlink()
+
+    def _delete_unnamed(self) -> None:
+        """Deletes files that no name refers to. A crash between two steps leaves them behind."""
+        named = {entry.hash for entry in self._entries.values()}
+        for folder in ("blobs", "lists"):
+            for path in (self.folder / folder).iterdir():
+                if path.name not in named:
+                    self.counters["stray"] += 1
+                    self._sizes.pop(path.name, None)
+                    path.unlink(missing_ok=True)

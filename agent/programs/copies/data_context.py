@@ -1,0 +1,50 @@
+"""Context of the data service: this node, its mesh and its engine, shared by all modules of this package."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.programs.copies.holder_score import HolderCandidate
+from agent.programs.copies.holdings import Holdings, OwnHoldings
+from agent.programs.reconciler.inputs import Event, Id
+from discovery.links import Link
+
+
+class DataContext(msgspec.Struct, frozen=True, kw_only=True):
+    """Shared state and callbacks; each data service has one."""
+
+    node_id: int
+    mesh: str
+    own_holdings: OwnHoldings
+    """Items that this node holds."""
+    holdings: Holdings
+    """Items that each member holds, as the member itself announced."""
+    members: Callable[[], Mapping[int, HolderCandidate]]
+    """All nodes of the mesh by id, as this node sees them, this one included."""
+    link_to: Callable[[int], Awaitable[Link]]
+    """Returns a link to a member and dials if necessary."""
+    send_event: Callable[[Event], None]
+    """Sends an event to the engine, which keeps the order."""
+    is_draining: Callable[[], bool]
+    """Returns True while this node is to become or stay empty."""
+    stabilising_ms: Callable[[Id], int] = lambda name: 0
+    """Returns the time for which the engine still holds back replica actions on an item."""
+    uncounted_in_ms: Callable[[int], int | None] = lambda node: None
+    """Returns the time until a node that is out of reach stops counting as a holder: 0 if it doesn't count any more, None if
+    the engine doesn't miss it."""
+    emit: Callable[..., Any] = lambda kind, **fields: None
+    """Writes an event of this node, for people to read: `emit(kind, **fields)`."""
+    clock: Callable[[], float] = time.monotonic
+
+    async def call(self, node: int, method: str, params: Any, timeout_s: float) -> Any:
+        """Returns a member's answer. Raises Refused, RemoteError or Unreachable."""
+        return await (await self.link_to(node)).call(method, params, timeout_s)
+
+    def node_name(self, node: int) -> str:
+        """Name of a node, or its id if the name is unknown."""
+        member = self.members().get(node)
+        return member.name if member is not None and member.name else f"{node:016x}"

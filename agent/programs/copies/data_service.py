@@ -1,0 +1,323 @@
+"""Data service of one node: builds, connects and serves the parts of this package.
+
+The node starts it (`start`), serves `methods()` on its links, exchanges `note()` in each push/pull with other members,
+and passes the engine's replica actions to `dispatch`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Protocol
+
+from agent.process.tasks import Tasks
+from agent.process.ticker import tick
+from agent.programs.copies.artifact_copies import ArtifactCopies
+from agent.programs.copies.artifact_requests import ArtifactRequests
+from agent.programs.copies.blob_server import BlobServer
+from agent.programs.copies.blobs import ArtifactEntry, BlobStore
+from agent.programs.copies.data_context import DataContext
+from agent.programs.copies.holder_score import HolderCandidate
+from agent.programs.copies.holdings import Item, Key, Kind
+from agent.programs.copies.holdings_sync import HoldingsSync
+from agent.programs.copies.member_fitness import exempt_chains
+from agent.programs.copies.put_op import AuthorizedPut, Put
+from agent.programs.copies.replica_actions import ReplicaActions
+from agent.programs.copies.replica_drop import ReplicaStore
+from agent.programs.copies.scrub import BYTES_PER_S, Scrub
+from agent.programs.copies.single_copies import SingleCopies
+from agent.programs.reconciler.actions import Action
+from agent.programs.reconciler.inputs import Id, LocalReplicaIntent
+from discovery.links import Handler
+
+UPDATE_INTERVAL_S = 1.0
+IDLE_INTERVAL_S = 5.0
+"""Interval of updates while no node is known to hold anything."""
+"""Seconds between updates when nothing changes. Departed members whose holdings expire, and a drain, need them."""
+
+_log = logging.getLogger(__name__)
+
+
+class PutPolicy(Protocol):
+    """Rules for puts: which ones this node accepts, and which ones of other nodes it copies."""
+
+    def judge(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
+        """Returns the put of a signed message. Refused if its signer may not put."""
+
+    def record(self, entry: ArtifactEntry, judged: AuthorizedPut) -> None:
+        """Records an accepted put in the journal and the event log."""
+
+    def vouch(self, signer: Any, put: Put) -> None:
+        """Refused unless the signer may put, or might when it signed this put of another node."""
+
+
+class HoldingsFlags(Protocol):
+    """Membership as far as it concerns holdings. Each member's record has a flag that says if it holds anything."""
+
+    changed: set[int] | None
+    """Ids of the members that changed since this set was cleared; None if they aren't tracked and all are checked."""
+
+    def departed(self) -> Iterable[int]:
+        """Returns the ids of members that said goodbye."""
+
+    def get(self, node: int) -> bool | None:
+        """Returns the flag of a member; None if its record has none."""
+
+    def set_own(self, holds_anything: bool) -> None:
+        """Publishes the flag of this node."""
+
+
+class DataService:
+    """Stores artifacts, tracks which node holds which artifact or chain, and carries out replica actions.
+
+    `chains` stores the chains.
+    """
+
+    def __init__(
+        self,
+        place: Path,
+        context: DataContext,
+        puts: PutPolicy,
+        flags: HoldingsFlags,
+        *,
+        chains: ReplicaStore | None = None,
+        scrub_bytes_per_s: float = BYTES_PER_S,
+    ) -> None:
+        self._context = context
+        self._flags = flags
+        self.own_holdings, self.holdings = context.own_holdings, context.holdings
+        self._published: bool | None = None
+        self._emit = context.emit
+        self._live_members: set[int] = set()
+        self._single_copies = SingleCopies(context)
+        self._changed_names: set[str] = set()
+        """Items whose holders changed since the last look at single copies."""
+        self._tasks = Tasks("copies")
+        self._update_scheduled = False
+        self.service_counters: Counter[str] = Counter()
+        """`beat_failed`: updates that raised an exception."""
+        self.store = BlobStore(place)
+        self.holdings_sync = HoldingsSync(
+            context,
+            live=lambda: self._live_members,
+            changed=self._schedule_update,
+            announces_holdings=flags.get,
+        )
+        self.artifacts = ArtifactCopies(
+            self.store,
+            context,
+            changed=self._own_holdings_changed,
+            on_bad_chunk=self._emit_bad_chunk,
+            check_put=puts.vouch,
+            reject_holding=self._reject_holding,
+        )
+        exempt = exempt_chains(context.node_id)
+        holders: dict[Kind, ReplicaStore] = {"artifact": self.artifacts}
+        if chains is not None:
+            holders["chain"] = chains
+        self.replica_actions = ReplicaActions(
+            context,
+            holders=holders,
+            request_holdings=self.holdings_sync.request,
+            exempt=exempt,
+            verify_holders=self._verify_holders,
+            check_space=self.store.check_space,
+            emit=self._emit_placement,
+        )
+        self.scrub = Scrub(self.store, self._replace_damaged_blob, bytes_per_s=scrub_bytes_per_s)
+        self.blob_server = BlobServer(self.store, suspect=self.scrub.suspect)
+        self.requests = ArtifactRequests(
+            context,
+            artifacts=self.artifacts,
+            replica_actions=self.replica_actions,
+            blob_server=self.blob_server,
+            authorize=puts.judge,
+            on_put=puts.record,
+            reserved=frozenset(exempt),
+        )
+
+    def methods(self) -> Mapping[str, Handler]:
+        """Handlers of all link methods of this package."""
+        servers = (self.holdings_sync, self.replica_actions, self.blob_server, self.requests)
+        return {name: method for server in servers for name, method in server.methods().items()}
+
+    @property
+    def scorer(self) -> Callable[[Id], Mapping[Id, float | None]]:
+        return self.replica_actions.scorer
+
+    def start(self) -> None:
+        """Reports the stored artifacts to the engine and starts the background tasks.
+
+        An artifact that this node has to hold but has only in part is fetched again by the engine's own PullReplica.
+        """
+        for entry in self.store.load().entries():
+            self.artifacts.update_holding(entry.name)
+            if entry.replicas:
+                self._context.send_event(LocalReplicaIntent(entry.name, "hold"))
+        self._own_holdings_changed()
+        self._tasks.keep_running(self._update_periodically)
+        self._tasks.keep_running(self.scrub.run)
+
+    async def close(self) -> None:
+        """Stops all tasks. Parts of unfinished copies stay on disk."""
+        await self._tasks.close()
+        await self.replica_actions.close()
+        await self.holdings_sync.close()
+
+    # --- membership and holdings
+
+    def note(self) -> Any:
+        """Summary of this node's holdings, for a push/pull; it travels there under a key of its own."""
+        return self.holdings_sync.summary()
+
+    def heard(self, node: int, note: Any, *, act: bool = False) -> None:
+        """Processes the summary that a member sent in a push/pull; None if it sent none. Changed holdings are then
+        requested.
+        """
+        self.holdings_sync.apply_summary(node, note)
+
+    def members_changed(self) -> None:
+        """Processes changes of the membership: updates each changed member."""
+        changed = self._flags.changed
+        for node in {*self._context.members(), *self._live_members} if changed is None else changed:
+            self._update_member(node)
+        if changed is not None:
+            changed.clear()
+        self._update_liveness()
+        self._schedule_update()
+
+    def _update_member(self, node: int) -> None:
+        """Updates one member: a new one is asked for its holdings, a departed one no longer counts as live.
+
+        Other changes of a member's record have no effect here.
+        """
+        member = self._context.members().get(node)
+        live = member is not None and member.live and node != self._context.node_id
+        if live is (node in self._live_members):
+            if live:
+                self.holdings_sync.request_if_new_holder(node)
+            return
+        if live:
+            self._live_members.add(node)
+            self.holdings_sync.greet_member(node)
+        else:
+            self._live_members.discard(node)
+
+    def set_replica_counts(self, counts: Mapping[Key, int]) -> None:
+        """Sets the replica counts of the spec in force: `{("artifact", NAME): 3, ("chain", NAME): 3}`."""
+        self.holdings.set_replica_counts(counts)
+        self._schedule_update()
+
+    def add_holding(self, item: Item) -> None:
+        """Records that this node holds an item, or that the count or version of an item changed."""
+        if self.own_holdings.add(item):
+            self._own_holdings_changed()
+
+    def add_wanted_holding(self, item: Item) -> None:
+        """Records a holding and tells the engine to keep it until the engine itself decides otherwise."""
+        self._context.send_event(LocalReplicaIntent(item.name, "hold"))
+        self.add_holding(item)
+
+    def candidates(self) -> Mapping[int, HolderCandidate]:
+        """Candidates for placement: every node of the mesh by id, this one included."""
+        return self._context.members()
+
+    def remove_holding(self, kind: Kind, name: str) -> None:
+        """Records that this node no longer holds an item."""
+        if self.own_holdings.remove(kind, name):
+            self._own_holdings_changed()
+
+    async def dispatch(self, action: Action) -> bool:
+        """Executes an action about replicas; returns False for other actions. DispatchError if it fails or can't be
+        done yet.
+        """
+        return await self.replica_actions.dispatch(action)
+
+    def counters(self) -> dict[str, int]:
+        """Counters since the start, as `data.PART.NAME`."""
+        by_part: dict[str, Counter[str]] = {
+            "store": self.store.counters,
+            "announcer": self.holdings_sync.counters,
+            "artifacts": self.artifacts.counters,
+            "placing": self.replica_actions.counters,
+            "serving": self.blob_server.counters,
+            "desk": self.requests.counters,
+            "holdings": self.holdings.counters,
+            "room": self.service_counters,
+        }
+        return {
+            f"data.{part}.{name}": number
+            for part, counts in by_part.items()
+            for name, number in counts.items()
+        }
+
+    # --- internal
+
+    def _own_holdings_changed(self) -> None:
+        if (holds_anything := bool(self.own_holdings.held.items)) is not self._published:
+            self._published = holds_anything
+            self._flags.set_own(holds_anything)
+        self.holdings_sync.schedule_push()
+        self._schedule_update()
+
+    def _schedule_update(self) -> None:
+        """Schedules one update of the engine for all changes that happen in this turn of the event loop."""
+        if not self._update_scheduled:
+            self._update_scheduled = True
+            asyncio.get_running_loop().call_soon(self._send_events)
+
+    def _send_events(self) -> None:
+        self._update_scheduled = False
+        self._update_liveness()
+        self.holdings.update_own(self.own_holdings)
+        self._changed_names |= self.holdings.changed_names()
+        for event in self.holdings.take_events():
+            self._context.send_event(event)
+        self.replica_actions.update_drain()
+
+    def _update_liveness(self) -> None:
+        """Updates which holders are live. Only members that announced holdings matter."""
+        missing = self.holdings.has_missing_nodes(self._live_members)
+        self.holdings.update_liveness(
+            self._live_members, self._flags.departed() if missing else (), int(self._context.clock() * 1000)
+        )
+
+    async def _update_periodically(self) -> None:
+        while True:
+            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else IDLE_INTERVAL_S)
+            try:
+                changed, self._changed_names = self._changed_names, set()
+                self._single_copies.update(changed)
+                self._schedule_update()
+            except Exception:
+                self.service_counters["beat_failed"] += 1
+                _log.debug("the periodic update of the data service failed", exc_info=True)
+
+    async def _verify_holders(self, key: Key, nodes: list[int]) -> None:
+        if key[0] == "artifact":
+            await self.artifacts.check_holders(key[1], nodes)
+
+    def _reject_holding(self, name: str, node: int) -> None:
+        self.holdings.reject(("artifact", name), node)
+        self._schedule_update()
+
+    def _emit_bad_chunk(self, source: str, name: str, chunk: int) -> None:
+        with contextlib.suppress(Exception):
+            self._emit("artifact.bad_chunk", source=source, reason=f"{name}: chunk {chunk} arrived damaged")
+
+    def _emit_placement(self, kind: str, name: str, reason: str) -> None:
+        with contextlib.suppress(Exception):
+            self._emit(kind, target=name, reason=reason)
+
+    def _replace_damaged_blob(self, entry: ArtifactEntry, chunk: int | None) -> None:
+        """Reports a blob that the scrub quarantined. The engine then pulls it again, because this node still has to
+        hold it.
+        """
+        damaged = "the list of its chunks" if chunk is None else f"chunk {chunk}"
+        self.artifacts.refresh_entries(entry.hash)
+        with contextlib.suppress(Exception):
+            self._emit("artifact.damaged", reason=f"{entry.name}: {damaged} is damaged; fetched again")

@@ -1,0 +1,493 @@
+"""Holdings of the mesh: each node announces the items that it holds, and this module turns all announcements into
+events for the engine.
+
+**How the engine sees an artifact.** An artifact with a known replica count is a *chain* of the same name. Its count
+comes from its put or from a spec. The engine gets PlacementIntent and ReplicaUpdate for it, so arms 2, 3 and 6 pull,
+place, evict and rebalance its copies; a draining holder stops counting, and the leader replaces it. Such an artifact is
+never a Blob at the same time: MigrateBlob of arm 2 and RequestPlacement of arm 3 would both react to the same drain and
+make two copies on two nodes. An artifact with an unknown count (0) is only a *Blob*: no arm counts its copies, and
+MigrateBlob keeps the last copy from leaving with a draining node. When its count becomes known, the Blob with all its
+holders turns into a chain.
+
+**Versions of a name.** A later put replaces an earlier put of the same name, and only nodes with the latest version are
+its holders. A node with an earlier version is reported as removed. It still has to hold the name, so it pulls the new
+bytes and then deletes the old ones.
+
+**Leader.** The live holder with the highest id leads; without a live holder there is no leader. A holder that vanished
+still counts until the engine gives it up. A holder that said goodbye counts for the same time, because it may return
+after a restart.
+
+Pure: plain values in, events out. Data from other nodes is typed and bounded; anything else raises RemoteError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Annotated, Any, Literal, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.programs.reconciler.inputs import Blob, Event, PlacementIntent, ReplicaLeader, ReplicaUpdate
+from discovery.bounded_dict import BoundedDict
+from discovery.errors import RemoteError
+
+ITEMS_MAX = 20_000
+"""Most items that one node may hold. A longer announcement is rejected."""
+CHANGES_KEPT = 256
+"""Most changes that can be sent as a delta. A node that is further behind gets the full list."""
+DEPARTED_EXPIRY_MS = 60_000
+"""Time after a node's goodbye during which its copies still count: the same as for a node that vanished."""
+REJECTED_MAX = 4_096
+"""Most rejected versions that are remembered."""
+MISSING_EXPIRY_MS = 24 * 3600 * 1000
+"""Time for which the holdings of a missing node are remembered, in case it returns."""
+
+Kind: TypeAlias = Literal["chain", "artifact"]
+Key: TypeAlias = tuple[Kind, str]
+"""Kind and name."""
+Version: TypeAlias = tuple[int, int]
+"""Incarnation of the process, and a number that grows with each change."""
+
+
+class Item(msgspec.Struct, frozen=True, array_like=True):
+    """An item that is held in full.
+
+    `hash` is the hash of an artifact's bytes, and empty for a chain, because a chain grows. `count` is the number of
+    holders that the item's own record asks for; 0 means unknown. `at_ms` and `op_id` identify the version of the name.
+    """
+
+    kind: Kind
+    name: Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
+    hash: Annotated[str, Meta(max_length=64, pattern=r"^[0-9a-f]*\Z")] = ""
+    size: Annotated[int, Meta(ge=0, le=SIZE_MAX_BYTES)] = 0
+    count: Annotated[int, Meta(ge=0, le=10_000)] = 0
+    at_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    op_id: Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Z]*\Z")] = ""
+
+    @property
+    def key(self) -> Key:
+        return self.kind, self.name
+
+    @property
+    def stamp(self) -> tuple[int, str, str]:
+        """Order of versions: of two items with the same name, the one with the greater stamp is later."""
+        return self.at_ms, self.op_id, self.hash
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """An added or changed item, or a removed one (`removed`)."""
+
+    item: Item
+    removed: bool = False
+
+
+class HoldingsAnnouncement(msgspec.Struct, frozen=True, array_like=True):
+    """A node's announcement of its own holdings: the full list if `since` is None, else the changes since that version
+    of the same incarnation.
+
+    `digest` covers all items that the node holds at `version`.
+    """
+
+    version: Annotated[tuple[int, int], Meta()]
+    digest: Annotated[str, Meta(max_length=32)]
+    since: int | None
+    changes: Annotated[list[Change], Meta(max_length=ITEMS_MAX)]
+
+
+class HoldingsSummary(msgspec.Struct, frozen=True, array_like=True):
+    """Version and digest of a node's holdings, sent in each push/pull."""
+
+    incarnation: Annotated[int, Meta(ge=0, le=2**53)]
+    number: Annotated[int, Meta(ge=0, le=2**53)]
+    digest: Annotated[str, Meta(max_length=32)]
+
+    @property
+    def version(self) -> Version:
+        return self.incarnation, self.number
+
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+def decode_announcement(body: Any) -> HoldingsAnnouncement:
+    """Decodes an announcement from the network. RemoteError if it is invalid."""
+    try:
+        return msgspec.convert(body, HoldingsAnnouncement, strict=True)
+    except msgspec.ValidationError as why:
+        raise RemoteError(f"no announcement of holdings: {why}") from why
+
+
+def decode_summary(body: Any) -> HoldingsSummary | None:
+    """Decodes a summary from the network; None if it is invalid."""
+    try:
+        return msgspec.convert(body, HoldingsSummary)
+    except msgspec.ValidationError:
+        return None
+
+
+class ItemSet:
+    """Items of one node, with a digest that does not depend on the order of the changes."""
+
+    def __init__(self) -> None:
+        self.items: dict[Key, Item] = {}
+        self._sum = 0
+
+    @property
+    def digest(self) -> str:
+        return f"{self._sum:032x}"
+
+    def add(self, item: Item) -> bool:
+        """Adds an item or replaces its earlier version. Returns True if anything changed."""
+        before = self.items.get(item.key)
+        if before == item:
+            return False
+        if before is not None:
+            self._sum ^= _item_hash(before)
+        self.items[item.key] = item
+        self._sum ^= _item_hash(item)
+        return True
+
+    def remove(self, key: Key) -> Item | None:
+        """Removes and returns an item; None if there was none."""
+        before = self.items.pop(key, None)
+        if before is not None:
+            self._sum ^= _item_hash(before)
+        return before
+
+
+def _item_hash(item: Item) -> int:
+    return int.from_bytes(hashlib.sha256(_encoder.encode(item)).digest()[:16], "big")
+
+
+class OwnHoldings:
+    """Holdings of this node, and the announcements that it makes of them."""
+
+    def __init__(self, incarnation: int) -> None:
+        self.held = ItemSet()
+        self.incarnation = incarnation
+        self.number = 0
+        self._changes: deque[tuple[int, Change]] = deque(maxlen=CHANGES_KEPT)
+
+    @property
+    def version(self) -> Version:
+        return self.incarnation, self.number
+
+    def add(self, item: Item) -> bool:
+        """Adds an item that this node now holds. Returns True if anything changed."""
+        if not self.held.add(item):
+            return False
+        self._record_change(Change(item))
+        return True
+
+    def remove(self, kind: Kind, name: str) -> bool:
+        """Removes an item that this node no longer holds. Returns True if anything changed."""
+        item = self.held.remove((kind, name))
+        if item is None:
+            return False
+        self._record_change(Change(item, True))
+        return True
+
+    def _record_change(self, change: Change) -> None:
+        self.number += 1
+        self._changes.append((self.number, change))
+
+    def summary(self) -> HoldingsSummary:
+        return HoldingsSummary(self.incarnation, self.number, self.held.digest)
+
+    def announcement(self, since: Version | None = None) -> HoldingsAnnouncement:
+        """Announcement for a node that knows version `since`: the changes since then, or the full list."""
+        number: int | None = None
+        if since is not None and since[0] == self.incarnation and since[1] <= self.number:
+            missing = self.number - since[1]
+            if missing <= len(self._changes):
+                number = since[1]
+        if number is None:
+            changes = [Change(item) for item in self.held.items.values()]
+        else:
+            changes = [change for at, change in self._changes if at > number]
+        return HoldingsAnnouncement(self.version, self.held.digest, number, changes)
+
+
+class _NodeHoldings:
+    """Announced holdings of one node."""
+
+    __slots__ = ("expires_at_ms", "held", "live", "version")
+
+    def __init__(self) -> None:
+        self.held = ItemSet()
+        self.version: Version = (-1, -1)
+        self.live = True
+        self.expires_at_ms: int | None = None
+        """Time at which the holdings of an absent node stop counting, unless it returns earlier."""
+
+
+class _ReportedState:
+    """State of a name as last reported to the engine."""
+
+    __slots__ = ("as_blob", "count", "holders", "leader")
+
+    def __init__(self) -> None:
+        self.as_blob = False
+        self.holders: set[int] = set()
+        self.leader: int | None = None
+        self.count: int | None = None
+
+
+class Holdings:
+    """Announcements of all nodes, this one included, combined into one view. `take_events` returns the changes for the
+    engine.
+    """
+
+    def __init__(self, node_id: int) -> None:
+        self.node_id = node_id
+        self.counters: Counter[str] = Counter()
+        """`stale`, `bad_digest`, `name_conflict`, `void`."""
+        self._nodes: dict[int, _NodeHoldings] = {node_id: _NodeHoldings()}
+        self._by_key: dict[Key, dict[int, Item]] = {}
+        self._spec: dict[Key, int] = {}
+        self._rejected = BoundedDict[tuple[Key, tuple[int, str, str]], None](REJECTED_MAX)
+        """Versions without an authorised put, as far as this node found out."""
+        self._reported: dict[str, _ReportedState] = {}
+        self._dirty: set[str] = set()
+
+    @property
+    def in_use(self) -> bool:
+        """True if any node holds something, or shall."""
+        return bool(self._by_key or self._spec)
+
+    # --- input
+
+    def apply_announcement(self, node: int, announcement: HoldingsAnnouncement) -> bool:
+        """Applies a node's announcement. Returns False if the announcement can't be used; then request the full list
+        from that node.
+        """
+        known = self._nodes.setdefault(node, _NodeHoldings())
+        version = tuple(announcement.version)
+        if version < known.version or (version == known.version and announcement.digest == known.held.digest):
+            self.counters["stale"] += version < known.version
+            return True
+        if announcement.since is None:
+            fresh = {change.item.key: change.item for change in announcement.changes if not change.removed}
+            for key in known.held.items.keys() - fresh.keys():
+                self._remove_item(node, known, key)
+            for item in fresh.values():
+                self._add_item(node, known, item)
+        else:
+            if (version[0], announcement.since) != known.version:
+                return False
+            for change in announcement.changes:
+                if change.removed:
+                    self._remove_item(node, known, change.item.key)
+                else:
+                    self._add_item(node, known, change.item)
+        if len(known.held.items) > ITEMS_MAX or known.held.digest != announcement.digest:
+            self.counters["bad_digest"] += 1
+            known.version = (-1, -1)
+            return False
+        known.version = (version[0], version[1])
+        return True
+
+    def update_own(self, own: OwnHoldings) -> None:
+        """Applies the current holdings of this node."""
+        self.apply_announcement(self.node_id, own.announcement(self._nodes[self.node_id].version))
+
+    def is_current(self, node: int, summary: HoldingsSummary) -> bool:
+        """Returns True if the known holdings of a node match the summary that it sent."""
+        known = self._nodes.get(node)
+        return known is not None and known.version == summary.version and known.held.digest == summary.digest
+
+    def version(self, node: int) -> Version | None:
+        """Known version of a node's holdings; None if nothing is known."""
+        known = self._nodes.get(node)
+        return None if known is None or known.version[0] < 0 else known.version
+
+    def has_missing_nodes(self, live: Collection[int]) -> bool:
+        """Returns True if holdings are known of a node that is not in `live`."""
+        return any(node not in live and node != self.node_id for node in self._nodes)
+
+    def update_liveness(self, nodes: Collection[int], left: Iterable[int], now_ms: int) -> None:
+        """Sets which nodes are live in this node's view, and which said goodbye (`left`). Any other node is missing and
+        still counts.
+        """
+        departed = set(left)
+        for node, known in list(self._nodes.items()):
+            live = node in nodes or node == self.node_id
+            if live is not known.live:
+                known.live = live
+                self._dirty.update(name for _, name in known.held.items)
+            if live:
+                known.expires_at_ms = None
+                continue
+            at_ms = now_ms + (DEPARTED_EXPIRY_MS if node in departed else MISSING_EXPIRY_MS)
+            if known.expires_at_ms is None or at_ms < known.expires_at_ms:
+                known.expires_at_ms = at_ms
+            if known.expires_at_ms <= now_ms:
+                for key in list(known.held.items):
+                    self._remove_item(node, known, key)
+                del self._nodes[node]
+
+    def set_replica_counts(self, counts: Mapping[Key, int]) -> None:
+        """Sets the replica counts of the spec. They take precedence over the counts of puts."""
+        changed = {key for key in counts.keys() | self._spec.keys() if counts.get(key) != self._spec.get(key)}
+        self._dirty.update(name for _, name in changed)
+        self._spec = dict(counts)
+
+    def reject(self, key: Key, node: int) -> None:
+        """Rejects the version of an item that a node announced, because it showed no authorised put. That version no
+        longer counts for any holder.
+        """
+        item = self._by_key.get(key, {}).get(node)
+        if item is None or (key, item.stamp) in self._rejected:
+            return
+        self.counters["void"] += 1
+        self._rejected[key, item.stamp] = None
+        self._dirty.add(key[1])
+
+    def _accepted_items(self, key: Key) -> dict[int, Item]:
+        found = self._by_key.get(key, {})
+        if not self._rejected:
+            return found
+        return {node: item for node, item in found.items() if (key, item.stamp) not in self._rejected}
+
+    def _add_item(self, node: int, known: _NodeHoldings, item: Item) -> None:
+        if known.held.add(item):
+            self._by_key.setdefault(item.key, {})[node] = item
+            self._dirty.add(item.name)
+
+    def _remove_item(self, node: int, known: _NodeHoldings, key: Key) -> None:
+        if known.held.remove(key) is not None:
+            holders = self._by_key[key]
+            del holders[node]
+            if not holders:
+                del self._by_key[key]
+            self._dirty.add(key[1])
+
+    # --- queries
+
+    def key_of(self, name: str) -> Key | None:
+        """Key that a name refers to: a chain takes precedence over an artifact. None if no node holds either."""
+        keys: tuple[Key, Key] = (("chain", name), ("artifact", name))
+        for key in keys:
+            if self._accepted_items(key):
+                return key
+        return None
+
+    def current(self, key: Key) -> Item | None:
+        """Latest version that any node holds. Versions on live nodes take precedence over those on missing ones."""
+        found = self._accepted_items(key)
+        if not found:
+            return None
+        live = [item for node, item in found.items() if self._nodes[node].live]
+        return max(live or found.values(), key=lambda item: item.stamp)
+
+    def holders(self, key: Key) -> list[int]:
+        """Ids of all nodes that hold the latest version, missing nodes included, in ascending order."""
+        item = self.current(key)
+        if item is None:
+            return []
+        return sorted(node for node, held in self._accepted_items(key).items() if held.hash == item.hash)
+
+    def live_holders(self, key: Key) -> list[int]:
+        return [node for node in self.holders(key) if self._nodes[node].live]
+
+    def missing_holders(self, key: Key) -> list[int]:
+        """Nodes that hold the latest version and are out of reach, by id. They count for a while, in case they return."""
+        return [node for node in self.holders(key) if not self._nodes[node].live]
+
+    def expires_in_ms(self, node: int, now_ms: int) -> int:
+        """Time until the copies of a missing node stop counting, if the engine doesn't give them up before."""
+        expires_at_ms = self._nodes[node].expires_at_ms
+        return 0 if expires_at_ms is None else max(0, expires_at_ms - now_ms)
+
+    def outdated_holders(self, key: Key) -> list[int]:
+        """Live nodes with an earlier version, by id. Each of them will pull the latest one."""
+        held = self._accepted_items(key)
+        return sorted(n for n in held.keys() - set(self.holders(key)) if self._nodes[n].live)
+
+    def leader(self, key: Key) -> int | None:
+        """Leader of an item: the live holder with the highest id."""
+        return max(self.live_holders(key), default=None)
+
+    def replica_count(self, key: Key) -> int | None:
+        """Number of holders that an item should have; None if neither a spec nor a put says so."""
+        if key in self._spec:
+            return self._spec[key]
+        item = self.current(key)
+        return item.count or None if item is not None else None
+
+    def sorted_keys(self) -> list[Key]:
+        """Keys of all items that any node holds, sorted by name."""
+        found = (key for key in self._by_key if self._accepted_items(key))
+        return sorted(found, key=lambda key: (key[1], key[0]))
+
+    def items_of(self, node: int) -> list[Item]:
+        known = self._nodes.get(node)
+        return [] if known is None else sorted(known.held.items.values(), key=lambda item: item.key)
+
+    # --- events for the engine
+
+    def changed_names(self) -> frozenset[str]:
+        """Returns the names whose items or holders changed since the last call of `take_events`."""
+        return frozenset(self._dirty)
+
+    def take_events(self) -> list[Event]:
+        """Returns the changes since the last call as events for the engine, in an order that is the same on every node."""
+        found: list[Event] = []
+        for name in sorted(self._dirty):
+            found += self._events_of(name)
+        self._dirty.clear()
+        return found
+
+    def _events_of(self, name: str) -> Iterator[Event]:
+        key = self.key_of(name)
+        if key is not None and key[0] == "chain" and ("artifact", name) in self._by_key:
+            self.counters["name_conflict"] += 1
+        reported = self._reported.setdefault(name, _ReportedState())
+        count = self._wanted_count(key, name)
+        as_blob = key is not None and key[0] == "artifact" and count is None
+        holders = set() if key is None else set(self.holders(key))
+        leader = None if key is None or as_blob else self.leader(key)
+        if reported.as_blob and not as_blob:
+            yield from (Blob(name, "removed", node) for node in sorted(reported.holders))
+            reported.holders = set()
+        elif as_blob and not reported.as_blob:
+            yield from _chain_events(name, reported, set(), None)
+            reported.holders, reported.leader = set(), None
+        if count != reported.count:
+            yield PlacementIntent(name, count)
+        if as_blob:
+            yield from (Blob(name, "added", node) for node in sorted(holders - reported.holders))
+            yield from (Blob(name, "removed", node) for node in sorted(reported.holders - holders))
+        else:
+            yield from _chain_events(name, reported, holders, leader)
+        reported.as_blob, reported.count, reported.holders, reported.leader = as_blob, count, holders, leader
+        if not holders and count is None:
+            del self._reported[name]
+
+    def _wanted_count(self, key: Key | None, name: str) -> int | None:
+        if key is not None:
+            return self.replica_count(key)
+        return self._spec.get(("chain", name), self._spec.get(("artifact", name)))
+
+
+def _chain_events(
+    name: str, reported: _ReportedState, holders: set[int], leader: int | None
+) -> Iterator[Event]:
+    """Events that lead from the reported state of a chain to its current one.
+
+    The last holder change carries the new leader, so a leader that steps down causes only one event.
+    """
+    added, removed = sorted(holders - reported.holders), sorted(reported.holders - holders)
+    moves: list[tuple[Literal["added", "removed"], int]] = [("added", node) for node in added]
+    moves += [("removed", node) for node in removed]
+    for at, (change, node) in enumerate(moves):
+        if at == len(moves) - 1 and leader != reported.leader:
+            yield ReplicaUpdate(name, change, node, leader)
+        else:
+            yield ReplicaUpdate(name, change, node)
+    if not moves and leader != reported.leader:
+        yield ReplicaLeader(name, leader)

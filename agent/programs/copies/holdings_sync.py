@@ -1,0 +1,263 @@
+"""Synchronises holdings between members over links: announces this node's own and requests those of others.
+
+Each change is pushed to live members at once. In addition, every push/pull carries a summary of the sender's holdings;
+a member that knows another version requests the difference. A node is trusted only about its own holdings, because its
+link proves its key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.process.tasks import PEER_ERRORS, Tasks
+from agent.programs.copies.data_context import DataContext
+from agent.programs.copies.holdings import (
+    ITEMS_MAX,
+    HoldingsAnnouncement,
+    Version,
+    decode_announcement,
+    decode_summary,
+)
+from discovery.bounded_dict import BoundedDict
+from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.links import Handler, Link
+
+PUSH_DELAY_S = 0.02
+"""Delay before a push, so that changes that happen together are sent together."""
+PUSH_TARGETS_MAX = 64
+"""Most members that get a change at once: the next ones in the order of ids. The others learn it by push/pull."""
+CONCURRENT_CALLS_MAX = 8
+CALL_TIMEOUT_S = 5.0
+CHANGES_PER_FRAME = 2_000
+RETRY_S = 2.0
+"""Delay before another request to a member that could not be reached."""
+
+
+class HoldingsSync:
+    """Keeps the holdings of all members in step.
+
+    `live()` returns the ids of live members without this one. `changed()` is called when there may be new events for
+    the engine. `says_it_holds(node)` returns True if a member announces that it holds anything. Members that hold
+    nothing are not asked: they are the majority, and each request needs a link.
+    """
+
+    def __init__(
+        self,
+        context: DataContext,
+        *,
+        live: Callable[[], Collection[int]],
+        changed: Callable[[], None],
+        announces_holdings: Callable[[int], bool | None] = lambda node: None,
+    ) -> None:
+        self._context = context
+        self._announces_holdings = announces_holdings
+        self._live = live
+        self._changed = changed
+        self._requested: set[int] = set()
+        self._announced = BoundedDict[int, Version]()
+        """Version of this node's holdings that each member has."""
+        self._push_scheduled = False
+        self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        self._tasks = Tasks("copies", PEER_ERRORS)
+        self._closing = False
+        self.counters: Counter[str] = Counter()
+        """`pushes`, `push_failed`, `asked`, `ask_failed`, `bad_told`, `bad_note`."""
+
+    def methods(self) -> Mapping[str, Handler]:
+        return {"holdings": self._serve_holdings, "holdings_changed": self._serve_holdings_changed}
+
+    async def close(self) -> None:
+        self._closing = True
+        await self._tasks.close()
+
+    # --- summaries in push/pull
+
+    def summary(self) -> Any:
+        """Summary of this node's holdings for a push/pull."""
+        return msgspec.to_builtins(self._context.own_holdings.summary())
+
+    def apply_summary(self, node: int, note: Any) -> None:
+        """Compares a member's summary with the known holdings and requests them if they changed. None means that it
+        sent no summary.
+        """
+        if note is None:
+            return
+        known = decode_summary(note)
+        if known is None:
+            self.counters["bad_note"] += 1
+        elif not self._context.holdings.is_current(node, known) and (
+            known.number or self._context.holdings.items_of(node)
+        ):
+            self.request_soon(node)
+
+    def greet_member(self, node: int) -> None:
+        """Exchanges holdings with a member that has just become live."""
+        if node == self._context.holdings.node_id:
+            return
+        self._announced.pop(node, None)
+        if self._announces_holdings(node) is not False or self._context.holdings.items_of(node):
+            self.request_soon(node)
+        self.schedule_push()
+
+    def request_if_new_holder(self, node: int) -> None:
+        """Requests the holdings of a live member whose record changed, if it now holds something and nothing is known
+        of it yet.
+        """
+        if self._announces_holdings(node) and self._context.holdings.version(node) is None:
+            self.request_soon(node)
+
+    # --- announcing
+
+    def schedule_push(self) -> None:
+        """Schedules a push of the latest changes to the members. A node that never held anything has nothing to push."""
+        if self._push_scheduled or self._closing or not self._context.own_holdings.number:
+            return
+        self._push_scheduled = True
+        self._tasks.spawn(self._push_to_members())
+
+    async def _push_to_members(self) -> None:
+        await asyncio.sleep(PUSH_DELAY_S)
+        self._push_scheduled = False
+        behind = [
+            node for node in self._live() if self._announced.get(node) != self._context.own_holdings.version
+        ]
+        me = self._context.holdings.node_id
+        for node in sorted(behind, key=lambda node: (node < me, node))[:PUSH_TARGETS_MAX]:
+            self._tasks.spawn(self._push_to(node))
+
+    async def _push_to(self, node: int) -> None:
+        with contextlib.suppress(QuarterdeckError):
+            await self.announce_to(node)
+
+    async def announce_to(self, node: int) -> None:
+        """Announces this node's holdings to one member and returns when it has them. Raises the errors of a call."""
+        async with self._call_slots:
+            announcement = self._context.own_holdings.announcement(self._announced.get(node))
+            if announcement.version == self._announced.get(node):
+                return
+            self.counters["pushes"] += 1
+            try:
+                link = await self._context.link_to(node)
+                params = {"version": list(announcement.version)}
+                if announcement.since is not None or len(announcement.changes) <= CHANGES_PER_FRAME:
+                    params["told"] = msgspec.to_builtins(announcement)
+                answer = await link.call("holdings_changed", params, CALL_TIMEOUT_S)
+            except QuarterdeckError:
+                self.counters["push_failed"] += 1
+                raise
+            if isinstance(answer, dict) and answer.get("known"):
+                self._announced[node] = announcement.version
+            else:
+                self._announced.pop(node, None)
+
+    async def _serve_holdings_changed(self, link: Link, params: Any) -> Any:
+        """`{"version", "told"}` → `{"known"}`: True if this node now knows the caller's holdings.
+
+        Without `told`, or if it does not continue the known version, this node requests the holdings over the same link
+        first.
+        """
+        node = _calling_member(link)
+        body = params.get("told") if isinstance(params, dict) else None
+        if body is not None and self._apply_announcement(node, body):
+            return {"known": True}
+        await self._request_over(node, link)
+        version = params.get("version") if isinstance(params, dict) else None
+        return {"known": list(self._context.holdings.version(node) or ()) == version}
+
+    def _apply_announcement(self, node: int, body: Any) -> bool:
+        try:
+            fits = self._context.holdings.apply_announcement(node, decode_announcement(body))
+        except RemoteError:
+            self.counters["bad_told"] += 1
+            raise
+        if fits:
+            self._changed()
+        return fits
+
+    # --- requesting
+
+    def request_soon(self, node: int) -> None:
+        """Requests a member's holdings in the background, and again after a failure."""
+        if node in self._requested or self._closing:
+            return
+        self._requested.add(node)
+        self._tasks.spawn(self._request_with_retry(node))
+
+    async def _request_with_retry(self, node: int) -> None:
+        try:
+            async with self._call_slots:
+                await self.request(node)
+        except QuarterdeckError:
+            self.counters["ask_failed"] += 1
+            await asyncio.sleep(RETRY_S)
+            if node in self._live():
+                asyncio.get_running_loop().call_soon(self.request_soon, node)
+        finally:
+            self._requested.discard(node)
+
+    async def request(self, node: int) -> None:
+        """Requests a member's holdings now. Raises the errors of a call, and RemoteError for an invalid answer."""
+        await self._request_over(node, await self._context.link_to(node))
+
+    async def _request_over(self, node: int, link: Link) -> None:
+        self.counters["asked"] += 1
+        for since in (self._context.holdings.version(node), None):
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT_S):
+                    announcement = await _request_announcement(link, since)
+            except TimeoutError as why:
+                raise Unreachable(f"no complete list of copies within {CALL_TIMEOUT_S:g} s") from why
+            if self._context.holdings.apply_announcement(node, announcement):
+                self._changed()
+                return
+        self.counters["bad_told"] += 1
+        raise RemoteError("a member sent two different lists of its copies")
+
+    async def _serve_holdings(self, link: Link, params: Any) -> AsyncIterator[Any]:
+        """`{"since": [incarnation, number] or null}` → this node's holdings, or the changes since that version.
+
+        The first item is `[version, digest, since]`; lists of changes follow.
+        """
+        node = _calling_member(link)
+        since = params.get("since") if isinstance(params, dict) else None
+        version = (
+            (since[0], since[1])
+            if isinstance(since, list) and len(since) == 2 and all(isinstance(n, int) for n in since)
+            else None
+        )
+        announcement = self._context.own_holdings.announcement(version)
+        yield [list(announcement.version), announcement.digest, announcement.since]
+        for at in range(0, len(announcement.changes), CHANGES_PER_FRAME):
+            yield msgspec.to_builtins(announcement.changes[at : at + CHANGES_PER_FRAME])
+        self._announced[node] = announcement.version
+
+
+async def _request_announcement(link: Link, since: Version | None) -> HoldingsAnnouncement:
+    items: Any = link.stream("holdings", {"since": None if since is None else list(since)})
+    head: Any = None
+    changes: list[Any] = []
+    async with contextlib.aclosing(items):
+        async for item in items:
+            if not isinstance(item, list):
+                raise RemoteError("no announcement of holdings: not a list")
+            if head is None:
+                head = item
+            else:
+                changes += item
+            if len(changes) > ITEMS_MAX:
+                raise RemoteError(f"an announcement of more than {ITEMS_MAX} holdings")
+    if head is None or len(head) != 3:
+        raise RemoteError("no announcement of holdings: without a beginning")
+    return decode_announcement([*head, changes])
+
+
+def _calling_member(link: Link) -> int:
+    if link.login.kind != "member" or link.login.node is None:
+        raise Refused("login", "only members may exchange lists of copies")
+    return link.login.node

@@ -1,0 +1,107 @@
+"""Placement data of members, from their records, load and distance: may a member take copies, and how does it compare?"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from agent.core.maintenance_state import MaintenanceState
+from agent.programs.copies.holder_score import HolderCandidate
+from agent.programs.reconciler.inputs import PeerState
+from agent.programs.reconciler.maintenance import DRAINING
+from discovery.identity import id_text
+from discovery.lifecycle import State
+from discovery.member import Member
+from discovery.swim import Swim
+
+ZONE_TAG = "zone"
+CONSOLE = "console"
+"""Node kind that takes no replicas, because it ends when its window is closed."""
+
+_MAINTENANCE = {state.value: state for state in MaintenanceState}
+_DRAINING_STATES = frozenset(state.value for state in DRAINING)
+
+
+def exempt_chains(node: int) -> tuple[str, ...]:
+    """Chains that a node keeps even in maintenance: the mesh's admin chain and the node's own."""
+    return ("admin", f"node/{id_text(node)}")
+
+
+def peer_state(member: Member) -> PeerState:
+    """State of a member for the engine, by the member's own record."""
+    record = member.record
+    maintenance = _MAINTENANCE.get(record.maintenance, MaintenanceState.ACTIVE)
+    return PeerState(member.id, record.takes_no_work, member.state is State.DRAINING, maintenance)
+
+
+def is_draining(member: Member) -> bool:
+    """Returns True if a member's copies don't count, because it is to become, or stay, empty."""
+    return member.state is State.DRAINING or member.record.maintenance in _DRAINING_STATES
+
+
+def copy_keepers(members: Mapping[int, Member]) -> dict[int, Member]:
+    """Returns the live members that keep copies of other nodes' state, logs and snapshots, by id."""
+    return {node: member for node, member in members.items() if member.present and member.record.is_host}
+
+
+class NonHosts:
+    """Keeps track of the consoles and workstations of a mesh, at a cost that doesn't grow with its size."""
+
+    def __init__(self, swim: Swim) -> None:
+        self._swim = swim
+        self._changed = swim.watch_changes()
+        self._ids = set() if swim.local.record.is_host else {swim.local.id}
+
+    def ids(self) -> set[int]:
+        while self._changed:
+            node = self._changed.pop()
+            member = self._swim.local if node == self._swim.local.id else self._swim.members.get(node)
+            if member is None or member.record.is_host:
+                self._ids.discard(node)
+            else:
+                self._ids.add(node)
+        return self._ids
+
+
+class PlacementCandidates(Mapping[int, HolderCandidate]):
+    """Members of a mesh as the scorer sees them. Each one is computed when it is looked up."""
+
+    def __init__(
+        self, me: Member, members: Mapping[int, Member], make: Callable[[Member], HolderCandidate]
+    ) -> None:
+        self._me, self._members, self._make = me, members, make
+
+    def __getitem__(self, node: int) -> HolderCandidate:
+        return self._make(self._me if node == self._me.id else self._members[node])
+
+    def __iter__(self) -> Iterator[int]:
+        yield from self._members
+        yield self._me.id
+
+    def __len__(self) -> int:
+        return len(self._members) + 1
+
+
+def placement_candidate(
+    member: Member, avoided: bool, *, draining: bool = False, disk_budget: float = 95.0
+) -> HolderCandidate:
+    """Returns a member as the scorer sees it. `disk_budget` counts for members whose version doesn't report their own."""
+    record, vitals = member.record, member.vitals
+    shares = (None, None, None) if vitals is None else (vitals.disk, vitals.cpu, vitals.mem)
+    disk, cpu, mem = (None if value is None else value / 1000 for value in shares)
+    if vitals is not None and vitals.disk_budget is not None:
+        disk_budget = vitals.disk_budget / 10
+    return HolderCandidate(
+        member.id,
+        record.name,
+        live=member.present,
+        cordoned=record.takes_no_work or record.kind == CONSOLE,
+        workstation=record.workstation,
+        draining=draining or is_draining(member),
+        avoided=avoided,
+        disk=disk,
+        cpu=cpu,
+        mem=mem,
+        rtt_ms=None if member.rtt_s is None else member.rtt_s * 1000,
+        zone=record.tags.get(ZONE_TAG, ""),
+        least_free=1 - disk_budget / 100,
+    )

@@ -1,0 +1,175 @@
+"""Partially downloaded file: contains only verified chunks, and resumes after any interruption.
+
+The progress is not stored. A resumed file is read and checked against the chunk list again: this takes less time than
+the download did, and needs no record that may be wrong after a power cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from agent.programs.copies import disk_errors
+from agent.programs.copies.chunks import CHUNK_BYTES, Sha256, chunk_count, chunk_length, chunk_matches
+from discovery.errors import LocalError, RemoteError
+
+
+class BadChunk(RemoteError):
+    """Error for a chunk that does not match its hash."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"chunk {index} is damaged")
+        self.index = index
+
+
+class PartialFile:
+    """Chunks of a file from its start. `hashes` is their chunk list; `room_for(n)` refuses n more bytes if the disk
+    lacks space.
+
+    All methods block. `close` may be called from another thread and waits for the chunk that is being written.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        hash: str,
+        size: int,
+        hashes: bytes,
+        *,
+        check_space: Callable[[int], None] = lambda more: None,
+        seed: Path | None = None,
+    ) -> None:
+        self.path = path
+        self.hash = hash
+        self.size = size
+        self.hashes = hashes
+        self.verified = 0
+        """Number of verified bytes from the start of the file."""
+        self._check_space = check_space
+        self._seed = seed
+        self._seed_handle: int | None = None
+        self._handle: int | None = None
+        self._hasher = Sha256()
+        self._lock = threading.Lock()
+        self._closing = False
+
+    @property
+    def next_chunk(self) -> int:
+        """Index of the first missing chunk."""
+        return self.verified // CHUNK_BYTES
+
+    @property
+    def complete(self) -> bool:
+        return self.verified == self.size
+
+    @property
+    def intact(self) -> bool:
+        """True if the file is complete and its hash is right."""
+        return self.complete and self._hasher.hexdigest() == self.hash
+
+    @property
+    def has_seed(self) -> bool:
+        """True if a damaged copy of the file exists whose good chunks can be reused."""
+        return self._seed_handle is not None
+
+    async def in_thread(self, work: Callable[[], None]) -> None:
+        """Runs work on this file outside the event loop."""
+        await asyncio.to_thread(work)
+
+    def open(self) -> None:
+        """Opens the file and keeps the chunks that match. Refused after a disk error, or if the disk lacks space for
+        the rest.
+        """
+        with self._lock:
+            self._open()
+        self._check_space(self.size - self.verified)
+
+    def _open(self) -> None:
+        if self._closing:  # a path in /proc/self/fd may already belong to another file
+            return
+        try:
+            self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._hasher, self.verified = Sha256(), 0
+            for index in range(chunk_count(self.size)):
+                data = os.pread(self._handle, chunk_length(self.size, index), index * CHUNK_BYTES)
+                if self._closing or not chunk_matches(self.hashes, index, data):
+                    break
+                self._hasher.update(data)
+                self.verified += len(data)
+            os.ftruncate(self._handle, self.verified)
+            if self._seed is not None:
+                with contextlib.suppress(OSError):
+                    self._seed_handle = os.open(self._seed, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
+
+    def add_chunk(self, data: bytes | bytearray) -> None:
+        """Appends the next chunk. BadChunk if it does not match; the file is then unchanged. Refused after a disk
+        error.
+        """
+        with self._lock:
+            self._add_chunk(data)
+
+    def _add_chunk(self, data: bytes | bytearray) -> None:
+        if self._handle is None:
+            raise LocalError("the part is closed")
+        index = self.next_chunk
+        if len(data) != chunk_length(self.size, index) or not chunk_matches(self.hashes, index, data):
+            raise BadChunk(index)
+        self._check_space(len(data))
+        view = memoryview(data)
+        at = self.verified
+        try:
+            while view:
+                written = os.pwrite(self._handle, view, at)
+                view, at = view[written:], at + written
+        except OSError as why:
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._handle, self.verified)
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
+        self._hasher.update(data)
+        self.verified = at
+
+    def add_seed_chunks(self) -> None:
+        """Copies good chunks from the damaged copy, up to its first bad one."""
+        with self._lock:
+            self._add_seed_chunks()
+
+    def _add_seed_chunks(self) -> None:
+        while self._seed_handle is not None and not self.complete:
+            index = self.next_chunk
+            try:
+                data = os.pread(self._seed_handle, chunk_length(self.size, index), index * CHUNK_BYTES)
+                self._add_chunk(data)
+            except (OSError, BadChunk):
+                return
+
+    def finish(self) -> None:
+        """Writes a complete file durably to the disk. RemoteError if its hash is wrong."""
+        if self._handle is None or not self.intact:
+            raise RemoteError(
+                "the complete file differs from the signed one, although every chunk matches the list"
+            )
+        try:
+            os.fsync(self._handle)
+        except OSError as why:
+            raise disk_errors.disk_refusal(why, "file that is being copied here") from why
+        self.close()
+
+    def close(self) -> None:
+        """Closes the file and keeps it on disk."""
+        self._closing = True
+        with self._lock:
+            for handle in (self._handle, self._seed_handle):
+                if handle is not None:
+                    os.close(handle)
+            self._handle = self._seed_handle = None
+
+    def discard(self) -> None:
+        """Closes the file and deletes it."""
+        self.close()
+        self.path.unlink(missing_ok=True)

@@ -1,0 +1,48 @@
+"""Authorisation of puts, by the rules of `agent.mesh.access.processor` for signed operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.core.ops.message import MESSAGE_MAX_BYTES, NAMESPACE
+from agent.core.rights import ADMIN
+from agent.mesh.access.processor import SIGNATURE_MAX_BYTES, Authority, AuthorizationContext, authorize
+from agent.programs.copies.put_op import AuthorizedPut, put_from_op
+from discovery import sshsig
+from discovery.errors import Refused
+from discovery.lifecycle import State
+
+
+class PutAuthorizer:
+    """Authorises puts for one node.
+
+    `take_nonce(nonce)` returns True if this node issued the nonce and nobody has used it; after that the nonce is used.
+    """
+
+    def __init__(
+        self,
+        *,
+        mesh: str,
+        target: str,
+        authority: Authority,
+        take_nonce: Callable[[str], bool],
+        wall_ms: Callable[[], int],
+        state: Callable[[], State] = lambda: State.ALIVE,
+        max_role: str = ADMIN,
+    ) -> None:
+        self._op_context = (mesh, target, authority)
+        self._take_nonce = take_nonce
+        self._wall_ms = wall_ms
+        self._state = state
+        self._max_role = max_role
+
+    def __call__(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
+        """Returns the authorised put. Otherwise Refused, with the codes of any other operation."""
+        if len(message) > MESSAGE_MAX_BYTES or len(signature) > SIGNATURE_MAX_BYTES:
+            raise Refused("too_large", "a put and its signature of at most 16 KiB each are read")
+        signer = sshsig.verify(message, signature, NAMESPACE)
+        context = AuthorizationContext(
+            *self._op_context, lambda op_id: None, self._take_nonce, self._state(), self._max_role
+        )
+        authorized = authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
+        return AuthorizedPut(put_from_op(authorized.op), authorized.operator.comment, signer.fingerprint)

@@ -1,0 +1,105 @@
+"""Scrubbing: reads every chunk of every blob again, slowly and all the time, to find damage.
+
+A damaged blob is quarantined and reported at once. A node that still has to hold it fetches the bad chunks from another
+holder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from agent.programs.copies.blobs import ArtifactEntry, BlobStore
+from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count
+from discovery.errors import QuarterdeckError, Refused
+
+BYTES_PER_S = 8e6
+"""Reading speed: 1 TB of artifacts takes a day and a half, with no noticeable load on the processor."""
+ROUND_PAUSE_S = 3600.0
+"""Pause between two rounds."""
+SUSPECTS_MAX = 64
+
+OnDamage = Callable[[ArtifactEntry, int | None], None]
+"""`(entry, chunk)`: the damaged artifact and chunk. None means that its chunk list is damaged."""
+
+
+class Scrub:
+    """Checks blobs until `run` is cancelled. It calls `on_damage` after it has quarantined a blob."""
+
+    def __init__(
+        self,
+        store: BlobStore,
+        on_damage: OnDamage,
+        *,
+        bytes_per_s: float = BYTES_PER_S,
+        rest_s: float = ROUND_PAUSE_S,
+    ) -> None:
+        self._store = store
+        self._on_damage = on_damage
+        self._bytes_per_s = bytes_per_s
+        self._rest_s = rest_s
+        self._suspects: dict[str, int] = {}
+        self._wake = asyncio.Event()
+        self.rounds = 0
+        self.damaged = 0
+
+    def suspect(self, hash: str, chunk: int) -> None:
+        """Has a blob checked next, beginning with this chunk, because a reader got the chunk damaged from this node."""
+        if len(self._suspects) < SUSPECTS_MAX:
+            self._suspects[hash] = chunk
+            self._wake.set()
+
+    async def run(self) -> None:
+        while True:
+            for entry in sorted(self._store.complete_entries(), key=lambda entry: entry.name):
+                await self._check_suspects()
+                await self.check_entry(entry)
+            self.rounds += 1
+            until = time.monotonic() + self._rest_s
+            while (left := until - time.monotonic()) > 0:
+                self._wake.clear()
+                await self._check_suspects()
+                try:
+                    async with asyncio.timeout(left):
+                        await self._wake.wait()
+                except TimeoutError:
+                    break
+
+    async def check_entry(self, entry: ArtifactEntry) -> bool:
+        """Checks one artifact completely, at the configured speed. Returns True if it is intact."""
+        store, due = self._store, time.monotonic()
+        try:
+            hashes = await asyncio.to_thread(store.verified_list, entry)
+        except Refused as why:
+            return why.code == "unknown" or self._report_damage(entry, None)
+        for index in range(chunk_count(entry.size)):
+            if not store.has(entry.hash):
+                return True
+            if not await asyncio.to_thread(store.check_chunk, entry.hash, index, hashes):
+                return self._report_damage(entry, index)
+            due = max(due, time.monotonic()) + CHUNK_BYTES / self._bytes_per_s
+            await asyncio.sleep(max(0.0, due - time.monotonic()))
+        return True
+
+    async def _check_suspects(self) -> None:
+        while self._suspects:
+            hash, chunk = self._suspects.popitem()
+            entry = next((entry for entry in self._store.complete_entries() if entry.hash == hash), None)
+            if entry is None or chunk >= chunk_count(entry.size):
+                continue
+            try:
+                hashes = await asyncio.to_thread(self._store.verified_list, entry)
+                sound = await asyncio.to_thread(self._store.check_chunk, hash, chunk, hashes)
+            except QuarterdeckError:
+                continue
+            if not sound:
+                self._report_damage(entry, chunk)
+
+    def _report_damage(self, entry: ArtifactEntry, chunk: int | None) -> bool:
+        if self._store.has(entry.hash):
+            self.damaged += 1
+            self._store.counters["bad_chunk"] += 1
+            self._store.quarantine(entry.hash)
+            self._on_damage(entry, chunk)
+        return False

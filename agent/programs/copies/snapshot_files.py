@@ -1,0 +1,97 @@
+"""Files in which a node keeps the last snapshots of daemons that run on other hosts.
+
+Each file is encrypted with a key that is derived from the node's own, so that no backup or search of the folder shows
+its content."""
+
+from __future__ import annotations
+
+import os
+import struct
+import time
+from collections.abc import Collection
+from pathlib import Path
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from agent.process.system.small_files import write_file
+from agent.programs.copies.copy_files import FREE_MIN_BYTES
+from agent.programs.copies.disk_errors import disk_refusal, free_bytes
+from agent.programs.copies.snapshot_version import SnapshotVersion
+from discovery.errors import Refused
+from discovery.identity import Identity
+
+ALL_BYTES = 512 << 20
+KEPT_S = 7 * 24 * 3600.0
+"""Time for which the snapshot of a daemon is kept that the spec no longer has."""
+_HEADER = struct.Struct(">BQQQQ")
+"""Format, version (start, node, number), Unix milliseconds of the arrival."""
+_FORMAT = 1
+_NONCE_BYTES = 12
+
+
+class SnapshotFiles:
+    """The newest snapshot of each daemon that other nodes sent. `identity` is that of this node."""
+
+    def __init__(self, folder: Path, identity: Identity) -> None:
+        self._folder = folder
+        seed = identity.key.private_bytes_raw()
+        self._cipher = AESGCM(HKDF(SHA256(), 32, None, b"quarterdeck/1|snapshots").derive(seed))
+
+    def version(self, daemon: str) -> tuple[SnapshotVersion, int] | None:
+        """Returns the version of a daemon's snapshot and its age in milliseconds; None if there is none."""
+        try:
+            with (self._folder / daemon).open("rb") as file:
+                return self._parse(file.read(_HEADER.size))
+        except OSError:
+            return None
+
+    def read(self, daemon: str) -> tuple[SnapshotVersion, bytes] | None:
+        """Returns a daemon's snapshot; None if there is none. A damaged file is deleted."""
+        try:
+            content = (self._folder / daemon).read_bytes()
+        except OSError:
+            return None
+        header, rest = content[: _HEADER.size], content[_HEADER.size :]
+        if (found := self._parse(header)) is None:
+            return None
+        try:
+            data = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:], header + daemon.encode())
+        except (InvalidTag, ValueError):
+            (self._folder / daemon).unlink(missing_ok=True)
+            return None
+        return found[0], data
+
+    def write(self, daemon: str, version: SnapshotVersion, data: bytes) -> None:
+        """Keeps a snapshot in place of the one before. Refused if the disk is full."""
+        header = _HEADER.pack(_FORMAT, *version.encode(), round(time.time() * 1000))
+        nonce = os.urandom(_NONCE_BYTES)
+        sealed = self._cipher.encrypt(nonce, data, header + daemon.encode())
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            others = sum(path.stat().st_size for path in self._folder.iterdir() if path.name != daemon)
+            if free_bytes(self._folder) < FREE_MIN_BYTES or others + len(sealed) > ALL_BYTES:
+                raise Refused("disk_full", "too little space to keep snapshots for other nodes")
+            write_file(self._folder / daemon, header + nonce + sealed, durable=True)
+        except OSError as why:
+            raise disk_refusal(why, "a snapshot for another node") from why
+
+    def clean(self, moving: Collection[str], staying: Collection[str]) -> None:
+        """Deletes the snapshots of daemons that keep them on their host (`staying`), and after a week those of daemons that
+        are not in the spec. `moving`: the daemons whose snapshots are kept."""
+        if not self._folder.exists():
+            return
+        for path in self._folder.iterdir():
+            if path.name in moving:
+                os.utime(path)
+            elif path.name in staying or time.time() - path.stat().st_mtime > KEPT_S:
+                path.unlink(missing_ok=True)
+
+    @staticmethod
+    def _parse(header: bytes) -> tuple[SnapshotVersion, int] | None:
+        if len(header) != _HEADER.size or header[0] != _FORMAT:
+            return None
+        _, start, node, number, arrived_ms = _HEADER.unpack(header)
+        return SnapshotVersion(start, node, number), max(0, round(time.time() * 1000) - arrived_ms)

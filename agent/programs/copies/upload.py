@@ -1,0 +1,107 @@
+"""Upload of a file from a client's disk: one node reads ranges of it over the link, as it reads a blob."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.programs.copies.blob_server import LIST_PAGE_BYTES, PIECE_BYTES
+from agent.programs.copies.chunks import CHUNK_BYTES, HASH_BYTES, ChunkHasher, list_digest
+from discovery.errors import LocalError, Refused, RemoteError
+from discovery.links import Handler, Link
+
+
+class UploadSource:
+    """File that is offered for upload. `UploadSource(path)` opens it, `compute_hash` reads it once; close it after the
+    put.
+
+    If the file changes meanwhile, the receiving node notices that its chunks no longer match.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        try:
+            self._handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            if path.is_dir():
+                raise IsADirectoryError(21, "Is a directory")
+            self.size = os.fstat(self._handle).st_size
+        except OSError as why:
+            raise LocalError(f"{path}: {why.strerror}; name a file that you can read") from why
+        self._hasher = ChunkHasher()
+
+    @property
+    def hash(self) -> str:
+        return self._hasher.hash
+
+    @property
+    def list_digest(self) -> str:
+        return list_digest(self._hasher.list)
+
+    def compute_hash(self, read: Callable[[int], None] = lambda done: None) -> None:
+        """Reads the whole file and calls `read(bytes)` with the progress. Blocks. LocalError if the file can't be read."""
+        self._hasher = ChunkHasher()
+        try:
+            for chunk in self._chunks():
+                self._hasher.add(chunk)
+                read(self._hasher.size)
+        except OSError as why:
+            raise LocalError(f"{self.path}: {why.strerror}; check the disk") from why
+        self.size = self._hasher.size
+
+    def methods(self) -> Mapping[str, Handler]:
+        """Handlers that the client serves on its link to the receiving node."""
+        return {"offer": self._offer, "offer_list": self._offer_list, "offer_suspect": self._offer_suspect}
+
+    def close(self) -> None:
+        os.close(self._handle)
+
+    def _chunks(self) -> Iterator[bytes]:
+        at = 0
+        while chunk := os.pread(self._handle, CHUNK_BYTES, at):
+            while len(chunk) < CHUNK_BYTES and (
+                more := self._read_at(at + len(chunk), CHUNK_BYTES - len(chunk))
+            ):
+                chunk += more
+            yield chunk
+            at += len(chunk)
+
+    def _read_at(self, at: int, size: int) -> bytes:
+        return os.pread(self._handle, size, at)
+
+    async def _offer_list(self, link: Link, params: Any) -> Any:
+        self._check(params)
+        at = _read_number(params, "from") * HASH_BYTES
+        return {"size": self.size, "list": self._hasher.list[at : at + LIST_PAGE_BYTES]}
+
+    async def _offer(self, link: Link, params: Any) -> AsyncIterator[bytes]:
+        self._check(params)
+        offset, length = _read_number(params, "offset"), _read_number(params, "length")
+        end = min(self.size, offset + length)
+        while offset < end:
+            try:
+                data = await asyncio.to_thread(os.pread, self._handle, min(CHUNK_BYTES, end - offset), offset)
+            except OSError as why:
+                raise Refused("disk", f"{self.path.name}: {why.strerror}") from why
+            if not data:
+                return
+            for at in range(0, len(data), PIECE_BYTES):
+                yield data[at : at + PIECE_BYTES]
+            offset += len(data)
+
+    async def _offer_suspect(self, link: Link, params: Any) -> Any:
+        return {}
+
+    def _check(self, params: Any) -> None:
+        if not isinstance(params, dict) or params.get("hash") != self.hash:
+            raise Refused("unknown", "the file has changed; start again")
+
+
+def _read_number(params: Any, key: str) -> int:
+    value = params.get(key, 0)
+    if type(value) is not int or not 0 <= value <= SIZE_MAX_BYTES:
+        raise RemoteError(f"{key}: a number expected")
+    return value

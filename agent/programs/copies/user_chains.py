@@ -1,0 +1,563 @@
+"""User chains on one node: which of them it holds, how it gets a copy, and how records are appended and read.
+
+Each holder writes its own feed, and feeds merge. So a chain that two nodes begin at the same time is still one chain.
+If a spec names a chain that no live node holds, one node begins it: the first for its name among the eligible nodes,
+once that node's view has been stable for a while. From then on the engine looks after the number of holders, as for
+artifacts. A chain that the spec no longer names stays as it is; only `drop-replicas` removes it.
+
+A node that drops a chain remembers the end of its own feed, and writes no further record until it has its earlier ones
+again: two records with the same number would freeze the feed. There is one exception. If no holder is left and the node
+begins the chain anew, its feed continues after a gap, because a holder that returns still has the earlier records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import re
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agent.chain.hlc import Position, Stamp, parse_stamp
+from agent.chain.record import Record, decode
+from agent.chain.replication import rendezvous
+from agent.chain.replication.feed_server import ADMIN, Peer
+from agent.chain.replication.replicator import Committed, Replicator
+from agent.chain.verify import Link
+from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, Append, Op, decode_op
+from agent.process.ticker import tick
+from agent.programs.copies.data_service import DataService
+from agent.programs.copies.holder_score import HolderCandidate, placement_obstacle
+from agent.programs.copies.holdings import Item, Key
+from discovery import sshsig
+from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.identity import id_text, node_id
+
+APPEND = "append"
+"""Kind of the records in user chains."""
+NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
+BEGIN_DELAY_S = 3.0
+"""Time for which a node's view must be stable before it begins a chain without holders."""
+HOLDER_TIMEOUT_S, HOLDER_INTERVAL_S = 8.0, 0.1
+"""Time that a request waits for a new chain, below the time limit of its caller; and between two looks."""
+CHECK_INTERVAL_S = 0.5
+COMMIT_TIMEOUT_S = 0.5
+SYNC_ROUNDS_MAX = 5
+"""Most attempts to catch up with a source that keeps growing; after that the fetch fails."""
+DEFAULT_RETENTION: tuple[int, int | None] = (64 << 20, None)
+"""Retention of chains without one in the spec: this many bytes, of any age."""
+CUT_DIVISOR = 10
+"""Part of a chain that is cut when it gets too large: one tenth, so that not every new record causes a cut."""
+AGE_CHECK_INTERVAL_S = 60.0
+ANY_AGE_MS = 2**53
+STATE_KEY = "user chains"
+"""Key under which the store saves `_StoredState`."""
+
+IdentifySigner = Callable[[Any, Op, Position], str]
+"""`(signer, op, position in time)` → the operator's name. Refused unless the key may append, or was allowed to at that
+time.
+"""
+
+
+class _StoredState(msgspec.Struct):
+    """State that survives a restart: `held` chains with their last replica count, and `ends` of own feeds in dropped
+    chains.
+    """
+
+    held: dict[str, int] = {}
+    ends: dict[str, Link] = {}
+    keep: dict[str, tuple[int, int | None]] = {}
+    """Retention of each held chain: bytes, and milliseconds or None for any age."""
+
+
+class _RecordPosition(NamedTuple):
+    """Position of a record in the chain's order, and the writer whose feed contains it."""
+
+    position: Position
+    writer: bytes
+
+
+def is_user_chain(name: str) -> bool:
+    """Returns True if users may have a chain of that name."""
+    return name != ADMIN and NAME_PATTERN.fullmatch(name) is not None
+
+
+class UserChains:
+    """Stores user chains: the `ReplicaStore` for this kind.
+
+    `signed` identifies the signer of a record. `name_of(node)` returns a node's name for people. `ready()` returns True
+    while this node is a running member.
+    """
+
+    def __init__(
+        self,
+        replicas: Replicator,
+        *,
+        me: int,
+        mesh: str,
+        members: Callable[[], Mapping[int, Peer]],
+        identify_signer: IdentifySigner,
+        name_of: Callable[[int], str],
+        ready: Callable[[], bool] = lambda: True,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.counters: Counter[str] = Counter()
+        """`begun`, `held`, `dropped`, `appended`, and the number of `cut` records."""
+        self._replicas = replicas
+        self._store = replicas.store
+        self._me = me
+        self._mesh = mesh
+        self._members = members
+        self._identify_signer = identify_signer
+        self._name_of = name_of
+        self._ready = ready
+        self._clock = clock
+        self._data: DataService | None = None
+        self._state = _StoredState()
+        self._spec: dict[str, int] = {}
+        self._retention: dict[str, tuple[int, int | None]] = {}
+        """Retention of each chain that a spec named."""
+        self._age_checked_at = clock()
+        self._unsaved = False
+        self._has_chains = asyncio.Event()
+        """Set when this node gets a chain to look after."""
+        self._pending_begins: dict[str, tuple[frozenset[int], float]] = {}
+        """Chains that this node is to begin: the view that it had, and since when."""
+        self._known_other_holders: dict[str, frozenset[int]] = {}
+        """Other holders of this node's chains at the last check."""
+        self._appending: Counter[str] = Counter()
+        self._reader_events: dict[asyncio.Event, str] = {}
+        replicas.holders_of = self.holders
+
+    # --- start and upkeep
+
+    def begin(self, data: DataService) -> None:
+        """Restores the chains that the previous process held, and announces them."""
+        self._data = data
+        note = self._store.read_note(STATE_KEY)
+        try:
+            self._state = msgspec.msgpack.decode(note or b"", type=_StoredState)
+        except msgspec.MsgspecError:  # nothing was saved, or it is damaged: all stored chains count as held
+            self._state = _StoredState({name: 0 for name in self._store.chains() if is_user_chain(name)})
+        self._retention = self._state.keep | self._retention
+        for name in self._state.held:
+            self._replicas.held_chains.add(name)
+            data.add_wanted_holding(self._holding_of(name))
+        self.set_spec(self._spec)
+
+    async def run(self) -> None:
+        """Begins chains without holders, and sends new records to new holders. Never returns."""
+        while True:
+            with contextlib.suppress(Refused):  # the disk is full: the next round tries again
+                await self.check_chains()
+            if not (self._spec or self._state.held or self._unsaved):
+                self._has_chains.clear()
+                await self._has_chains.wait()
+            await tick(CHECK_INTERVAL_S)
+
+    def set_spec(
+        self, counts: Mapping[str, int], keep: Mapping[str, tuple[int, int | None]] | None = None
+    ) -> None:
+        """Sets the chains of the spec in force, with their replica counts and retention."""
+        self._spec = {name: count for name, count in counts.items() if is_user_chain(name)}
+        self._has_chains.set()
+        self._retention |= keep or {}
+        if self._data is None:
+            return
+        keeps = {name: self._retention.get(name, DEFAULT_RETENTION) for name in self._state.held}
+        self._unsaved |= keeps != self._state.keep
+        self._state.keep = keeps
+        for name in self._state.held:
+            if (count := self._spec.get(name)) is not None and count != self._state.held[name]:
+                self._state.held[name] = count
+                self._data.add_holding(self._holding_of(name))
+
+    async def check_chains(self) -> None:
+        """Does all work that is due. Refused `journal_full`."""
+        data = self._data
+        if data is None or not self._ready():
+            self._pending_begins.clear()
+            return
+        for name in self._state.held:
+            others = frozenset(self.holders(name)) - {self._me}
+            if others - self._known_other_holders.get(name, frozenset()):
+                self._replicas.push(name)
+            self._known_other_holders[name] = others
+        if self._unsaved:
+            await self._save()
+        await self._retain()
+        without_holder = [
+            n for n in self._spec if n not in self._replicas.held_chains and not self.holders(n)
+        ]
+        eligible = self._eligible_nodes() if without_holder else frozenset()
+        own = {name for name in without_holder if rendezvous.holders(name, eligible, 1) == [self._me]}
+        now = self._clock()
+        self._pending_begins = {name: since for name, since in self._pending_begins.items() if name in own}
+        for name in sorted(own):
+            view, since = self._pending_begins.setdefault(name, (eligible, now))
+            if view != eligible:
+                self._pending_begins[name] = (eligible, now)
+            elif now - since >= BEGIN_DELAY_S:
+                del self._pending_begins[name]
+                self._replicas.held_chains.add(name)
+                self.counters["begun"] += 1
+                if (end := self._state.ends.get(name)) is not None:
+                    await self._store.resume(name, end)
+                await self._save_holding(name)
+
+    async def _retain(self) -> None:
+        """Deletes the oldest records of chains that are too large, and at longer intervals records that are too old."""
+        now = self._clock()
+        aged = now - self._age_checked_at >= AGE_CHECK_INTERVAL_S
+        if aged:
+            self._age_checked_at = now
+        for name in list(self._state.held):
+            keep_bytes, keep_ms = self._retention.get(name, DEFAULT_RETENTION)
+            if self.size(name) > keep_bytes or (aged and keep_ms is not None):
+                left = keep_bytes - keep_bytes // CUT_DIVISOR if self.size(name) > keep_bytes else keep_bytes
+                age_ms = ANY_AGE_MS if keep_ms is None else keep_ms
+                self.counters["cut"] += await self._store.retain(name, keep_bytes=left, keep_ms=age_ms)
+
+    # --- ReplicaStore
+
+    def head(self, name: str) -> str | None:
+        """Version vector of the chain: `NODE:NUMBER:HASH` for the end of each feed."""
+        if name not in self._state.held:
+            return None
+        ends = (
+            f"{id_text(node_id(head.writer))}:{head.link.id}:{head.link.hash[:16].hex()}"
+            for head in self._store.heads(name).values()
+        )
+        return ",".join(sorted(ends))
+
+    def covers(self, name: str, head: str) -> bool:
+        """Returns True if every feed is stored without a gap at least up to that version vector."""
+        if name not in self._state.held or self._store.missing(name):
+            return False
+        own = {id_text(node_id(found.writer)): found for found in self._store.heads(name).values()}
+        for end in filter(None, head.split(",")):
+            match end.split(":"):
+                case [node, number, digest] if node in own and number.isascii() and number.isdigit():
+                    found, at = own[node], int(number[:18])
+                    if at > found.link.id:
+                        return False
+                    base = self._store.feeds_by_writer(name)[found.writer].base
+                    if at < base.id:
+                        continue  # the record was stored here and deleted for its age or the chain's size
+                    stored = [base] if at == base.id else self._store.hashes(name, found.writer, at, at)
+                    if not stored or stored[0].hash[:16].hex() != digest:
+                        return False
+                case _:
+                    return False
+        return True
+
+    async def fetch(self, name: str, sources: Sequence[int], progress: Callable[[int, int], None]) -> None:
+        """Fetches a chain from all of these holders and holds it from then on.
+
+        Refused `bad_chain` or `journal_full`; Unreachable if no holder answers. Records that arrived are kept for the
+        next try.
+        """
+        if not is_user_chain(name):
+            raise Refused("bad_chain", "not a valid name for a chain")
+        self._replicas.held_chains.add(name)
+        try:
+            await self._sync_from(name, sources)
+            await self._store.flush()
+        except BaseException:
+            if name not in self._state.held:
+                self._replicas.held_chains.discard(name)
+            raise
+        self.counters["held"] += 1
+        await self._save_holding(name)
+        progress(size := self.size(name), size)
+
+    async def drop(self, name: str) -> None:
+        """Deletes a chain. Its removal is announced before its records are deleted. Refused `busy` during an append."""
+        if self._appending[name]:
+            raise Refused("busy", f"chain {name}: another record is being appended; try again")
+        if self._data is not None:
+            self._data.remove_holding("chain", name)
+        self._state.held.pop(name, None)
+        self._state.keep.pop(name, None)
+        self._known_other_holders.pop(name, None)
+        self._replicas.held_chains.discard(name)
+        self.notify_readers(name)
+        end = self._store.head_of(name, self._store.pub)
+        if end.id and end.id >= self._own_end_number(name):
+            self._state.ends[name] = end
+        await self._save()
+        await self._replicas.forget(name)
+        await self._store.drop(name, own=True)
+        self.counters["dropped"] += 1
+
+    async def _sync_from(self, name: str, sources: Sequence[int]) -> None:
+        """Syncs with every source that answers, because any of them may have the newest records."""
+        last: QuarterdeckError = Unreachable(f"chain {name}: no node that has it answers")
+        got = False
+        for node in sources:
+            member = self._members().get(node)
+            if member is None or not member.present:
+                continue
+            try:
+                await self._sync_until_current(member, name)
+                got = True
+            except QuarterdeckError as why:
+                last = why
+        if not got:
+            raise last
+
+    async def _sync_until_current(self, member: Peer, name: str) -> None:
+        for _ in range(SYNC_ROUNDS_MAX):
+            await self._replicas.sync(member, name)
+            if not await self._replicas.lacks_records(member, name):
+                return
+        raise RemoteError(f"chain {name}: {id_text(member.id)} has records that could not be fetched")
+
+    async def _save_holding(self, name: str) -> None:
+        """Saves durably that this node holds the chain, then announces it."""
+        self._state.held[name] = self._spec.get(name, self._state.held.get(name, 0))
+        self._state.keep[name] = self._retention.get(name, DEFAULT_RETENTION)
+        self._has_chains.set()
+        await self._save()
+        if self._data is not None and name in self._state.held:
+            self._data.add_wanted_holding(self._holding_of(name))
+
+    def _own_end_number(self, name: str) -> int:
+        """Number of this node's newest record in a chain that it dropped."""
+        end = self._state.ends.get(name)
+        return 0 if end is None else end.id
+
+    async def _save(self) -> None:
+        self._unsaved = False
+        await self._store.write_note(STATE_KEY, msgspec.msgpack.encode(self._state))
+
+    def _holding_of(self, name: str) -> Item:
+        return Item("chain", name, count=self._state.held[name])
+
+    # --- queries
+
+    def holds(self, name: str) -> bool:
+        return name in self._state.held
+
+    def holders(self, name: str) -> list[int]:
+        """Live nodes that hold the chain, as far as this node knows: this node first, then the leader."""
+        if self._data is None:
+            return []
+        key: Key = ("chain", name)
+        found = sorted(self._data.holdings.live_holders(key), reverse=True)
+        return sorted(found, key=lambda node: node != self._me)
+
+    def size(self, name: str) -> int:
+        """Size of the chain's records on this node, in bytes."""
+        return sum(feed.bytes for feed in self._store.feeds(name))
+
+    def unheld(self) -> dict[str, tuple[int, str]]:
+        """Chains of the spec without a live holder: the replica count of each, and the reason for the wait."""
+        if self._data is None:
+            return {}
+        candidates = self._data.candidates()
+        eligible = self._eligible_nodes()
+        return {
+            name: (count, self._waiting_reason(name, eligible, candidates))
+            for name, count in sorted(self._spec.items())
+            if name not in self._state.held and not self.holders(name)
+        }
+
+    async def wait_for_holder(self, name: str) -> None:
+        """Waits until a node holds a chain that the spec got a moment ago. Returns at once for any other."""
+        until = time.monotonic() + HOLDER_TIMEOUT_S
+        while name in self._spec and not self.holders(name) and self._eligible_nodes():
+            if time.monotonic() >= until:
+                return
+            await asyncio.sleep(HOLDER_INTERVAL_S)
+
+    def _eligible_nodes(self) -> frozenset[int]:
+        """Nodes that may begin a chain. A workstation does so only if no host can."""
+        candidates = self._data.candidates() if self._data is not None else {}
+        able = [c for c in candidates.values() if c.live and not c.cordoned and not c.draining]
+        return frozenset(c.id for c in [c for c in able if not c.workstation] or able)
+
+    def _waiting_reason(
+        self, name: str, eligible: frozenset[int], candidates: Mapping[int, HolderCandidate]
+    ) -> str:
+        if eligible:
+            first = self._name_of(rendezvous.holders(name, eligible, 1)[0])
+            return f"{first} creates it when the list of members has not changed for {BEGIN_DELAY_S:g} s"
+        return placement_obstacle(candidates.values(), ()) or ""
+
+    def not_held_error(self, name: str) -> Refused:
+        """Error for a request about a chain that this node does not hold. It names the holders."""
+        names = ", ".join(self._name_of(node) for node in self.holders(name) if node != self._me)
+        if names:
+            return Refused(
+                "not_held",
+                f"chain {name[:64]}: this node has no copy, but {names} "
+                f"ha{'s' if ',' not in names else 've'} one",
+            )
+        cure = (
+            "a node will create it soon, try again"
+            if name in self._spec
+            else "name it in a [[chain]] of the spec"
+        )
+        return Refused("not_held", f"chain {name[:64]}: no running node has it; {cure}")
+
+    # --- appending
+
+    async def append(
+        self, op: Op, message: bytes, signature: str, operator_name: str, content: bytes | None
+    ) -> Committed:
+        """Appends the content of an authorised operation to its chain, together with the signed message.
+
+        Refused `not_held`, `malformed`, `too_large`, `unsettled` or `journal_full`; nothing is written then.
+        """
+        args = op.args
+        if not isinstance(args, Append) or content is None:
+            raise Refused("malformed", "append: the record is missing")
+        if len(content) > APPEND_MAX_BYTES:
+            raise Refused(
+                "too_large", f"the record has {len(content)} bytes; at most {APPEND_MAX_BYTES} are allowed"
+            )
+        if hashlib.sha256(content).hexdigest() != args.sha256:
+            raise Refused("malformed", "append: the record differs from the one that was signed")
+        name = args.chain
+        if name not in self._state.held:
+            raise self.not_held_error(name)
+        if self._store.head_of(name, self._store.pub).id < self._own_end_number(name):
+            raise Refused(
+                "unsettled", f"chain {name}: this node is still fetching its own earlier records; try again"
+            )
+        body = {
+            "op_id": op.op_id,
+            "by": operator_name,
+            "message": message,
+            "signature": signature,
+            "content": content,
+        }
+        self._appending[name] += 1
+        try:
+            committed = await self._replicas.commit(name, APPEND, body, timeout_s=COMMIT_TIMEOUT_S)
+        finally:
+            self._appending[name] -= 1
+        self.counters["appended"] += 1
+        return committed
+
+    # --- reading
+
+    def notify_readers(self, chain: str) -> None:
+        """Wakes readers that follow a chain, because it has new records or was dropped."""
+        for event, name in self._reader_events.items():
+            if name == chain:
+                event.set()
+
+    async def tail(self, name: str, limit: int, follow: bool = False) -> AsyncIterator[dict[str, Any]]:
+        """Newest `limit` records in the chain's order, oldest first: `{at_ms, node, op_id, by, text | base64,
+        verified}`.
+
+        The first record has `gone` if it is the oldest stored one and older ones were deleted. With `follow` each new
+        record is yielded as it arrives, until Refused `not_held` when this node no longer holds the chain. `verified`
+        is True if an authorised key signed exactly this content for this chain.
+        """
+        new_records = asyncio.Event()
+        self._reader_events[new_records] = name
+        try:
+            seen: dict[bytes, int] = {}
+            places = await self._places(name, seen, limit)
+            older_deleted = {"gone": True} if len(places) <= limit and self._ends_at_cut(name, limit) else {}
+            for place in places[len(places) - min(limit, len(places)) :]:
+                if (row := self._row(name, place)) is not None:
+                    yield {**row, **older_deleted}
+                    older_deleted = {}
+            while follow:
+                if name not in self._state.held:
+                    raise self.not_held_error(name)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(CHECK_INTERVAL_S):
+                        await new_records.wait()
+                new_records.clear()
+                for place in await self._places(name, seen):
+                    if (row := self._row(name, place)) is not None:
+                        yield row
+        finally:
+            del self._reader_events[new_records]
+
+    def _ends_at_cut(self, name: str, limit: int) -> bool:
+        """Returns True if the newest `limit` records of each feed are all that is stored, and older ones of any feed
+        were deleted.
+        """
+        feeds = self._store.feeds(name)
+        return any(feed.base.id for feed in feeds) and all(feed.records <= limit for feed in feeds)
+
+    async def _places(
+        self, name: str, seen: dict[bytes, int], limit: int | None = None
+    ) -> list[_RecordPosition]:
+        """Positions of all records after those in `seen`, in order, with at most the newest `limit` of each feed."""
+        found: list[_RecordPosition] = []
+        for feed in self._store.feeds(name):
+            after = seen.get(feed.writer, 0 if limit is None else max(0, feed.head.id - limit))
+            for stored in self._store.records(name, feed.writer, after) if after < feed.head.id else ():
+                found.append(_RecordPosition(_position_of(stored.record, feed.writer), feed.writer))
+            seen[feed.writer] = feed.head.id
+            await asyncio.sleep(0)
+        return sorted(found)
+
+    def _row(self, name: str, place: _RecordPosition) -> dict[str, Any] | None:
+        number = place.position.number
+        parcels = self._store.fetch_spans(name, place.writer, [(number, number)], 1)
+        if not parcels:
+            return None
+        body = decode(parcels[0].rows[0][0]).body or {}
+        content = body.get("content")
+        content = content if isinstance(content, bytes) else b""
+        signer = self._verified_signer(name, place.position, body, content)
+        claimed = body.get("by")
+        row = {
+            "at_ms": place.position.wall_ms,
+            "node": self._name_of(place.position.node),
+            "op_id": body.get("op_id") if isinstance(body.get("op_id"), str) else None,
+            "text": None,
+            "base64": None,
+            "by": signer if signer is not None else claimed[:128] if isinstance(claimed, str) else None,
+        }
+        try:
+            row["text"] = content.decode()
+        except UnicodeDecodeError:
+            row["base64"] = base64.b64encode(content).decode()
+        return {**row, "verified": signer is not None}
+
+    def _verified_signer(
+        self, name: str, position: Position, body: Mapping[str, Any], content: bytes
+    ) -> str | None:
+        """Name of the operator who signed exactly this record; None if that can't be proved."""
+        message, signature = body.get("message"), body.get("signature")
+        if not isinstance(message, bytes) or not isinstance(signature, str):
+            return None
+        try:
+            signer = sshsig.verify(message, signature, NAMESPACE)
+            op = decode_op(message)
+            about = (op.message.mesh, op.message.target, op.op_id)
+            if not isinstance(op.args, Append) or about != (
+                self._mesh,
+                id_text(position.node),
+                body.get("op_id"),
+            ):
+                return None
+            if (op.args.chain, op.args.sha256) != (name, hashlib.sha256(content).hexdigest()):
+                return None
+            return self._identify_signer(signer, op, position)
+        except QuarterdeckError:
+            return None
+
+
+def _position_of(record: Record, writer: bytes) -> Position:
+    """Position by the record's stamp, or by its own time if it has no stamp."""
+    try:
+        stamp = parse_stamp((record.body or {}).get("hlc"))
+    except RemoteError:
+        stamp = Stamp(record.emitted_at_ms, 0)
+    return Position(stamp.wall_ms, stamp.counter, node_id(writer), record.id)

@@ -1,0 +1,569 @@
+"""Engine of a node, connected to the other parts of the agent.
+
+The pure reconciler (`agent.programs.reconciler`) decides. This module brings its decisions to the daemons, gossip, the event
+stream and the journal, and brings observations of this node and of its peers to the reconciler. Operator settings
+(drain, cordon, maintenance, replicas to drop) are stored durably, so the next process restores them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+import msgspec
+
+from agent.context.node_context import NodeContext
+from agent.core.failure_record import AGENT_SOURCE
+from agent.core.maintenance_state import MaintenanceState
+from agent.daemons.daemon_controls import DaemonControl, DrainFinish, DrainStart
+from agent.mesh.network.connections import ConnectionPool
+from agent.process.event_log import wall_ms
+from agent.process.shutdown import Shutdown
+from agent.process.system.interpreter import replaced_python
+from agent.process.tasks import Tasks, cause_text
+from agent.programs.adoption import ServiceAdoption, ServiceManagers
+from agent.programs.backoff_store import BackoffStore
+from agent.programs.copies.member_fitness import exempt_chains
+from agent.programs.engine_runtime import EngineRuntime
+from agent.programs.executor import journal_outcomes
+from agent.programs.full_disks import find_full_disk, freed_disks, full_disk_among, full_folders
+from agent.programs.history_writer import HistoryWriter
+from agent.programs.operator_state import read_operator_state, restored_events, save_operator_state
+from agent.programs.peer_monitor import PeerMonitor
+from agent.programs.reconciler.actions import (
+    Action,
+    ApplyBackoff,
+    CommitMaintenanceTransition,
+    DispatchError,
+    MarkAvoid,
+    StartDaemon,
+    StopDaemon,
+)
+from agent.programs.reconciler.explain import explain
+from agent.programs.reconciler.inputs import (
+    Admin,
+    AdminOp,
+    DaemonLifecycle,
+    Event,
+    Id,
+    LocalFailure,
+    MaintenanceObserved,
+    SelfHealth,
+    Started,
+    Stopping,
+)
+from agent.programs.reconciler.node_lifecycle import Transition
+from agent.programs.reconciler.snapshot import Snapshot
+from agent.programs.reconciler.tuning import EngineConfig
+from agent.programs.recorder import Recorder
+from agent.programs.supervisor.exit_status import with_full_disk
+from agent.programs.supervisor.supervisor import Supervisor
+from agent.spec.spec_file import DaemonSpec, Resources
+from discovery.errors import Refused
+from discovery.gossip_pool import GossipPool
+from discovery.identity import id_text
+from discovery.lifecycle import BUSY_CODES, Cause, CauseCode, State
+from discovery.member import Vitals
+
+ENGINE_TIMEOUT_S = 2.0
+REASON_CHARS = 96
+SAVE_BACKOFFS_AFTER_S = 0.05
+"""Delay before the crash of a daemon is saved. The event has to be folded first; the next tick would be too late."""
+LISTEN_DELAY_S = 2.0
+END_SIGNALS = ("crashed", "exited_cleanly", "killed")
+KILL_MARGIN_MS = 250
+"""Margin before the deadline of a drain at which daemons are killed, so they are gone when the deadline is checked."""
+STOP_GRACE_S = 30.0
+"""Time that the daemons of a leaving node get to end; each gets at most its own grace period."""
+
+
+class AssignedDaemons(Protocol):
+    """Assignments of this node, as far as the engine needs them."""
+
+    def daemon(self, name: str) -> DaemonSpec | None: ...
+    def assignment_bits(self, *, cordoned: bool) -> bytes: ...
+    def admit(self, name: str, needs: Resources | None) -> bool: ...
+    def evaluate(self) -> None: ...
+    def evaluate_soon(self) -> None: ...
+    def stop_reason(self, name: str) -> str: ...
+    def start_reason(self, name: str) -> str: ...
+
+
+class ReplicaDispatcher(Protocol):
+    """Data service of this node, as far as the engine needs it."""
+
+    async def dispatch(self, action: Action) -> object: ...
+
+
+class Engine:
+    """The engine of one node. `name_of` returns the name of a node for people."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        pool: GossipPool,
+        life: Shutdown,
+        connections: ConnectionPool,
+        name_of: Callable[[int], str],
+    ) -> None:
+        self._context = context
+        self._pool = pool
+        self._swim = pool.swim
+        self._life = life
+        self._peers = PeerMonitor(pool.swim.members, pool.swim.watch_changes(), connections.waiting_ms)
+        self._name_of = name_of
+        self._topics = context.topics
+        self._assignments: AssignedDaemons
+        self._replicas: ReplicaDispatcher
+        self.op_lock = asyncio.Lock()
+        """Held from the check of the node's state until an op is folded, so that no other op comes between."""
+        place = context.place.path / "daemons"
+        self.adopting = ServiceAdoption(
+            place,
+            manager=ServiceManagers(context.name).get,
+            send_event=self._on_daemon_event,
+            report_problem=self._on_daemon_failure,
+            on_change=self._on_service_change,
+        )
+        self.daemons = Supervisor(
+            place,
+            node_id=id_text(context.id),
+            node_name=context.name,
+            mesh=context.mesh,
+            on_event=self._on_daemon_event,
+            on_failure=self._on_daemon_failure,
+            admit=self._admit_class,
+            adopted_units=self.adopting,
+            find_full_disk=find_full_disk,
+            secret=context.place.secrets.secret,
+        )
+        self._disk_checks = Tasks("vitals")
+        self._published_counts = (0, 0, 0)
+        self._failed_services: tuple[tuple[str, str], ...] = ()
+        """Services of this host that failed, and that no daemon of the spec is."""
+        self._marks: dict[str, tuple[Cause, str]] = {}
+        self._history = HistoryWriter(
+            context.journal,
+            counts=lambda: self._daemon_counts(self.loop.snapshot)[:2],
+            pid_of=lambda daemon: self.daemons.facts(daemon).pid,
+        )
+        self._last_daemons: Any = None
+        self._published_deadline_ms: int | None = None
+        self._last_explanation: tuple[Any, ...] = ()
+        self._kept_before_update: frozenset[str] = frozenset()
+        """Daemons that a cordoned node kept before its update and that have not started again yet."""
+        self._kept: frozenset[str] = frozenset()
+        self.begun = self._backoff_save_due = False
+        self._awaiting_drain_finish: set[str] = set()
+        """Daemons that ended in a drain. Each gets `DrainFinish` once it runs again."""
+        self._owed_drain_start: set[str] = set()
+        """Daemons that serve on in a drain. Each gets `DrainStart` only when it is stopped."""
+
+    # --- start and stop
+
+    async def begin(self, assignments: AssignedDaemons, replicas: ReplicaDispatcher) -> None:
+        """Starts the loop and the executor, then restores what the last process left in force. `replicas` carries out the
+        actions about replicas."""
+        self._assignments, self._replicas = assignments, replicas
+        me, settings, journal = self._context, self._context.settings, self._context.journal
+        config = EngineConfig(
+            cpu_budget_permille=round(settings.cpu_budget * 10),
+            mem_budget_permille=round(settings.mem_budget * 10),
+            disk_budget_permille=round(settings.disk_budget * 10),
+            degraded_rtt_ms=settings.rtt_limit,
+            exempt_chains=exempt_chains(me.id),
+        )
+        recorder = Recorder(settings.record, me.id, config) if settings.record else None
+        self.runtime = EngineRuntime.start(
+            config,
+            self,
+            this_node=me.id,
+            on_transition=self._on_transition,
+            on_control=self._on_control,
+            on_snapshot=self._on_snapshot,
+            keep=journal_outcomes(journal, wall_ms),
+            recorder=recorder,
+            zone_of=self._zone_of,
+        )
+        self.loop = self.runtime.loop
+        self._backoffs = BackoffStore(journal, self.loop.now_ms)
+        for task in self.runtime.tasks:
+            task.add_done_callback(self._end_node_on_error)
+        self.runtime.install_rtt_probe("pool", self._peers.rtts)
+        self.runtime.install_health_probe("pool", self._peers.healths)
+        self.loop.install_event_probe("members", self._peers.states)
+        handover = journal.handover()
+        if handover is not None:
+            self._kept_before_update = frozenset(read_operator_state(journal).ran)
+            await self.publish(Started(True, handover.by, handover.op_id, survey=True))
+            journal.set_handover(None)
+        else:
+            await self.publish(Started(survey=True))
+        self.loop.request_tick()  # maintenance times count from a tick: there must be one before the first op
+        await self._restore()
+        self.begun = True
+
+    def _end_node_on_error(self, task: asyncio.Task[None]) -> None:
+        """Ends the node if its loop or executor has died: nothing would supervise the daemons. They keep running, and the
+        next process adopts them."""
+        if not task.cancelled() and (why := task.exception()) is not None:
+            self._context.events.emit("node.defect", reason=cause_text(why))
+            self._life.request_stop("error", cause_text(why))
+
+    async def _restore(self) -> None:
+        await asyncio.gather(*map(self.loop.publish_folded, self._backoffs.load()))
+        for event in restored_events(self._context.journal, self._context.id):
+            await self.publish(event)
+
+    async def begin_daemons(self, specs: dict[str, DaemonSpec]) -> list[str]:
+        """Adopts the daemons that an earlier process left running; returns their names."""
+        adopted = await self.daemons.adopt_processes(specs)
+        if adopted:
+            self._context.events.emit("daemons.adopted", reason=", ".join(adopted))
+        return adopted
+
+    async def stop_daemons(self, by: str | None, op_id: str | None) -> None:
+        """Stops every daemon, and kills those that outlast their grace period; meanwhile the node shows Draining
+        (`stopping`). Services that the spec adopts keep running."""
+        self.adopting.release()
+        if not self.daemons.names():
+            return
+        await self.publish(Stopping(by, op_id))
+        self.loop.request_tick()
+        await self.daemons.stop_all(STOP_GRACE_S)
+
+    async def hand_over_daemons(self) -> None:
+        """Stops the daemons before an update, except those that live through one."""
+        await self.daemons.stop_all(STOP_GRACE_S, lambda spec: not spec.restart_on_update)
+
+    async def close(self) -> None:
+        """Ends the loop and releases the daemons; those that still run keep running."""
+        await self._disk_checks.close()
+        await self.daemons.close()
+        if hasattr(self, "runtime"):
+            await self.runtime.shutdown()
+
+    # --- events
+
+    async def publish(self, event: Event) -> Transition | None:
+        """Publishes an event and waits until it is folded; then the member record shows the result."""
+        move = await self.loop.publish_folded(event, ENGINE_TIMEOUT_S)
+        if isinstance(event, Admin | MaintenanceObserved):
+            self._save_operator_state()
+        self.update_record()
+        return move
+
+    async def apply_admin_op(self, op: AdminOp) -> Transition | None:
+        """Applies an accepted op of an operator; its consequences follow at once, not at the next tick."""
+        move = await self.publish(Admin(admin=op))
+        self._save_backoffs()
+        self.daemons.limit_stops(self.empty_in_ms)
+        self.loop.request_tick()
+        return move
+
+    @property
+    def empty_in_ms(self) -> int | None:
+        """Milliseconds that daemons have at most before a drain or maintenance is due; None without a deadline."""
+        by_ms = self.loop.life.empty_by_ms
+        return None if by_ms is None else max(0, by_ms - self.loop.now_ms() - KILL_MARGIN_MS)
+
+    def publish_nowait(self, event: Event) -> None:
+        """Publishes an event without waiting. Events are folded in the order of these calls, once the queue has room."""
+        self.loop.publish_nowait(event)
+
+    def record_usage_from(self, take: Callable[[], Mapping[str, object]]) -> None:
+        """Adds the keys that `take` returns to each record of the load."""
+        self._history.take_usage = take
+
+    def record_vitals(self, vitals: Vitals) -> None:
+        """Takes a sample of this host's load, and looks if a full disk has room again."""
+        if (folders := full_folders(self.loop.state)) and not self._disk_checks:
+            self._disk_checks.spawn(self._publish_freed_disks(folders))
+        problem = self._context.place.problem() or replaced_python()
+        self.publish_nowait(SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem))
+        self._history.record_vitals(vitals)
+
+    async def _publish_freed_disks(self, folders: list[str]) -> None:
+        for event in await freed_disks(folders):
+            self.publish_nowait(event)
+
+    def _on_service_change(self) -> None:
+        self._assignments.evaluate()
+
+    def _admit_class(self, daemon: str, needs: Resources | None) -> bool:
+        return self._assignments.admit(daemon, needs)
+
+    def _on_daemon_event(self, event: DaemonLifecycle) -> None:
+        if event.signal in END_SIGNALS and not self._backoff_save_due:
+            self._backoff_save_due = True
+            asyncio.get_running_loop().call_later(SAVE_BACKOFFS_AFTER_S, self._save_backoffs)
+        if event.signal in ("starting", "started"):
+            event = msgspec.structs.replace(event, version=self.daemons.fingerprint(str(event.daemon)))
+        elif event.signal == "crashed" and not event.full_disk:
+            event = with_full_disk(event, full_disk_among([self._context.place.path]))
+        self.publish_nowait(event)
+        if event.signal == "started" and str(event.daemon) in self._awaiting_drain_finish:
+            self._send_drain_finish(str(event.daemon))
+        if event.signal in END_SIGNALS:
+            self._assignments.evaluate_soon()
+        if event.signal in (*END_SIGNALS, "started", "released"):
+            reason = event.reason
+            if event.signal == "exited_cleanly" and not reason:
+                reason = self._assignments.stop_reason(str(event.daemon))
+            elif event.signal == "started" and not reason:
+                reason = self._assignments.start_reason(str(event.daemon))
+            self._context.events.emit(
+                f"daemon.{event.signal}",
+                daemon=event.daemon,
+                reason=reason or None,
+                source="supervisor",
+            )
+
+    def _on_control(self, control: DaemonControl) -> None:
+        """Passes a control to the running daemons. A daemon that ended in a drain gets the end of that drain once it
+        runs again: its stored state may still say that a drain is on."""
+        running = self.daemons.names()
+        if isinstance(control, DrainStart):
+            self._awaiting_drain_finish.clear()
+            self._owed_drain_start = set(filter(self.loop.state.overlaps, running))
+        for name in running:
+            if name not in self._owed_drain_start or not isinstance(control, DrainStart | DrainFinish):
+                self.daemons.send_control(control, name)
+        if isinstance(control, DrainFinish):
+            wanted = {str(key) for key, intent in self.loop.state.desired.daemons.items() if intent.run}
+            self._awaiting_drain_finish = wanted - set(running)
+            self._owed_drain_start.clear()
+
+    def _send_drain_finish(self, name: str) -> None:
+        """Sends `DrainFinish` to one daemon; one that doesn't report readiness gets a moment to start listening."""
+        self._awaiting_drain_finish.discard(name)
+        spec = self._assignments.daemon(name)
+        after_s = 0.0 if spec is not None and spec.readiness == "sd_notify" else LISTEN_DELAY_S
+        loop = asyncio.get_running_loop()
+        loop.call_later(after_s, self.daemons.send_control, DrainFinish(), name)
+
+    def _on_daemon_failure(self, daemon: str, reason: str) -> None:
+        self.publish_nowait(LocalFailure("daemon", daemon, reason))
+
+    def _zone_of(self, node: Id) -> str:
+        member = self._swim.members.get(node) if isinstance(node, int) else None
+        return member.record.tags.get("zone", "") if member is not None else ""
+
+    # --- results of the reconciler
+
+    def _on_transition(self, move: Transition) -> None:
+        """Publishes a state transition of this node to gossip, the event stream and the journal."""
+        self.update_record()
+        event = self._context.events.emit(
+            "node.state_changed",
+            from_=move.old.word if move.old is not None else None,
+            to=move.new.word,
+            reason=move.reason or None,
+            by=move.by,
+            op_id=move.op_id,
+        )
+        self._history.store_vitals()
+        kept = {k: event[k] for k in ("from", "to", "reason", "by", "op_id")}
+        self._context.journal.append("node.state_changed", kept, at_ms=event["at_ms"])
+        self._topics.view_changed.publish(())
+
+    def _on_snapshot(self, snapshot: Snapshot) -> None:
+        """Updates what peers see: the counts of daemons and failures, and why a drain is not finished."""
+        self._publish_counts(snapshot)
+        if snapshot.daemons is not self._last_daemons:
+            self._last_daemons = snapshot.daemons
+            self._save_backoffs()
+            self._history.record_daemons(snapshot, complete=self.loop.state.surveyed)
+        for failure in self._history.record_failures(snapshot.recent_failures):
+            if failure.source != AGENT_SOURCE:  # those are in the log already, with their place
+                about = {"source": failure.source, "action": failure.action, "target": failure.target}
+                self._context.events.log("node.failure", reason=failure.reason, **about)
+        local, maintenance = snapshot.local, snapshot.local_maintenance
+        left = (local.drain and local.drain.left, maintenance.left)
+        explanation = (local.reason, *left, maintenance.state, local.cordoned)
+        if explanation != self._last_explanation or (local.cordoned and snapshot.daemons):
+            self._last_explanation = explanation
+            self.update_record()
+        if local.cordoned and self._undisturbed and self.kept_daemons() != self._kept:
+            self._save_operator_state()
+
+    def _publish_counts(self, snapshot: Snapshot) -> None:
+        swim, counts = self._swim, self._daemon_counts(snapshot)
+        if counts != self._published_counts and swim.local.vitals is not None:
+            self._published_counts = counts
+            swim.set_vitals(self.with_counts(swim.local.vitals), time.monotonic())
+            self._pool.flush()
+            self._topics.view_changed.publish(())
+
+    def set_failed_services(self, services: Sequence[tuple[str, str]]) -> None:
+        """Marks this node with kind and name of its host's failed services. Its state stays as it is."""
+        self._failed_services = tuple(services)
+        self._publish_counts(self.loop.snapshot)
+        self.update_record()
+
+    def set_clock_trouble(self, text: str) -> None:
+        """Marks this node with a sentence about its wrong clock; an empty one ends that."""
+        self.set_mark(Cause(CauseCode.CLOCK, text), text)
+
+    def set_mark(self, cause: Cause, text: str) -> None:
+        """Adds a few words about trouble of its host to this node's reason, in place of earlier ones with that code; none
+        end that. Its state stays as it is."""
+        self._marks[cause.code] = cause, text
+        self.update_record()
+
+    def _save_backoffs(self) -> None:
+        self._backoff_save_due = False
+        if self.begun:
+            self._backoffs.save(self.loop.state)
+
+    def _daemon_counts(self, snapshot: Snapshot) -> tuple[int, int, int]:
+        """Returns (running daemons, running or wanted daemons, recent failures)."""
+        me = self._context.id
+        running = wanted = 0
+        for view in snapshot.daemons.values():
+            runs = view.state in ("running", "stopping")
+            running += runs
+            wanted += runs or (view.intent == "run" and view.pinned in (None, me))
+        return running, wanted, len(snapshot.recent_failures) + len(self._failed_services)
+
+    def with_counts(self, vitals: Vitals) -> Vitals:
+        """Returns the vitals with the current counts of daemons and failures."""
+        running, total, failures = self._daemon_counts(self.loop.snapshot)
+        return msgspec.structs.replace(
+            vitals,
+            daemons_running=min(running, 65535),
+            daemons_total=min(total, 65535),
+            failures=failures,
+        )
+
+    def update_record(self) -> None:
+        """Updates this node's member record from the engine's state, and broadcasts the record if it changed."""
+        life, share = self.loop.life, self._assignments
+        record, state = self._swim.local.record, self.loop.state
+        if life.state is State.LEAVING:
+            return  # the goodbye message has the final state
+        maintenance = life.maintenance
+        deadline_at_ms = None
+        if life.update is not None:
+            deadline_at_ms = life.update.deadline_at_ms
+        reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
+        causes = list(state.causes) if life.state is State.DEGRADED else []
+        if life.state in (State.ALIVE, State.DEGRADED):
+            marks = {cause: text for cause, text in self._marks.values() if text}
+            if failed := self._failed_services:
+                (kind, name), more = failed[0], f" and {len(failed) - 1} more" if failed[1:] else ""
+                name = name if kind == "unit" else f"{kind} {name}"
+                marks[Cause(CauseCode.SERVICE)] = f"{name}{more} failed"
+            is_busy = all(cause.code in BUSY_CODES for cause in causes)  # the least trouble, so it comes last
+            parts = (*marks.values(), reason) if is_busy else (reason, *marks.values())
+            causes += marks
+            reason = "; ".join(filter(None, parts))
+        if life.state is State.DRAINING and state.draining:
+            causes += [Cause(CauseCode.STOPPING)] if life.stopping else []
+            if left := ", ".join(state.remaining_work()):
+                deadline_at_ms = life.empty_by_ms
+                if maintenance.state is not MaintenanceState.DRAIN_FAILED:  # its reason names what was left
+                    reason = f"{reason}: {left}"
+            elif life.drain and not life.stopping and not life.after_failed_update:
+                reason, causes = "drained", [Cause(CauseCode.DRAINED)]
+        wanted: dict[str, Any] = {
+            "state": life.state,
+            "cordoned": life.cordoned or record.workstation or record.limit > 0,
+            "limited_and_cordoned": life.cordoned and record.limit > 0,
+            "reason": _truncate(reason),
+            "causes": causes,
+            "maintenance": maintenance.state.value,
+            "keeps": share.assignment_bits(cordoned=life.cordoned),
+        }
+        changes = {k: v for k, v in wanted.items() if getattr(record, k) != v}
+        if changes or deadline_at_ms != self._published_deadline_ms:
+            self._published_deadline_ms = deadline_at_ms
+            left_ms = None if deadline_at_ms is None else max(0, deadline_at_ms - self.loop.now_ms())
+            changes["deadline_ms"] = left_ms
+            self._swim.update_self(time.monotonic(), **changes)
+            self._pool.flush()
+            self._topics.own_record_changed.publish()
+            share.evaluate_soon()
+            self._topics.view_changed.publish(())
+
+    @property
+    def _undisturbed(self) -> bool:
+        """Returns True if the daemons that run are the wanted ones: no drain, shutdown or update is ending any."""
+        return not (self.loop.state.draining or self.loop.life.update or self._life.stopping)
+
+    def kept_daemons(self) -> frozenset[str]:
+        """Returns the daemons that stay on this node while it is cordoned: those that run or are about to run again."""
+        if self.loop.life.update is not None:
+            return self._kept  # daemons that an update stops come back
+        state = self.loop.state
+        wanted = {key for key, intent in state.desired.daemons.items() if intent.run}
+        kept = {
+            str(key)
+            for key, d in state.daemons.items()
+            if d.running or (d.ran_since_cordon and (key in wanted or d.backoff.until_ms is not None))
+        }
+        if self.loop.state.draining or not self.loop.life.cordoned:
+            self._kept_before_update = frozenset()
+        return self._kept_before_update.union(kept)
+
+    def _save_operator_state(self) -> None:
+        """Stores the operator settings. If the disk refuses, that is reported, and the settings stay in force."""
+        if self._undisturbed:
+            self._kept = self.kept_daemons()
+        try:
+            save_operator_state(self._context.journal, self.loop.life, self.loop.now_ms(), self._kept)
+        except Refused as why:
+            self._topics.write_refused.publish(why)
+
+    async def _commit_maintenance(self, action: CommitMaintenanceTransition) -> None:
+        """Stores this node's own maintenance transition durably, then publishes it as observed."""
+        body = {"state": action.state.value, "reason": action.reason}
+        try:
+            self._context.journal.append("maintenance.transition", body, at_ms=wall_ms(), durable=True)
+        except Refused as why:
+            raise DispatchError(why.sentence, retry_after_ms=1000) from why
+        before = self.loop.life.maintenance.state
+        await self.publish(MaintenanceObserved(self._context.id, action.state, action.reason))
+        self.loop.request_tick()
+        self._context.events.emit(
+            "node.maintenance",
+            from_=before.value,
+            to=self.loop.life.maintenance.state.value,
+            reason=action.reason,
+            op_id=self.loop.life.maintenance.op_id,
+            by=self.loop.life.maintenance.by,
+        )
+
+    # --- actions
+
+    async def dispatch(self, action: Action) -> None:
+        """Starts an action. Returns once the action is under way; its result comes back as events."""
+        deed = explain(
+            self.loop.state, action, lambda key: self._name_of(key) if isinstance(key, int) else key
+        )
+        await self._carry_out(action)
+        if deed is not None:
+            self._context.events.emit(deed.kind, target=deed.target, reason=deed.reason)
+
+    async def _carry_out(self, action: Action) -> None:
+        match action:
+            case StartDaemon(daemon=daemon):
+                await self.daemons.start(str(daemon))
+            case StopDaemon(daemon=daemon):
+                if daemon in self._owed_drain_start:
+                    self._owed_drain_start.remove(daemon)
+                    self.daemons.send_control(DrainStart(self.empty_in_ms or 0), daemon)
+                # The supervisor enforces the daemon's own grace period: it also knows when a daemon asks for more time.
+                await self.daemons.stop(str(daemon), self.empty_in_ms)
+            case CommitMaintenanceTransition():
+                await self._commit_maintenance(action)
+            case MarkAvoid() | ApplyBackoff():
+                return  # in force since reconcile wrote them back to the state
+            case _:
+                await self._replicas.dispatch(action)
+
+
+def _truncate(text: str) -> str:
+    return text if len(text) <= REASON_CHARS else text[: REASON_CHARS - 1] + "…"

@@ -1,0 +1,133 @@
+"""Runtime of the engine: starts the loop and the executor together, and ends them together.
+
+`EngineRuntime.start(config, dispatcher, this_node=…)` starts both as tasks of the running event loop. A runtime that is
+dropped without `await runtime.shutdown()` cancels its tasks and raises a ResourceWarning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from agent.daemons.daemon_controls import DaemonControl
+from agent.process.ticker import due
+from agent.programs.executor import ActionDispatcher, Executor, OutcomeWriter
+from agent.programs.loop import HealthProbe, LoopClock, LoopClosed, MeshLoop, RttProbe, Scorer
+from agent.programs.reconciler.actions import Action
+from agent.programs.reconciler.inputs import Id, Shutdown
+from agent.programs.reconciler.node_lifecycle import Transition
+from agent.programs.reconciler.snapshot import Snapshot
+from agent.programs.reconciler.tuning import EngineConfig
+from agent.programs.recorder import Recorder
+
+SHUTDOWN_S = 5.0
+"""Time for the loop to end by itself at a shutdown; after that its task is cancelled."""
+
+
+class EngineRuntime:
+    """A running engine, created by `start`."""
+
+    def __init__(self, loop: MeshLoop, executor: Executor, tasks: list[asyncio.Task[Any]]) -> None:
+        self.loop = loop
+        """The event loop: takes events and probes, and has the snapshot."""
+        self.executor = executor
+        self._tasks = tasks
+        self._ended = False
+
+    @classmethod
+    def start(
+        cls,
+        config: EngineConfig,
+        dispatcher: ActionDispatcher,
+        *,
+        this_node: Id,
+        on_transition: Callable[[Transition], None] = lambda move: None,
+        on_control: Callable[[DaemonControl], None] = lambda control: None,
+        on_snapshot: Callable[[Snapshot], None] | None = None,
+        keep: OutcomeWriter | None = None,
+        recorder: Recorder | None = None,
+        zone_of: Callable[[Id], str] = lambda node: "",
+        clock: Callable[[], float] = time.monotonic,
+    ) -> EngineRuntime:
+        """Starts the loop and the executor. `on_control` gets the controls for all daemons; `keep` records how each
+        action ended."""
+
+        def submit(action: Action) -> bool:
+            return executor.submit(action)
+
+        loop = MeshLoop(
+            this_node,
+            config,
+            on_transition=on_transition,
+            on_action=submit,
+            on_snapshot=on_snapshot,
+            on_control=on_control,
+            recorder=recorder,
+            clock=LoopClock(clock, due),
+        )
+        executor = Executor(
+            dispatcher,
+            config,
+            tell=loop.publish_nowait,
+            gate_of=loop.state.gate_of,
+            zone_of=zone_of,
+            keep=keep,
+            clock=clock,
+        )
+        loop.add_stats(executor.stats)
+        running = asyncio.get_running_loop()
+        tasks: list[asyncio.Task[Any]] = [
+            running.create_task(loop.run(), name="engine loop"),
+            running.create_task(executor.run(), name="engine executor"),
+        ]
+        return cls(loop, executor, tasks)
+
+    @property
+    def tasks(self) -> tuple[asyncio.Task[Any], ...]:
+        """The tasks of the loop and the executor. If one ends before `shutdown`, that is a bug."""
+        return tuple(self._tasks)
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """The latest snapshot; may be read from any thread."""
+        return self.loop.snapshot
+
+    def stats(self) -> dict[str, int]:
+        """Returns the counters of the loop and the executor since the start."""
+        return self.loop.stats()
+
+    def install_rtt_probe(self, name: str, probe: RttProbe) -> None:
+        self.loop.install_rtt_probe(name, probe)
+
+    def install_health_probe(self, name: str, probe: HealthProbe) -> None:
+        self.loop.install_health_probe(name, probe)
+
+    def install_scorer(self, scorer: Scorer) -> None:
+        self.loop.install_scorer(scorer)
+
+    async def shutdown(self) -> dict[str, int]:
+        """Ends the loop and the executor; returns the counters. Events queued before are folded; actions that still wait
+        are not carried out. May be called twice."""
+        if not self._ended:
+            self._ended = True
+            loop_task, executor_task = self._tasks
+            try:
+                await self.loop.publish(Shutdown())
+            except LoopClosed:
+                pass
+            await asyncio.wait([loop_task], timeout=SHUTDOWN_S)
+            for task in (loop_task, executor_task):
+                task.cancel()
+            await asyncio.gather(loop_task, executor_task, return_exceptions=True)
+        return self.stats()
+
+    def __del__(self) -> None:
+        if getattr(self, "_ended", True):
+            return
+        warnings.warn("EngineRuntime dropped without shutdown()", ResourceWarning, stacklevel=2)
+        for task in self._tasks:
+            if not task.get_loop().is_closed():
+                task.get_loop().call_soon_threadsafe(task.cancel)

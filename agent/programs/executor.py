@@ -1,0 +1,214 @@
+"""Executor: carries out actions, retries those that failed, and records how each one ended.
+
+The reconciler's outbox decides what is next; the clock, the tasks and the calls are here. A few dispatches run side by
+side, so one that hangs blocks no other; each is cancelled after a minute. An exception from a dispatcher or from the
+record, even `SystemExit`, is reported and counted, and the next action goes on. Every outcome goes to the loop as an
+event, and to the record. Only cancelling `run` ends the executor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from agent.chain.record import DISPATCHED, Disposition, Failed, Gated
+from agent.process.event_log import wall_ms
+from agent.programs.reconciler.actions import Action, document
+from agent.programs.reconciler.actions import DispatchError as DispatchError
+from agent.programs.reconciler.admit import Admission
+from agent.programs.reconciler.inputs import ActionOutcome, Backpressure, Event, Id
+from agent.programs.reconciler.outbox import Blocked, Dispatch, Dropped, Outbox
+from agent.programs.reconciler.tuning import EngineConfig
+
+CANCELLED_RETRY_MS = 1000
+"""Delay before an action is sent again whose dispatch was cancelled from inside, by something that it waited for."""
+
+
+class ActionDispatcher(Protocol):
+    """Starts actions. Returning means that the action is under way; its result comes back as events."""
+
+    async def dispatch(self, action: Action) -> None:
+        """Starts an action; raises DispatchError if that is not possible (now)."""
+
+
+OutcomeWriter = Callable[[Action, Disposition], None]
+"""Stores how an action ended, in the action chain. May raise; that is counted."""
+
+
+def journal_outcomes(journal: Any, wall_ms: Callable[[], int] = wall_ms) -> OutcomeWriter:
+    """Returns an `OutcomeWriter` that appends to a `Journal`: kind `action.KIND`, and the fields of the action as body."""
+
+    def keep(action: Action, disposition: Disposition) -> None:
+        fields = document(action)
+        journal.append(f"action.{fields.pop('kind')}", fields, disposition, at_ms=wall_ms())
+
+    return keep
+
+
+class Executor:
+    """Queue and runner of actions: `submit` queues them, `run` carries them out. `tell` gets their outcomes as
+    events."""
+
+    def __init__(
+        self,
+        dispatcher: ActionDispatcher,
+        config: EngineConfig,
+        *,
+        tell: Callable[[Event], None],
+        gate_of: Callable[[Id], int | None] = lambda daemon: None,
+        zone_of: Callable[[Id], str] = lambda node: "",
+        keep: OutcomeWriter | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._config = config
+        self._tell = tell
+        self._keep = keep
+        self._clock = clock
+        self.outbox = Outbox(config, Admission(config, gate_of, zone_of))
+        self._running: set[asyncio.Task[None]] = set()
+        self._wake: asyncio.Future[None] | None = None
+        self._closed = False
+        self._pruned_ms = 0
+        self._dispatched = self._failed = self._append_failures = 0
+
+    def submit(self, action: Action) -> bool:
+        """Queues an action; returns False if there is no room or the executor has ended."""
+        if self._closed or not self.outbox.submit(action):
+            return False
+        self._wake_up()
+        return True
+
+    def stats(self) -> dict[str, int]:
+        """Returns the counters since the start, and how many actions wait now."""
+        outbox = self.outbox
+        return {
+            "dispatched": self._dispatched,
+            "failed": self._failed,
+            "deferred": outbox.deferred,
+            "gated": outbox.gated,
+            "retries": outbox.retries,
+            "dropped": outbox.dropped,
+            "merged": outbox.merged,
+            "backpressure_edges": outbox.edges_seen,
+            "append_failures": self._append_failures,
+            "actions_waiting": len(outbox),
+        }
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Actions that wait then are not carried out; running dispatches are cancelled."""
+        try:
+            while True:
+                self.dispatch_ready()
+                await self._sleep()
+        finally:
+            self._closed = True
+            for task in self._running:
+                task.cancel()
+            await asyncio.gather(*self._running, return_exceptions=True)
+
+    def dispatch_ready(self) -> None:
+        """Starts the dispatch of actions that are ready, up to the limit of concurrent dispatches."""
+        now_ms = self._now_ms()
+        outbox, config = self.outbox, self._config
+        while len(self._running) < config.dispatches_at_once and outbox.ready(now_ms):
+            match outbox.step(now_ms):
+                case Dispatch(action):
+                    task = asyncio.get_running_loop().create_task(self._dispatch(action))
+                    self._running.add(task)
+                    task.add_done_callback(self._on_dispatch_end)
+                case Blocked(action, gate):
+                    self._record_outcome(action, "gated", gate.reason, until_ms=gate.until_ms)
+                case Dropped(action, reason):
+                    self._record_outcome(action, "dropped", reason)
+        if now_ms - self._pruned_ms >= config.stabilise_ms:
+            self._pruned_ms = now_ms
+            outbox.admission.prune(now_ms)
+        edges = outbox.backpressure_changes()
+        while edges:
+            self._tell(Backpressure(*edges.popleft()))
+
+    async def _dispatch(self, action: Action) -> None:
+        try:
+            async with asyncio.timeout(self._config.dispatch_timeout_ms / 1000):
+                await self._dispatcher.dispatch(action)
+        except DispatchError as why:
+            self._record_error(action, why.reason, why.retry_after_ms)
+        except TimeoutError:
+            self._record_error(action, f"not started within {self._config.dispatch_timeout_ms} ms", None)
+        except asyncio.CancelledError:
+            if self._closed:
+                raise
+            self._record_error(action, "it was cancelled", CANCELLED_RETRY_MS)
+        except BaseException as why:
+            self._record_error(action, f"{type(why).__name__}: {why}", None)
+        else:
+            self.outbox.succeeded(action)
+            self._record_outcome(action, "dispatched", "")
+
+    def _record_error(self, action: Action, reason: str, retry_after_ms: int | None) -> None:
+        dropped = self.outbox.failed(action, retry_after_ms, self._now_ms())
+        self._record_outcome(action, "failed", reason, retry_after_ms=retry_after_ms)
+        if dropped is not None:
+            self._record_outcome(action, "dropped", f"{dropped.reason}: {reason}")
+
+    def _record_outcome(
+        self,
+        action: Action,
+        outcome: Any,
+        reason: str,
+        retry_after_ms: int | None = None,
+        until_ms: int | None = None,
+    ) -> None:
+        """Reports the outcome of an action to the loop and to the record."""
+        event = ActionOutcome(action.KIND, action.target, outcome, reason, retry_after_ms, until_ms)
+        self._tell(event)
+        disposition: Disposition
+        if outcome == "dispatched":
+            self._dispatched += 1
+            disposition = DISPATCHED
+        elif outcome == "gated" and until_ms is not None:
+            disposition = Gated(reason, int(time.time() * 1000) + max(0, until_ms - self._now_ms()))
+        else:
+            self._failed += outcome == "failed"
+            disposition = Failed(reason, retry_after_ms)
+        if self._keep is None:
+            return
+        try:
+            self._keep(action, disposition)
+        except BaseException:
+            self._append_failures += 1
+
+    def _on_dispatch_end(self, task: asyncio.Task[None]) -> None:
+        self._running.discard(task)
+        self._wake_up()
+
+    async def _sleep(self) -> None:
+        """Sleeps until an action arrives, a dispatch ends, or a deferred action is due."""
+        loop = asyncio.get_running_loop()
+        full = len(self._running) >= self._config.dispatches_at_once
+        if not full and self.outbox.ready(self._now_ms()):
+            await asyncio.sleep(0)
+            return
+        wake = self._wake = loop.create_future()
+        due_ms = None if full else self.outbox.due_ms()
+        wait_s = None if due_ms is None else max(0.0, due_ms / 1000 - self._clock())
+        timer = None if wait_s is None else loop.call_later(wait_s, self._wake_up)
+        try:
+            await wake
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _wake_up(self) -> None:
+        if self._wake is not None and not self._wake.done():
+            self._wake.set_result(None)
+
+    def stabilising_ms(self, chain: Id) -> int:
+        """Returns the milliseconds that changes of a chain or artifact still wait here; 0 if none waits."""
+        return self.outbox.admission.stabilising_ms(chain, self._now_ms())
+
+    def _now_ms(self) -> int:
+        return int(self._clock() * 1000)

@@ -1,0 +1,85 @@
+"""Handles the ops that store and remove secrets and contacts. The value comes beside the op, and is on disk before the
+record that names it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from agent.chain.admin.secrets import past_limit
+from agent.context.node_context import NodeContext
+from agent.core.ops.message import Op
+from agent.core.ops.secret_args import AddContact, SetSecret
+from agent.programs.build_support import BuildSupport
+from agent.programs.handlers.op_handlers import Handler
+from agent.programs.node_chains import NodeChains
+from agent.programs.secret_sync import SecretSync
+from agent.secrets.envelope import digest_of, unseal
+from discovery.errors import Refused, RemoteError
+
+CheckContact = Callable[[AddContact, bytes], Awaitable[None]]
+"""Takes a new contact and its URL. Raises Refused if this host can't send to it."""
+
+
+class SecretHandlers:
+    """The handlers of one node."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        chains: NodeChains,
+        build_support: BuildSupport,
+        sync: SecretSync,
+        check_contact: CheckContact,
+    ) -> None:
+        self._context = context
+        self._chains = chains
+        self._build_support = build_support
+        self._sync = sync
+        self._check_contact = check_contact
+
+    def handlers(self) -> dict[str, Handler]:
+        return {
+            **dict.fromkeys(("set_secret", "add_contact"), Handler(self._spread, self._check, self._take)),
+            **dict.fromkeys(("remove_secret", "remove_contact"), Handler()),
+        }
+
+    def _check(self, op: Op) -> None:
+        if not self._context.place.secrets.holder:
+            raise Refused(
+                "max_role", f"{self._context.name} is given no secrets or contacts; name another host"
+            )
+        self._build_support.refuse_without_secrets()
+        state = self._chains.admin.state()
+        if why := past_limit(op.args, state.secrets, state.contacts):  # before a test is sent
+            raise Refused("too_many", why)
+        if isinstance(op.args, AddContact) and op.args.ping_ms is not None:
+            for alert in self._chains.spec.alert:
+                if op.args.name in (alert.to or ()):
+                    why = f"alert {alert.name} has {op.args.name} in `to`, and no message goes to a --ping contact"
+                    raise Refused("in_use", f"{why}; choose another name")
+
+    async def _take(self, op: Op, content: bytes | None) -> None:
+        args, me = _args(op), self._context
+        if content is None or digest_of(content) != args.sha256:
+            raise Refused("malformed", "the value differs from the one that was signed")
+        try:
+            value = unseal(content, me.identity)
+        except RemoteError as why:
+            raise Refused("malformed", str(why)) from why
+        if not value or b"\0" in value:
+            raise Refused("malformed", "the value is empty, or has a NUL in it")
+        if isinstance(args, AddContact):
+            await self._check_contact(args, value)
+        try:
+            me.place.secrets.put(content)
+        except OSError as why:
+            raise Refused("disk", f"{me.name} can't store it: {why.strerror}; check its disk") from why
+
+    async def _spread(self, op: Op, by: str) -> str | None:
+        if await self._sync.spread(_args(op).sha256):
+            return None
+        return f"only {self._context.name} has it so far; the other hosts fetch it when they answer"
+
+
+def _args(op: Op) -> SetSecret | AddContact:
+    return op.args if isinstance(op.args, AddContact) else op.args_as(SetSecret)

@@ -1,0 +1,204 @@
+"""Report of this host's condition, which its neighbours keep for the time when the host is dead.
+
+It is sent once a minute, and at once when something turns bad: memory or a disk that is nearly full, a service that failed,
+an error of the kernel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypedDict
+
+import msgspec
+
+from agent.core.host_figures import shown_disk
+from agent.host.disks.disk_watch import DiskWatch
+from agent.host.kernel_log import KernelLog
+from agent.host.log_query import LogQuery
+from agent.host.services.host_services import HostServices
+from agent.host.services.largest_processes import LargestProcesses
+from agent.host.services.service import FoundService
+from agent.process.event_log import wall_ms
+from agent.process.tasks import Tasks
+from discovery.errors import QuarterdeckError
+from discovery.member import Vitals
+
+PART = "last_seen"
+"""Name of the report among the copies that neighbours keep."""
+INTERVAL_S = 60.0
+TROUBLE_AFTER_S = 5.0
+"""Minimum time between two reports when something else turns bad."""
+TIGHT_INTERVAL_S = 10.0
+"""Time between two reports while memory is nearly full: the host may be about to die."""
+MEMORY_TIGHT, DISK_TIGHT = 900, 950
+"""Permille from which memory or a disk counts as nearly full."""
+DISKS_MAX = 6
+SERVICES_MAX, LINES_A_SERVICE = 5, 8
+LINE_MAX_CHARS = 240
+LOG_TIMEOUT_S = 3.0
+PROCESSES_EVERY_S = 300.0
+LOAD_CHANGE = 100
+"""Change of the host's memory or processor load, in permille, after which the largest processes may be others."""
+
+
+class DiskUse(TypedDict):
+    path: str
+    used: float
+    """Share from 0 to 1, of its space or its inodes."""
+
+
+class ReportedLine(TypedDict):
+    at_ms: int | None
+    source: str
+    text: str
+
+
+class HostReport(msgspec.Struct, frozen=True, kw_only=True):
+    """Condition of a host at a time of its own clock. Loads are shares of the host from 0 to 1."""
+
+    at_ms: int
+    cpu: float | None = None
+    mem: float | None = None
+    disk: float | None = None
+    load: float | None = None
+    """Load average of the last minute."""
+    disks: list[DiskUse] = []
+    """Fullest file systems."""
+    processes: list[dict[str, Any]] = []
+    """Largest processes, as in `qd top`."""
+    lines: list[ReportedLine] = []
+    """Last lines of failed services and errors of the kernel, oldest first."""
+
+
+def is_due(now: float, sent_at: float, trouble: frozenset[str], reported: frozenset[str]) -> bool:
+    """Returns True if a report has to be sent now. `reported` is the trouble at the time of the last one."""
+    passed_s = now - sent_at
+    if trouble - reported and passed_s >= TROUBLE_AFTER_S:
+        return True
+    return passed_s >= (TIGHT_INTERVAL_S if "memory" in trouble else INTERVAL_S)
+
+
+def may_have_grown(now: Vitals, before: Vitals) -> bool:
+    """Returns True if the load differs so much that other processes may be the largest."""
+    pairs = ((now.mem, before.mem), (now.cpu, before.cpu))
+    return any(new is None or old is None or abs(new - old) >= LOAD_CHANGE for new, old in pairs)
+
+
+class HostReporter:
+    """Sends the reports of one host through `put(part, data)`, as long as `has_neighbours()`. With `figures_only` they have
+    no processes and no lines."""
+
+    def __init__(
+        self,
+        host_services: HostServices,
+        kernel: KernelLog,
+        disks: DiskWatch,
+        put: Callable[[str, bytes], Awaitable[None]],
+        has_neighbours: Callable[[], bool],
+        on_kernel_error: Callable[[str], object],
+        figures_only: bool = False,
+    ) -> None:
+        self._figures_only = figures_only
+        self._host_services = host_services
+        self._put = put
+        self._has_neighbours = has_neighbours
+        self._on_kernel_error = on_kernel_error
+        self._began_ms = wall_ms()
+        self._kernel = kernel
+        self._disks = disks
+        self._processes = LargestProcesses()
+        self._process_rows: list[dict[str, Any]] = []
+        self._processes_at, self._processes_load = float("-inf"), Vitals()
+        """Time and load of the host when its processes were read."""
+        self._failed: tuple[tuple[str, str], ...] = ()
+        self._lines_of: tuple[tuple[str, str], ...] = ()
+        """Failed services whose lines were read."""
+        self._service_lines: list[ReportedLine] = []
+        self._reported = frozenset[str]()
+        self._sent_at = float("-inf")
+        self._tasks = Tasks("reports")
+
+    def set_failed_services(self, names: Sequence[tuple[str, str]]) -> None:
+        """Takes kind and name of each failed service of this host."""
+        self._failed = tuple(names)
+
+    def take_vitals(self, vitals: Vitals) -> None:
+        """Takes a sample of the host's load, and sends a report if it is time."""
+        new = [line.text for line in self._kernel.read() if line.at_ms >= self._began_ms]
+        if new:
+            self._on_kernel_error(new[-1] + (f" (and {len(new) - 1} more errors)" if new[1:] else ""))
+        if len(self._tasks) or not self._has_neighbours():
+            return
+        trouble = self._trouble(vitals)
+        now = time.monotonic()
+        if is_due(now, self._sent_at, trouble, self._reported):
+            self._sent_at, self._reported = now, trouble
+            self._tasks.spawn(self._send(vitals))
+
+    def _trouble(self, vitals: Vitals) -> frozenset[str]:
+        found = {f"{kind} {name}" for kind, name in self._failed}
+        if self._kernel.count:
+            found.add(f"kernel {self._kernel.count}")
+        if (vitals.mem or 0) >= MEMORY_TIGHT:
+            found.add("memory")
+        if (shown_disk(vitals) or 0) >= DISK_TIGHT:
+            found.add("disk")
+        return frozenset(found)
+
+    async def _send(self, vitals: Vitals) -> None:
+        if self._lines_of != self._failed and not self._figures_only:
+            self._lines_of, self._service_lines = self._failed, await self._read_services(self._failed)
+        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
+        kernel: list[ReportedLine] = [
+            {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
+        ]
+        report = HostReport(
+            at_ms=wall_ms(),
+            load=None if vitals.load is None else vitals.load / 100,
+            disks=[
+                {"path": each.row.mount, "used": round(each.level, 3)}
+                for each in self._disks.disks[:DISKS_MAX]
+                if each.level is not None
+            ],
+            processes=[] if self._figures_only else await self._largest_processes(vitals),
+            lines=[]
+            if self._figures_only
+            else sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
+            **{key: None if value is None else value / 1000 for key, value in shares.items()},
+        )
+        await self._put(PART, msgspec.json.encode(report))
+
+    async def _largest_processes(self, vitals: Vitals) -> list[dict[str, Any]]:
+        """Returns the largest processes. On a calm host they are read every few minutes, because that means to read each
+        process."""
+        passed_s = time.monotonic() - self._processes_at
+        calm = "memory" not in self._reported and not may_have_grown(vitals, self._processes_load)
+        if not calm or passed_s >= PROCESSES_EVERY_S:
+            # The first reading has no processor use yet, so the next report needs another one.
+            self._processes_load = vitals if self._process_rows else Vitals()
+            self._processes_at = time.monotonic()
+            self._process_rows = await self._processes.rows()
+            return self._process_rows
+        passed_ms = round(1000 * passed_s)
+        return [{**row, "since_ms": row["since_ms"] + passed_ms} for row in self._process_rows]
+
+    async def _read_services(self, names: Sequence[tuple[str, str]]) -> list[ReportedLine]:
+        """Returns the last lines of these services, as far as this user may read them."""
+        found: list[ReportedLine] = []
+        for kind, name in names[:SERVICES_MAX]:
+            service = FoundService("unit" if kind == "unit" else "container", name)
+            lines = self._host_services.read_log(service, LogQuery(LINES_A_SERVICE))
+            with contextlib.suppress(QuarterdeckError, TimeoutError):
+                async with asyncio.timeout(LOG_TIMEOUT_S), contextlib.aclosing(lines):
+                    async for line in lines:
+                        text = str(line["line"])[:LINE_MAX_CHARS]
+                        found.append({"at_ms": line["at_ms"], "source": name, "text": text})
+        return found
+
+    async def close(self) -> None:
+        """Stops sending."""
+        await self._tasks.close()
+        self._kernel.close()

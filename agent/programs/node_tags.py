@@ -1,0 +1,74 @@
+"""The tags of this node: those that it was started with, and what `qd tag` changed since. A change outlives restarts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.chain.journal.journal import TAGS
+from agent.context.node_context import NodeContext
+from discovery.errors import Refused
+from discovery.gossip_pool import GossipPool
+from discovery.member import MAX_TAGS, tags_excess
+
+Change = tuple[str | None, str | None]
+"""A tag's value at the start of the agent when it was changed, and its new one; None where the node has no such tag."""
+
+
+def merge_tags(given: Mapping[str, str], changes: Mapping[str, Change]) -> dict[str, str]:
+    """Returns the tags of a node that was started with `given`. A change counts as long as the agent is started with the
+    value that was changed."""
+    tags = dict(given)
+    for key, (was, now) in changes.items():
+        if given.get(key) != was:
+            continue
+        if now is None:
+            tags.pop(key, None)
+        else:
+            tags[key] = now
+    return tags
+
+
+def _stored_changes(context: NodeContext) -> dict[str, Change]:
+    """Returns the changes in the journal."""
+    changes: dict[str, Change] = context.journal.get(TAGS, {}, dict[str, Change])
+    return changes
+
+
+class NodeTags:
+    """Changes the tags of the running node. `on_change` is called afterwards: other daemons may have to run here."""
+
+    def __init__(self, context: NodeContext, pool: GossipPool, on_change: Callable[[], Any]) -> None:
+        self._context = context
+        self._pool = pool
+        self._on_change = on_change
+        tags = merge_tags(context.settings.tag, _stored_changes(context))
+        if tags != pool.swim.local.record.tags:
+            pool.swim.update_self(time.monotonic(), tags=tags)  # before the node joins
+
+    def change(self, add: Mapping[str, str], remove: Collection[str]) -> str | None:
+        """Adds or replaces tags, removes others, and stores that. Returns a note if nothing changed. Refused if the node
+        would have too many."""
+        given, record = self._context.settings.tag, self._pool.swim.local.record
+        wanted = {key: value for key, value in {**record.tags, **add}.items() if key not in remove}
+        if wanted == record.tags:
+            return "nothing changed: it has these tags already"
+        if len(wanted) > MAX_TAGS or tags_excess(msgspec.structs.replace(record, tags=wanted)) > 0:
+            raise Refused(
+                "too_long", "the node would have too many tags, or too long ones; remove some with --untag"
+            )
+        changes = {
+            key: (given.get(key), wanted.get(key))
+            for key in sorted({*given, *wanted})
+            if given.get(key) != wanted.get(key)
+        }
+        self._context.journal.set(TAGS, changes or None, durable=True)
+        self._pool.swim.update_self(time.monotonic(), tags=wanted)
+        self._pool.flush()
+        self._context.topics.own_record_changed.publish()
+        self._context.topics.view_changed.publish(())
+        self._on_change()
+        return None

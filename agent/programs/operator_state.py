@@ -1,0 +1,88 @@
+"""Operator settings of a node, stored across restarts: its drain, its cordon, its maintenance."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.chain.journal.journal import OVERRIDE, STANDING, Journal
+from agent.core.maintenance_state import MaintenanceState
+from agent.process.event_log import wall_ms
+from agent.programs.reconciler.inputs import Admin, AdminOp, Event, Restored
+from agent.programs.reconciler.node_lifecycle import NodeLifecycle
+
+
+class OperatorState(msgspec.Struct, frozen=True):
+    """Cordon and maintenance as operators set them. Times are Unix milliseconds: they outlive the process."""
+
+    cordoned: bool = False
+    maintenance: MaintenanceState = MaintenanceState.ACTIVE
+    reason: str = ""
+    since_ms: int = 0
+    until_ms: int | None = None
+    by: str | None = None
+    op_id: str | None = None
+    ran: list[str] = []
+    """Daemons that stay on the node while it is cordoned."""
+
+
+def read_operator_state(journal: Journal) -> OperatorState:
+    """Returns the settings that the last process stored."""
+    state: OperatorState = journal.get(STANDING, OperatorState())
+    return state
+
+
+def restored_events(journal: Journal, me: int) -> list[Event]:
+    """Returns the stored settings as events for the engine, in order. A clock that was set back extends no deadline."""
+    found: list[Event] = []
+    standing, now = read_operator_state(journal), wall_ms()
+    if standing != OperatorState():
+        left_ms = None
+        if standing.until_ms is not None:
+            left_ms = max(0, standing.until_ms - max(now, standing.since_ms))
+        restored = Restored(
+            cordoned=standing.cordoned,
+            maintenance=standing.maintenance,
+            reason=standing.reason,
+            age_ms=max(0, now - standing.since_ms),
+            left_ms=left_ms,
+            ran=tuple(standing.ran),
+            by=standing.by,
+            op_id=standing.op_id,
+        )
+        found.append(restored)
+    override = journal.get(OVERRIDE, {})
+    if override.get("op") == "drain":
+        began_ms = int(override.get("since_ms", 0))
+        left_ms = max(0, int(override.get("until_ms", 0)) - max(now, began_ms))
+        found.append(Admin(admin=AdminOp("drain", me, left_ms, override.get("by"), override.get("op_id"))))
+    return found
+
+
+def save_operator_state(journal: Journal, life: NodeLifecycle, now_ms: int, ran: frozenset[str]) -> None:
+    """Stores the settings durably; raises Refused if the disk can't. `now_ms`: the loop's time. `ran`: the daemons that
+    a cordoned node keeps."""
+    offset_ms = wall_ms() - now_ms
+    drain, maintenance = life.drain, life.maintenance
+    override = None
+    if drain is not None:
+        override = {
+            "op": "drain",
+            "since_ms": offset_ms + drain.since_ms,
+            "until_ms": offset_ms + drain.deadline_at_ms,
+            "by": drain.by,
+            "op_id": drain.op_id,
+        }
+    deadline_ms = maintenance.deadline_at_ms
+    standing = OperatorState(
+        cordoned=life.cordon,
+        maintenance=maintenance.state,
+        reason=maintenance.reason,
+        since_ms=offset_ms + (maintenance.since_ms or now_ms),
+        until_ms=None if deadline_ms is None else offset_ms + deadline_ms,
+        by=maintenance.by,
+        op_id=maintenance.op_id,
+        ran=sorted(ran) if life.cordoned else [],
+    )
+    idle = not life.cordon and maintenance.state is MaintenanceState.ACTIVE
+    journal.set(OVERRIDE, override, durable=True)
+    journal.set(STANDING, None if idle else msgspec.to_builtins(standing), durable=True)

@@ -1,0 +1,208 @@
+"""Actions that reconcile emits: one frozen struct each, with its type in the tag `kind`.
+
+An action is identified by its kind and its target. While an action is under way, reconcile doesn't emit the same one
+again. `document` returns the fields that recordings and replays show.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar, TypeAlias
+
+import msgspec
+
+from agent.core.maintenance_state import MaintenanceState
+from agent.programs.reconciler.inputs import Id
+from discovery.errors import LocalError
+
+Key: TypeAlias = tuple[str, Id | None]
+
+
+class DispatchError(LocalError):
+    """An action could not be carried out. `retry_after_ms` is a duration, set if a retry makes sense."""
+
+    def __init__(self, reason: str, retry_after_ms: int | None = None) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.retry_after_ms = retry_after_ms
+
+
+class StartDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="start_daemon"):
+    """Starts a daemon that is wanted here and doesn't run."""
+
+    KIND: ClassVar[str] = "start_daemon"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    daemon: Id
+
+    @property
+    def target(self) -> Id:
+        return self.daemon
+
+
+class StopDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="stop_daemon"):
+    """Stops a daemon; from the loop time `deadline_ms` on it is killed."""
+
+    KIND: ClassVar[str] = "stop_daemon"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    daemon: Id
+    deadline_ms: int
+
+    @property
+    def target(self) -> Id:
+        return self.daemon
+
+
+class ApplyBackoff(msgspec.Struct, frozen=True, tag_field="kind", tag="apply_backoff"):
+    """Holds a wanted daemon back until a loop time. In force as soon as it is written back."""
+
+    KIND: ClassVar[str] = "apply_backoff"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = True
+
+    daemon: Id
+    until_ms: int
+
+    @property
+    def target(self) -> Id:
+        return self.daemon
+
+
+class PullReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="pull_replica"):
+    """Copies a chain from another holder. `overtaken_ms`: the loop time since when this node's copy is outdated; the pull
+    waits for no stabilisation that began earlier."""
+
+    KIND: ClassVar[str] = "pull_replica"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    chain: Id
+    source: Id
+    overtaken_ms: int | None = None
+
+    @property
+    def target(self) -> Id:
+        return self.chain
+
+
+class DropReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="drop_replica"):
+    """Deletes this node's copy of a chain."""
+
+    KIND: ClassVar[str] = "drop_replica"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    chain: Id
+
+    @property
+    def target(self) -> Id:
+        return self.chain
+
+
+class RequestPlacement(msgspec.Struct, frozen=True, tag_field="kind", tag="request_placement"):
+    """Requests one more holder for a chain led here, other than those in `exclude`."""
+
+    KIND: ClassVar[str] = "request_placement"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    chain: Id
+    exclude: tuple[Id, ...]
+
+    @property
+    def target(self) -> Id:
+        return self.chain
+
+
+class RequestEviction(msgspec.Struct, frozen=True, tag_field="kind", tag="request_eviction"):
+    """Requests that a holder gives up a chain led here. `by_score`: requested by the scheduler, so backpressure defers
+    it."""
+
+    KIND: ClassVar[str] = "request_eviction"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    chain: Id
+    victim: Id
+    by_score: bool = False
+
+    @property
+    def target(self) -> Id:
+        return self.chain
+
+
+class MigrateBlob(
+    msgspec.Struct, frozen=True, tag_field="kind", tag="migrate_blob", rename={"receiver": "target"}
+):
+    """Copies an artifact that only this node has to another node. `receiver` is encoded as `target`."""
+
+    KIND: ClassVar[str] = "migrate_blob"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    blob: Id
+    receiver: Id
+
+    @property
+    def target(self) -> Id:
+        return self.blob
+
+
+class MarkAvoid(msgspec.Struct, frozen=True, tag_field="kind", tag="mark_avoid"):
+    """Avoids a peer for `ttl_ms`. In force as soon as it is written back, so it is never under way."""
+
+    KIND: ClassVar[str] = "mark_avoid"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = True
+
+    peer: Id
+    reason: str
+    ttl_ms: int
+
+    @property
+    def target(self) -> Id:
+        return self.peer
+
+
+class CommitMaintenanceTransition(
+    msgspec.Struct,
+    frozen=True,
+    tag_field="kind",
+    tag="commit_maintenance_transition",
+    rename={"state": "target"},
+):
+    """Commits this node's next maintenance state. `state` is encoded as `target`; `reason` is set for drain_failed."""
+
+    KIND: ClassVar[str] = "commit_maintenance_transition"
+    ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+
+    state: MaintenanceState
+    reason: str | None = None
+
+    @property
+    def target(self) -> Id:
+        return self.state.value
+
+
+Action: TypeAlias = (
+    StartDaemon
+    | StopDaemon
+    | ApplyBackoff
+    | PullReplica
+    | DropReplica
+    | RequestPlacement
+    | RequestEviction
+    | MigrateBlob
+    | MarkAvoid
+    | CommitMaintenanceTransition
+)
+
+DAEMON_KINDS = frozenset({"start_daemon", "stop_daemon", "apply_backoff"})
+CHAIN_KINDS = frozenset({"pull_replica", "drop_replica", "request_placement", "request_eviction"})
+
+
+def key_of(action: Action) -> Key:
+    """Returns the key of an action: its kind and its target."""
+    return action.KIND, action.target
+
+
+def document(action: Action) -> dict[str, object]:
+    """Returns the action as JSON fields: `kind` and its own fields."""
+    return {
+        key: list(value) if key == "exclude" else value
+        for key, value in msgspec.to_builtins(action).items()
+        if key not in ("by_score", "overtaken_ms")
+    }

@@ -1,0 +1,75 @@
+"""Desired state: the intents for daemons, for the number of holders of chains, and for this node's own copies."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from agent.programs.reconciler.inputs import DaemonIntent, Id, LocalReplicaIntent, PlacementIntent
+
+
+class Intent(msgspec.Struct, frozen=True):
+    """Intent for one daemon. `node`: the only node that may run it. `held`: why it can't run although it is wanted."""
+
+    run: bool
+    node: Id | None
+    after: tuple[Id, ...] = ()
+    version: str = ""
+    held: str = ""
+    overlaps: bool = False
+
+
+class Desired:
+    """Latest intent of each daemon and chain. Each method returns True if it changed something."""
+
+    __slots__ = ("counts", "daemons", "followers", "local")
+
+    def __init__(self) -> None:
+        self.daemons: dict[Id, Intent] = {}
+        self.followers: dict[Id, set[Id]] = {}
+        """Daemons that start after the one in the key."""
+        self.counts: dict[Id, int] = {}
+        self.local: dict[Id, Literal["hold", "drop"]] = {}
+
+    def set_daemon_intent(self, event: DaemonIntent) -> bool:
+        before = self.daemons.get(event.daemon)
+        if event.intent == "none":
+            self.daemons.pop(event.daemon, None)
+            self._update_followers(event.daemon, before.after if before else (), ())
+            return before is not None
+        intent = Intent(
+            event.intent == "run", event.node, event.after, event.version, event.held, event.overlaps
+        )
+        self.daemons[event.daemon] = intent
+        self._update_followers(event.daemon, before.after if before else (), intent.after)
+        return intent != before
+
+    def _update_followers(self, key: Id, before: tuple[Id, ...], after: tuple[Id, ...]) -> None:
+        for first in before:
+            followers = self.followers.get(first, set())
+            followers.discard(key)
+            if not followers:
+                self.followers.pop(first, None)
+        for first in after:
+            self.followers.setdefault(first, set()).add(key)
+
+    def set_placement_intent(self, event: PlacementIntent) -> bool:
+        before = self.counts.get(event.chain)
+        if event.count is None:
+            self.counts.pop(event.chain, None)
+        else:
+            self.counts[event.chain] = event.count
+        return before != event.count
+
+    def set_local_replica_intent(self, event: LocalReplicaIntent) -> bool:
+        return self.set_local_intent(event.chain, None if event.intent == "none" else event.intent)
+
+    def set_local_intent(self, chain: Id, intent: Literal["hold", "drop"] | None) -> bool:
+        """Sets or forgets the intent for this node's copy of a chain."""
+        before = self.local.get(chain)
+        if intent is None:
+            self.local.pop(chain, None)
+        else:
+            self.local[chain] = intent
+        return before != intent

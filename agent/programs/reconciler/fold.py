@@ -1,0 +1,447 @@
+"""Fold of the engine: applies one event to the state and returns this node's state transition, if there is one.
+
+The fold changes the state and nothing else: it uses no clock, no file and no randomness. The same events give the same
+state, and no sequence of events makes the fold raise. Time is the event's `at_ms`; a time before the latest one counts as
+the latest. Times of maintenance count from the last tick.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from copy import copy
+from typing import Any
+
+from agent.core.failure_record import FailureRecord
+from agent.core.maintenance_state import MaintenanceState
+from agent.daemons.daemon_controls import BackpressureOff, BackpressureOn, DrainFinish, DrainStart
+from agent.programs.reconciler import daemon_state, peer_state, replica_state
+from agent.programs.reconciler.inputs import (
+    ActionOutcome,
+    Admin,
+    AdminOp,
+    Alone,
+    BackoffRestored,
+    Backpressure,
+    Blob,
+    DaemonIntent,
+    DaemonLifecycle,
+    DiskFreed,
+    Event,
+    Leaving,
+    LocalFailure,
+    LocalReplicaIntent,
+    MaintenanceObserved,
+    NodeHealth,
+    PeerState,
+    PlacementIntent,
+    ReplicaLeader,
+    ReplicaUpdate,
+    Restored,
+    RttSample,
+    Scores,
+    SelfHealth,
+    Started,
+    Stopping,
+    Surveyed,
+    Synced,
+    Tick,
+    UpdateFailed,
+    UpdateStarted,
+)
+from agent.programs.reconciler.maintenance import DRAINING, ENTERED_FROM, ENTERING, EXITED_FROM, EXITING
+from agent.programs.reconciler.node_lifecycle import Transition, refusal
+from agent.programs.reconciler.state import EngineState
+
+COMMIT = "commit_maintenance_transition"
+
+
+def fold(state: EngineState, event: Event) -> Transition | None:
+    """Applies one event; returns this node's transition, if there was one. Never raises."""
+    if event.at_ms > state.now_ms:
+        state.now_ms = event.at_ms
+    fold_event = _FOLDS.get(type(event))
+    if fold_event is None:
+        return None
+    move = fold_event(state, event)
+    if move is not None:
+        state.counts.transitions += 1
+        state.changed.update(("local", "stats"))
+    return move
+
+
+def _tick(state: EngineState, event: Tick) -> Transition | None:
+    now_ms = state.last_tick_ms = state.now_ms
+    config = state.config
+    state.own_health.record_tick(event.late_ms, config)
+    peer_state.expire_samples(state)
+    gone = [peer for peer, entry in state.avoid.items() if entry.until_ms <= now_ms]
+    for peer in gone:
+        del state.avoid[peer]
+        state.work.peers.add(peer)
+        peer_state.mark_avoid_list_changed(state)
+    while state.emitted:
+        key = next(iter(state.emitted))
+        if now_ms - state.emitted[key].at_ms < config.in_flight_ms:
+            break
+        del state.emitted[key]
+        state.changed.add("recently_emitted")
+    move = None
+    while state.timers and state.timers[0][0] <= now_ms:
+        _, _, what, about = heapq.heappop(state.timers)
+        move = _TIMERS[what](state, about) or move
+    return move
+
+
+def _on_flight_timer(state: EngineState, key: Any) -> None:
+    if state.in_flight.get(key, state.now_ms + 1) <= state.now_ms:
+        state.clear_in_flight(key)
+
+
+def _on_cooldown_timer(state: EngineState, chain: Any) -> None:
+    state.work.chains.add(chain)
+
+
+_TIMERS: dict[str, Callable[[EngineState, Any], Transition | None]] = {
+    "gate": daemon_state.on_backoff_timer,
+    "dead": peer_state.on_dead_timer,
+    "flight": _on_flight_timer,
+    "cooled": _on_cooldown_timer,
+}
+
+# --- lifecycle of this node
+
+
+def _started(state: EngineState, event: Started) -> Transition | None:
+    state.surveyed = not event.survey
+    return state.life.start(event, state.now_ms)
+
+
+def _synced(state: EngineState, event: Synced) -> Transition | None:
+    return _join(state, "synced with a first peer")
+
+
+def _alone(state: EngineState, event: Alone) -> Transition | None:
+    return _join(state, event.reason)
+
+
+def _join(state: EngineState, reason: str) -> Transition | None:
+    state.life.joined = True
+    return state.life.update_state(state.causes, state.now_ms, reason)
+
+
+def _stopping(state: EngineState, event: Stopping) -> Transition | None:
+    def act() -> str:
+        state.life.stopping = state.life.stopping or event
+        return "stopping"
+
+    return _change_lifecycle(state, act, event.by, event.op_id)
+
+
+def _leaving(state: EngineState, event: Leaving) -> Transition | None:
+    if state.life.leaving is None:
+        state.life.leaving = event
+        state.work.all_daemons = True
+    return state.life.update_state(state.causes, state.now_ms, event.reason, event.by, event.op_id)
+
+
+def _update_started(state: EngineState, event: UpdateStarted) -> Transition | None:
+    if refusal(state.life.state, "update"):
+        _count_refusal(state)
+        return None
+    state.life.update_started(event, state.now_ms)
+    state.work.all_daemons = True
+    return state.life.update_state(state.causes, state.now_ms, "update", event.by, event.op_id)
+
+
+def _update_failed(state: EngineState, event: UpdateFailed) -> Transition | None:
+    state.changed.add("local")
+    state.work.all_daemons = True
+    return state.life.update_failed(event, state.causes, state.now_ms)
+
+
+def _self_health(state: EngineState, event: SelfHealth) -> Transition | None:
+    before = state.life.reason
+    recovered = state.own_health.sample(event.cpu, event.mem, state.config, event.disk)
+    state.own_health.problem = event.problem
+    move = state.life.update_state(state.causes, state.now_ms, ", ".join(recovered))
+    if state.life.reason != before:
+        state.changed.add("local")
+    return move
+
+
+def _count_refusal(state: EngineState) -> None:
+    state.counts.ops_refused += 1
+    state.changed.add("stats")
+
+
+# --- ops
+
+
+def _admin(state: EngineState, event: Admin) -> Transition | None:
+    op = event.admin
+    if op.node != state.this_node:
+        _admin_elsewhere(state, op)
+        return None
+    if refusal(state.life.state, op.op, state.maintenance.state):
+        _count_refusal(state)
+        return None
+    do = _OPS.get(op.op)
+    if do is not None:
+        return do(state, op)
+    return _change_lifecycle(state, lambda: _apply_lifecycle_op(state, op), op.by, op.op_id)
+
+
+def _apply_lifecycle_op(state: EngineState, op: AdminOp) -> str:
+    """Applies an op that changes this node's lifecycle; returns the reason for the transition."""
+    if op.op == "enter_maintenance":
+        default_ms = state.config.maintenance_deadline_ms
+        deadline_ms = default_ms if op.deadline_ms is None else op.deadline_ms
+        _clear_commits(state)
+        state.maintenance.enter(state.last_tick_ms, deadline_ms, op.by, op.op_id)
+        return "maintenance"
+    if op.op == "exit_maintenance":
+        _clear_commits(state)
+        state.maintenance.exit(state.last_tick_ms, op.by, op.op_id)
+        return "leaving maintenance"
+    return state.life.apply_admin_op(op, state.now_ms, state.config)
+
+
+def _change_lifecycle(
+    state: EngineState, act: Callable[[], str], by: str | None = None, op_id: str | None = None
+) -> Transition | None:
+    """Lets `act` change this node's lifecycle, then updates daemons, replicas and the node's state accordingly."""
+    life, drained, cordoned = state.life, state.draining, state.life.cordoned
+    was_draining, before = _daemons_draining(state), copy(state.maintenance)
+    reason = act()
+    state.changed.add("local")
+    if state.maintenance != before:
+        state.changed.add("local_maintenance")
+    if state.draining is not drained:
+        state.update_counted(state.this_node)
+        state.work.all_daemons = True
+    if life.cordoned is not cordoned:
+        state.work.all_daemons = True
+        state.changed_daemons.update(state.daemons, state.desired.daemons)
+        if state.changed_daemons:
+            state.changed.add("daemons")
+        if life.cordoned:
+            for daemon in state.daemons.values():
+                daemon.ran_since_cordon = daemon.running
+    if _daemons_draining(state) is not was_draining:
+        state.controls.append(DrainFinish() if was_draining else DrainStart(_drain_grace_ms(state)))
+    move = life.update_state(state.causes, state.now_ms, reason, by, op_id)
+    life.update_reason()
+    return move
+
+
+def _daemons_draining(state: EngineState) -> bool:
+    return state.life.drain is not None or state.maintenance.state is ENTERING
+
+
+def _drain_grace_ms(state: EngineState) -> int:
+    drain, maintenance = state.life.drain, state.maintenance
+    if drain is not None:
+        return max(0, drain.deadline_at_ms - state.now_ms)
+    return max(0, (maintenance.deadline_at_ms or 0) - state.last_tick_ms)
+
+
+def _clear_commits(state: EngineState) -> None:
+    for key in [key for key in state.in_flight if key[0] == COMMIT]:
+        state.clear_in_flight(key)
+
+
+def _restart_all(state: EngineState, op: AdminOp) -> None:
+    """Marks the wanted daemons that run: each is stopped, and started again unless its backoff forbids that."""
+    for key, daemon in state.daemons.items():
+        intent = state.desired.daemons.get(key)
+        if daemon.running and intent is not None and intent.run:
+            daemon.restart = True
+            daemon_state.mark_for_pass(state, key)
+
+
+def _clear_avoid_list(state: EngineState, op: AdminOp) -> None:
+    peer_state.clear_avoid_list(state)
+
+
+def _drop_replicas(state: EngineState, op: AdminOp) -> None:
+    for chain in op.chains:
+        if state.desired.set_local_intent(chain, "drop"):
+            replica_state.on_local_intent_change(state, chain)
+
+
+def _invalidate_placement(state: EngineState, op: AdminOp) -> None:
+    replica_state.invalidate_placement(state)
+
+
+_OPS: dict[str, Callable[[EngineState, AdminOp], Transition | None]] = {
+    "restart_all_daemons": _restart_all,
+    "clear_avoid_list": _clear_avoid_list,
+    "drop_replicas": _drop_replicas,
+    "invalidate_placement": _invalidate_placement,
+    "start_daemon": daemon_state.apply_daemon_op,
+    "stop_daemon": daemon_state.apply_daemon_op,
+    "restart_daemon": daemon_state.apply_daemon_op,
+}
+
+
+def _admin_elsewhere(state: EngineState, op: AdminOp) -> None:
+    """Mirrors the effect of an op on another node; only that node carries the op out."""
+    before = state.mirrors.get(op.node, peer_state.DEFAULT_MIRROR).maintenance
+    match op.op:
+        case "drain":
+            peer_state.update_mirror(state, op.node, drained=True)
+        case "resume":
+            if before not in DRAINING:
+                peer_state.update_mirror(state, op.node, drained=False)
+        case "cordon" | "uncordon":
+            peer_state.update_mirror(state, op.node, cordoned=op.op == "cordon")
+        case "enter_maintenance":
+            if before in ENTERED_FROM:
+                peer_state.update_mirror(state, op.node, maintenance=ENTERING)
+        case "exit_maintenance":
+            if before in EXITED_FROM:
+                peer_state.update_mirror(state, op.node, maintenance=EXITING)
+
+
+def _maintenance_observed(state: EngineState, event: MaintenanceObserved) -> Transition | None:
+    if event.node != state.this_node:
+        peer_state.update_mirror(state, event.node, maintenance=event.state)
+        return None
+    _clear_commits(state)
+
+    def act() -> str:
+        moved = state.maintenance.observe(
+            event.state, event.reason, state.last_tick_ms, state.config.maintenance_deadline_ms
+        )
+        if moved is None:
+            state.counts.transitions_refused += 1
+            state.changed.add("stats")
+        return f"maintenance: {event.state.value}"
+
+    return _change_lifecycle(state, act, state.maintenance.by, state.maintenance.op_id)
+
+
+def _restored(state: EngineState, event: Restored) -> Transition | None:
+    def act() -> str:
+        state.life.cordon = event.cordoned
+        maintenance, now_ms = state.maintenance, state.last_tick_ms or state.now_ms
+        maintenance.state, maintenance.reason = event.maintenance, event.reason
+        maintenance.since_ms = now_ms - event.age_ms
+        maintenance.deadline_at_ms = None
+        if event.maintenance is MaintenanceState.ENTERING:
+            default_ms = state.config.maintenance_deadline_ms
+            left_ms = default_ms if event.left_ms is None else max(0, event.left_ms)
+            maintenance.deadline_at_ms = now_ms + left_ms
+        maintenance.by, maintenance.op_id = event.by, event.op_id
+        return "restored after a restart"
+
+    move = _change_lifecycle(state, act, event.by, event.op_id)
+    for key in event.ran:
+        state.daemon(key).ran_since_cordon = True
+    return move
+
+
+def _surveyed(state: EngineState, event: Surveyed) -> Transition | None:
+    state.surveyed = True
+    state.changed.add("daemons")  # the next snapshot has all of them, even if none has changed
+    return daemon_state.delete_unwanted(state)
+
+
+# --- actions
+
+
+def _backpressure(state: EngineState, event: Backpressure) -> None:
+    if event.on is state.backpressure:
+        return
+    state.backpressure = event.on
+    state.counts.backpressure_edges += 1
+    state.changed.update(("stats", "local"))
+    level = min(1.0, event.depth / state.config.backpressure_high)
+    state.controls.append(BackpressureOn(level) if event.on else BackpressureOff())
+
+
+def _action_outcome(state: EngineState, event: ActionOutcome) -> None:
+    key = (event.kind, event.target)
+    if state.emitted.pop(key, None) is not None:
+        state.changed.add("recently_emitted")
+    state.changed.add("stats")
+    counts = state.counts
+    if event.outcome == "dispatched":
+        counts.actions_dispatched += 1
+        return
+    if event.outcome == "failed":
+        counts.actions_failed += 1
+    elif event.outcome == "gated":
+        counts.actions_gated += 1
+    else:
+        counts.actions_dropped += 1
+    if event.retry_after_ms is None or event.outcome != "failed":
+        _clear_given_up(state, event)
+    state.add_failure(
+        FailureRecord(
+            state.now_ms,
+            "action",
+            event.kind,
+            event.target,
+            event.reason or event.outcome,
+            event.retry_after_ms,
+            event.until_ms,
+        )
+    )
+
+
+def _clear_given_up(state: EngineState, event: ActionOutcome) -> None:
+    """Clears the mark of an action that the executor gave up, so that the action can be emitted again."""
+    if event.kind == COMMIT:
+        _clear_commits(state)
+        return
+    state.clear_in_flight((event.kind, event.target))
+    if event.target is None:
+        return
+    if event.kind == "stop_daemon" and (daemon := state.daemons.get(event.target)):
+        daemon.stopping = False
+        daemon_state.mark_for_pass(state, event.target)
+    elif event.kind == "request_eviction" and (chain := state.chains.get(event.target)):
+        chain.pending = False
+        replica_state.mark_changed(state, event.target)
+
+
+def _local_failure(state: EngineState, event: LocalFailure) -> None:
+    state.add_failure(
+        FailureRecord(state.now_ms, event.source, None, event.target, event.reason, event.retry_after_ms)
+    )
+
+
+_FOLDS: dict[type, Callable[[EngineState, Any], Transition | None]] = {
+    Tick: _tick,
+    Started: _started,
+    Synced: _synced,
+    Alone: _alone,
+    Stopping: _stopping,
+    Leaving: _leaving,
+    UpdateStarted: _update_started,
+    UpdateFailed: _update_failed,
+    SelfHealth: _self_health,
+    RttSample: peer_state.fold_rtt_sample,
+    NodeHealth: peer_state.fold_node_health,
+    PeerState: peer_state.fold_peer_state,
+    DaemonIntent: daemon_state.fold_intent,
+    DaemonLifecycle: daemon_state.fold_lifecycle,
+    DiskFreed: daemon_state.fold_freed_disk,
+    PlacementIntent: replica_state.fold_placement_intent,
+    ReplicaUpdate: replica_state.fold_replica_update,
+    ReplicaLeader: replica_state.fold_leader,
+    LocalReplicaIntent: replica_state.fold_local_intent,
+    Blob: replica_state.fold_blob,
+    Scores: replica_state.fold_scores,
+    Admin: _admin,
+    MaintenanceObserved: _maintenance_observed,
+    Restored: _restored,
+    Surveyed: _surveyed,
+    BackoffRestored: daemon_state.fold_restored_backoff,
+    Backpressure: _backpressure,
+    ActionOutcome: _action_outcome,
+    LocalFailure: _local_failure,
+}
+"""Fold function of each event type. `Shutdown` has none: it ends the loop and does not change the state."""

@@ -1,0 +1,108 @@
+"""Maintenance of one node: its states, the legal transitions, and the condition of the next one.
+
+An operator's op moves the node to entering or exiting at once. Every further transition is committed first
+(CommitMaintenanceTransition) and made when it comes back as observed, so all nodes that follow this one see the same
+transitions. Repeated observations, and late ones that are no longer legal, are ignored.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.core.maintenance_state import MaintenanceState
+
+ACTIVE = MaintenanceState.ACTIVE
+ENTERING = MaintenanceState.ENTERING
+MAINTENANCE = MaintenanceState.MAINTENANCE
+EXITING = MaintenanceState.EXITING
+RECOVERY = MaintenanceState.RECOVERY
+DRAIN_FAILED = MaintenanceState.DRAIN_FAILED
+
+ENTERED_FROM = frozenset({ACTIVE, RECOVERY, EXITING, DRAIN_FAILED})
+EXITED_FROM = frozenset({ENTERING, MAINTENANCE, DRAIN_FAILED})
+ARCS: frozenset[tuple[MaintenanceState, MaintenanceState]] = frozenset(
+    {(state, ENTERING) for state in ENTERED_FROM}
+    | {(state, EXITING) for state in EXITED_FROM}
+    | {(ENTERING, MAINTENANCE), (ENTERING, DRAIN_FAILED), (EXITING, RECOVERY), (RECOVERY, ACTIVE)}
+)
+"""The legal transitions."""
+
+DRAINING = frozenset({ENTERING, MAINTENANCE, DRAIN_FAILED})
+"""States in which the node runs no daemons, doesn't count as a holder, and is shown as Draining."""
+
+
+class Maintenance(msgspec.Struct):
+    """Maintenance state of this node. Times are loop times of ticks."""
+
+    state: MaintenanceState = ACTIVE
+    since_ms: int | None = None
+    """Time of the last transition; None if the node was always active."""
+    deadline_at_ms: int | None = None
+    """Deadline for entering maintenance; None in every other state."""
+    reason: str = ""
+    """Reason why the drain failed."""
+    by: str | None = None
+    op_id: str | None = None
+
+    @property
+    def draining(self) -> bool:
+        return self.state in DRAINING
+
+    def enter(self, now_ms: int, deadline_ms: int, by: str | None, op_id: str | None) -> bool:
+        """Starts to enter maintenance, or sets a new deadline if that has begun. Returns False if it has no effect."""
+        if self.state is not ENTERING and self.state not in ENTERED_FROM:
+            return False
+        if self.state is not ENTERING:
+            self._set_state(ENTERING, now_ms)
+        self.deadline_at_ms, self.by, self.op_id = now_ms + max(0, deadline_ms), by, op_id
+        return True
+
+    def exit(self, now_ms: int, by: str | None, op_id: str | None) -> bool:
+        """Starts to leave maintenance, or cancels entering it. Returns False if it has no effect."""
+        if self.state not in EXITED_FROM:
+            return False
+        self._set_state(EXITING, now_ms)
+        self.by, self.op_id = by, op_id
+        return True
+
+    def observe(
+        self, state: MaintenanceState, reason: str | None, now_ms: int, deadline_ms: int
+    ) -> bool | None:
+        """Makes a committed transition. Returns False if the node is in that state already, None if the transition is
+        illegal and ignored. `deadline_ms` is for an observed entering that no op here had started."""
+        if state is self.state:
+            return False
+        if (self.state, state) not in ARCS:
+            return None
+        self._set_state(state, now_ms)
+        if state is ENTERING:
+            self.deadline_at_ms = now_ms + deadline_ms
+        if state is DRAIN_FAILED:
+            self.reason = reason or "its deadline passed"
+        return True
+
+    def _set_state(self, state: MaintenanceState, now_ms: int) -> None:
+        self.state, self.since_ms = state, now_ms
+        self.deadline_at_ms, self.reason = None, ""
+
+
+def next_transition(
+    maintenance: Maintenance, now_ms: int, left: list[str], unhealthy: bool, recovery_ramp_ms: int
+) -> tuple[MaintenanceState, str | None] | None:
+    """Returns the transition to commit now, with its reason, or None.
+
+    `left`: daemons, replicas and artifacts that keep this node from being empty, in words. `unhealthy`: a wanted daemon
+    doesn't run well, so the node is not back yet. A node that is empty on the tick of its deadline has met it."""
+    state, since_ms = maintenance.state, maintenance.since_ms or 0
+    if state is ENTERING:
+        if not left:
+            return MAINTENANCE, None
+        deadline_ms = maintenance.deadline_at_ms
+        if deadline_ms is not None and now_ms >= deadline_ms:
+            took_s = (deadline_ms - since_ms) / 1000
+            return DRAIN_FAILED, f"not empty after {took_s:g} s: {', '.join(left)}"
+    elif state is EXITING and not unhealthy:
+        return RECOVERY, None
+    elif state is RECOVERY and not unhealthy and now_ms >= since_ms + recovery_ramp_ms:
+        return ACTIVE, None
+    return None

@@ -1,0 +1,189 @@
+"""Lifecycle of this node: its state, and the reason for that state.
+
+The state is never set directly. It follows from the known facts, in this order of precedence: leaving, updating, not
+joined, drained or in maintenance, degraded. So an operator's drain wins over automatic health, and the end of an update
+restores the state that the update interrupted. `lifecycle.may_move` decides if a transition is legal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from agent.core.maintenance_state import MaintenanceState
+from agent.programs.reconciler.inputs import AdminOp, Leaving, Started, Stopping, UpdateFailed, UpdateStarted
+from agent.programs.reconciler.maintenance import DRAINING, EXITED_FROM, Maintenance
+from agent.programs.reconciler.tuning import EngineConfig
+from discovery.errors import Refused
+from discovery.lifecycle import Cause, State, may_move
+
+
+class Transition(msgspec.Struct, frozen=True):
+    """A state transition of this node. `old` is None at the start of a process that replaced no other."""
+
+    at_ms: int
+    old: State | None
+    new: State
+    reason: str
+    by: str | None = None
+    op_id: str | None = None
+
+
+class Drain(msgspec.Struct, frozen=True):
+    """A drain by an operator. It stays in force after `deadline_at_ms`; then the remaining work is reported."""
+
+    since_ms: int
+    deadline_at_ms: int
+    by: str | None
+    op_id: str | None
+
+
+class Update(msgspec.Struct, frozen=True):
+    """An update under way."""
+
+    deadline_at_ms: int
+    by: str | None
+    op_id: str | None
+
+
+class NodeLifecycle(msgspec.Struct):
+    """Facts about this node's lifecycle, and the `state` that `update_state` derives from them."""
+
+    state: State = State.JOINING
+    since_ms: int = 0
+    reason: str = "starting"
+    by: str | None = None
+    op_id: str | None = None
+    begun: bool = False
+    joined: bool = False
+    cordon: bool = False
+    """Set by a cordon op. A drain cordons the node, too."""
+    drain: Drain | None = None
+    maintenance: Maintenance = msgspec.field(default_factory=Maintenance)
+    update: Update | None = None
+    stopping: Stopping | None = None
+    leaving: Leaving | None = None
+    after_failed_update: bool = False
+    """True if a failed update led to this state; its reason then stays."""
+
+    @property
+    def cordoned(self) -> bool:
+        return self.cordon or self.drain is not None
+
+    @property
+    def empty_by_ms(self) -> int | None:
+        """The deadline by which a drain or maintenance ends this node's daemons; None without one."""
+        drained_by_ms = None if self.drain is None else self.drain.deadline_at_ms
+        deadlines = (drained_by_ms, self.maintenance.deadline_at_ms)
+        return min((at_ms for at_ms in deadlines if at_ms is not None), default=None)
+
+    def target_state(self, degraded: bool) -> State:
+        """Returns the state that follows from the facts."""
+        if self.leaving is not None:
+            return State.LEAVING
+        if self.update is not None:
+            return State.UPDATING
+        if not self.joined:
+            return State.JOINING
+        if self.stopping is not None or self.drain is not None or self.maintenance.draining:
+            return State.DRAINING
+        return State.DEGRADED if degraded else State.ALIVE
+
+    def start(self, event: Started, now_ms: int) -> Transition | None:
+        """Starts the lifecycle of a process: from Updating to Joining if it replaced one, else from no state."""
+        if self.begun or self.state is not State.JOINING:
+            return None
+        self.begun = True
+        self.since_ms, self.by, self.op_id = now_ms, event.by, event.op_id
+        self.reason = "updated" if event.updated else "started"
+        old = State.UPDATING if event.updated else None
+        return Transition(now_ms, old, State.JOINING, self.reason, event.by, event.op_id)
+
+    def update_state(
+        self,
+        causes: Mapping[Cause, str],
+        now_ms: int,
+        reason: str = "",
+        by: str | None = None,
+        op_id: str | None = None,
+    ) -> Transition | None:
+        """Moves to the state that follows from the facts; returns the transition, or None if the state stays.
+
+        `causes`: those of Degraded. `reason`: the event that led here; if empty, the new state explains itself."""
+        new = self.target_state(bool(causes))
+        if new is self.state:
+            if new is State.DEGRADED:
+                self.reason = ", ".join(causes.values())
+            return None
+        if not may_move(self.state, new):
+            return None
+        if new is State.DRAINING and self.state is not State.UPDATING:
+            order = self.stopping or self.drain or self.maintenance
+            reason, by, op_id = self.draining_reason(), order.by, order.op_id
+        elif new is State.DEGRADED and self.state is not State.UPDATING:
+            reason = ", ".join(causes.values())
+        move = Transition(now_ms, self.state, new, reason, by, op_id)
+        self.state, self.since_ms, self.reason, self.by, self.op_id = new, now_ms, reason, by, op_id
+        self.after_failed_update = False
+        return move
+
+    def draining_reason(self) -> str:
+        """Returns the reason for Draining, in words."""
+        if self.stopping is not None:
+            return "stopping"
+        if self.drain is not None:
+            return "drain"
+        if self.maintenance.state is MaintenanceState.DRAIN_FAILED:
+            return f"drain failed: {self.maintenance.reason}"
+        return self.maintenance.state.value.replace("_", " ")
+
+    def update_reason(self) -> None:
+        """Updates the reason if the node stays Draining."""
+        if self.state is State.DRAINING and not self.after_failed_update:
+            self.reason = self.draining_reason()
+
+    def apply_admin_op(self, op: AdminOp, now_ms: int, config: EngineConfig) -> str:
+        """Applies an admin op that `refusal` accepted; returns the reason for the transition."""
+        if op.op == "drain":
+            deadline_ms = config.drain_deadline_ms if op.deadline_ms is None else op.deadline_ms
+            since_ms = self.drain.since_ms if self.drain else now_ms
+            self.drain = Drain(since_ms, now_ms + deadline_ms, op.by, op.op_id)
+            return "drain"
+        if op.op == "resume":
+            self.drain = None
+            return "resumed"
+        self.cordon = op.op == "cordon"
+        return "cordoned" if self.cordon else "uncordoned"
+
+    def update_started(self, event: UpdateStarted, now_ms: int) -> None:
+        """Starts an update that `refusal` accepted."""
+        self.update = Update(now_ms + event.deadline_ms, event.by, event.op_id)
+
+    def update_failed(
+        self, event: UpdateFailed, causes: Mapping[Cause, str], now_ms: int
+    ) -> Transition | None:
+        """Ends a failed update: restores the state before it, with the reason of the failure."""
+        update, self.update = self.update, None
+        if update is None:
+            return None
+        move = self.update_state(causes, now_ms, f"update failed: {event.reason}", update.by, update.op_id)
+        self.after_failed_update = move is not None
+        return move
+
+
+def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceState.ACTIVE) -> Refused | None:
+    """Returns why a node in `state` and `maintenance` refuses an admin op (or `update`); None if the op may be applied.
+    The fold checks this again, so an accepted op always has its effect."""
+    if state is State.LEAVING:
+        return Refused("bad_state", "the node is leaving; it accepts no more commands")
+    if state is State.UPDATING:
+        return Refused("in_update", "the node is updating; try again when it is back")
+    if op == "update" and not may_move(state, State.UPDATING):
+        return Refused("bad_state", f"the node is {state.word}; it can update once it has joined")
+    if op == "resume" and maintenance in DRAINING:
+        return Refused("in_maintenance", "the node is in maintenance; `qd maintenance exit` ends it")
+    if op == "exit_maintenance" and maintenance not in EXITED_FROM:
+        words = maintenance.value.replace("_", " ")
+        return Refused("not_in_maintenance", f"it is not in maintenance: its status is {words}")
+    return None

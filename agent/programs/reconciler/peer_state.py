@@ -1,0 +1,184 @@
+"""State of the peers as this node sees them: round trip, health, and whether they take work.
+
+Health samples expire. The time since when a peer is unreachable does not: a holder that vanished still counts as dead
+after a minute, when gossip no longer mentions it.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.core.maintenance_state import MaintenanceState
+from agent.programs.reconciler.inputs import Health, Id, NodeHealth, PeerState, RttSample
+from agent.programs.reconciler.maintenance import DRAINING
+from agent.programs.reconciler.tuning import EngineConfig
+
+if TYPE_CHECKING:
+    from agent.programs.reconciler.state import EngineState
+
+
+class Rtt(msgspec.Struct, frozen=True):
+    """Latest round trip to a peer, and the time when it was folded."""
+
+    rtt_ms: float
+    at_ms: int
+
+
+class PeerHealth(msgspec.Struct, frozen=True):
+    """Latest health of a peer, and the time when it was folded."""
+
+    health: Health
+    reason: str
+    at_ms: int
+
+
+class AvoidEntry(msgspec.Struct, frozen=True):
+    """A peer that this node avoids until a loop time."""
+
+    reason: str
+    since_ms: int
+    until_ms: int
+
+
+class Mirror(msgspec.Struct, frozen=True):
+    """Cordon, drain and maintenance of a peer, as far as this node knows."""
+
+    cordoned: bool = False
+    drained: bool = False
+    maintenance: MaintenanceState = MaintenanceState.ACTIVE
+
+    @property
+    def draining(self) -> bool:
+        return self.drained or self.maintenance in DRAINING
+
+
+DEFAULT_MIRROR = Mirror()
+
+
+def fold_rtt_sample(state: EngineState, event: RttSample) -> None:
+    """Stores a round trip in place of the last one."""
+    peer, rtt_ms = event.peer, event.rtt_ms
+    if peer == state.this_node or rtt_ms is None or not 0 <= rtt_ms < math.inf:
+        return
+    state.rtt.pop(peer, None)
+    state.rtt[peer] = Rtt(float(rtt_ms), state.now_ms)
+    state.work.peers.add(peer)
+    if rtt_ms > state.config.degraded_rtt_ms and peer not in state.avoid:
+        state.work.chains.update(state.led)
+    state.changed.add("peers")
+    state.changed_peers.add(peer)
+
+
+def fold_node_health(state: EngineState, event: NodeHealth) -> None:
+    """Stores the health of a peer. A peer is unreachable from the first sample that says so until one says otherwise."""
+    peer = event.peer
+    if peer == state.this_node:
+        return
+    state.health.pop(peer, None)
+    state.health[peer] = PeerHealth(event.health, event.reason, state.now_ms)
+    state.changed.add("peers")
+    state.changed_peers.add(peer)
+    if event.health is Health.UNREACHABLE:
+        state.unreachable.add(peer)
+        if peer not in state.unreachable_since:
+            state.unreachable_since[peer] = state.now_ms
+            state.set_timer(state.now_ms + state.config.dead_after_ms, "dead", peer)
+    elif state.unreachable_since.pop(peer, None) is not None:
+        state.unreachable.discard(peer)
+        state.dead.discard(peer)
+        state.update_counted(peer)
+
+
+def expire_samples(state: EngineState) -> None:
+    """Deletes expired samples. They are ordered by time, so the oldest come first."""
+    oldest_ms = state.now_ms - state.config.sample_ttl_ms
+    for table in (state.rtt, state.health):
+        while table and table[first := next(iter(table))].at_ms < oldest_ms:
+            del table[first]
+            state.changed.add("peers")
+            state.changed_peers.add(first)
+            if table is state.health:
+                state.unreachable.discard(first)
+                if first not in state.held_by and state.unreachable_since.pop(first, None) is not None:
+                    state.dead.discard(first)
+                    state.update_counted(first)
+
+
+def on_dead_timer(state: EngineState, peer: Id) -> None:
+    """Marks a peer as dead if it has been unreachable for long enough."""
+    since_ms = state.unreachable_since.get(peer)
+    if since_ms is not None and state.now_ms - since_ms >= state.config.dead_after_ms:
+        state.dead.add(peer)
+        state.update_counted(peer)
+
+
+def uncounted_in_ms(state: EngineState, peer: Id) -> int | None:
+    """Returns the time until an unreachable peer stops counting as a holder, 0 if it doesn't count any more; None for a
+    peer in reach."""
+    since_ms = state.unreachable_since.get(peer)
+    return None if since_ms is None else max(0, since_ms + state.config.dead_after_ms - state.now_ms)
+
+
+def update_mirror(state: EngineState, peer: Id, **fields: bool | MaintenanceState) -> None:
+    """Updates fields of a peer's mirror."""
+    before = state.mirrors.get(peer, DEFAULT_MIRROR)
+    after = msgspec.structs.replace(before, **fields)
+    if after == before:
+        return
+    if after == DEFAULT_MIRROR:
+        del state.mirrors[peer]
+    else:
+        state.mirrors[peer] = after
+    state.changed.add("peers")
+    state.changed_peers.add(peer)
+    state.update_counted(peer)
+
+
+def fold_peer_state(state: EngineState, event: PeerState) -> None:
+    """Replaces the mirror of a peer by its own report."""
+    if event.peer != state.this_node:
+        update_mirror(
+            state,
+            event.peer,
+            cordoned=event.cordoned,
+            drained=event.draining,
+            maintenance=event.maintenance,
+        )
+
+
+def clear_avoid_list(state: EngineState) -> None:
+    """Empties the avoid list and deletes the round trips behind it, so that the peers are judged anew."""
+    for peer in state.avoid:
+        if state.rtt.pop(peer, None) is not None:
+            state.changed.add("peers")
+            state.changed_peers.add(peer)
+    if state.avoid:
+        state.avoid.clear()
+        mark_avoid_list_changed(state)
+
+
+def mark_avoid_list_changed(state: EngineState) -> None:
+    """Marks all chains led here for the next pass: another avoid list changes their best holder."""
+    state.changed.add("avoid_list")
+    state.work.chains.update(state.led)
+
+
+def link_health(age_ms: int, config: EngineConfig) -> Health:
+    """Returns the health of a peer by the age of the last message on its link."""
+    if age_ms > config.link_unreachable_ms:
+        return Health.UNREACHABLE
+    return Health.DEGRADED if age_ms > config.link_degraded_ms else Health.HEALTHY
+
+
+def pool_health(state_word: str, suspected: bool, link_age_ms: int | None, config: EngineConfig) -> Health:
+    """Returns the health of a peer by gossip and by its link, the worse of both. Dead means unreachable, suspected means
+    degraded. Without a link only gossip counts."""
+    if state_word == "dead":
+        return Health.UNREACHABLE
+    link = Health.HEALTHY if link_age_ms is None else link_health(link_age_ms, config)
+    if link is Health.HEALTHY and suspected:
+        return Health.DEGRADED
+    return link

@@ -1,0 +1,236 @@
+"""Replay of a recorded run in virtual time: the same events give the same actions, byte for byte.
+
+Line 1 has the recorded node (`this_node`), the config fields that differ from the defaults, and the scores known from the
+start. Each further line is one event, with the time and in the order in which the loop folded it. Rules:
+
+- times never decrease; a line that goes back in time is refused, like every other invalid line;
+- `shutdown` ends the run, even if lines follow; blank lines and unknown fields are ignored;
+- a tick is folded first, then the events polled within it (`polled`, 0 if not recorded), then reconcile writes back;
+- with `admit`, the executor is simulated as well: actions wait first in, first out, every dispatch succeeds at once, and
+  deferred actions go out between the ticks without being shown. A deferred action that is emitted again keeps its place.
+  Outcomes are never simulated: those that matter are recorded events.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from agent.programs.reconciler.actions import Action, document, key_of
+from agent.programs.reconciler.admit import ADMIT, Admission, Defer, Verdict
+from agent.programs.reconciler.fold import fold
+from agent.programs.reconciler.inputs import Event, Id, Shutdown, Tick, decode_line
+from agent.programs.reconciler.outbox import Dispatch, Dropped, Outbox
+from agent.programs.reconciler.reconcile import run_pass
+from agent.programs.reconciler.replica_state import set_scores
+from agent.programs.reconciler.snapshot import SnapshotBuilder
+from agent.programs.reconciler.snapshot import document as snapshot_document
+from agent.programs.reconciler.state import EngineState
+from agent.programs.reconciler.tuning import EngineConfig, with_overrides
+from discovery.errors import LocalError
+
+NO_LIMIT = 2**31
+
+
+class RunHeader(msgspec.Struct, frozen=True):
+    """Line 1 of a recorded run."""
+
+    this_node: Id
+    config: dict[str, object] = {}
+    scores: dict[str, dict[str, float | None]] = {}
+
+
+class Run(msgspec.Struct, frozen=True):
+    """A recorded run after parsing."""
+
+    header: RunHeader
+    config: EngineConfig
+    events: list[Event]
+
+
+class BadLine(LocalError):
+    """An invalid line of a recorded run; `number` counts from 1."""
+
+    def __init__(self, number: int, why: str) -> None:
+        super().__init__(f"line {number}: {why}")
+        self.number = number
+        self.why = why
+
+
+class _Envelope(msgspec.Struct):
+    """Fields that every event line must have."""
+
+    event: str
+    at_ms: Annotated[int, Meta(ge=0, le=2**62)]
+
+
+_envelope = msgspec.json.Decoder(_Envelope)
+_header = msgspec.json.Decoder(RunHeader)
+
+
+def read(lines: Iterable[bytes]) -> Run:
+    """Reads a recorded run; raises BadLine with the number of an invalid line and the reason."""
+    number = 0
+    header: RunHeader | None = None
+    config = EngineConfig()
+    events: list[Event] = []
+    last_ms = 0
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        if header is None:
+            header, config = _read_header(number, line)
+            continue
+        event = _read_event(number, line)
+        if event.at_ms < last_ms:
+            raise BadLine(number, f"at_ms {event.at_ms} is before {last_ms}, the time of the event before it")
+        last_ms = event.at_ms
+        events.append(event)
+    if header is None:
+        raise BadLine(max(1, number), 'no header; line 1 is {"this_node":ID,"config":{},"scores":{}}')
+    return Run(header, config, events)
+
+
+def _read_header(number: int, line: bytes) -> tuple[RunHeader, EngineConfig]:
+    try:
+        header = _converted(line, _header, RunHeader)
+    except (ValueError, RecursionError) as why:
+        raise BadLine(number, f"not a header: {_error_text(why)}") from why
+    try:
+        return header, with_overrides(header.config)
+    except LocalError as why:
+        raise BadLine(number, str(why)) from why
+
+
+def _read_event(number: int, line: bytes) -> Event:
+    try:
+        envelope = _converted(line, _envelope, _Envelope)
+    except (ValueError, RecursionError) as why:
+        raise BadLine(number, f"not an event: {_error_text(why)}") from why
+    if envelope.event not in EVENT_NAMES:
+        raise BadLine(number, f"unknown event `{envelope.event[:40]}`; one of {', '.join(EVENT_NAMES)}")
+    try:
+        return decode_line(line)
+    except LocalError as why:
+        raise BadLine(number, f"{envelope.event}: {why}") from why
+
+
+def _converted(line: bytes, decoder: msgspec.json.Decoder[Any], kind: type[Any]) -> Any:
+    """Decodes strictly; if that fails only because of NaN or Infinity, decodes again with a parser that accepts them."""
+    try:
+        return decoder.decode(line)
+    except msgspec.ValidationError:
+        raise
+    except msgspec.DecodeError:
+        return msgspec.convert(json.loads(line), kind)
+
+
+def _error_text(why: Exception) -> str:
+    if isinstance(why, json.JSONDecodeError):
+        return f"not JSON: {why.msg} at column {why.colno}"
+    if isinstance(why, UnicodeDecodeError):
+        return "not UTF-8"
+    return str(why) or type(why).__name__
+
+
+EVENT_NAMES: tuple[str, ...] = tuple(
+    str(kind.__struct_config__.tag) for kind in Event.__args__ if kind.__struct_config__.tag is not None
+)
+
+
+def play(run: Run, *, admit: bool = False) -> Iterator[dict[str, Any]]:
+    """Yields a JSON document `{"at_ms", "actions"}` per tick, then `{"snapshot"}`."""
+    state = EngineState(run.header.this_node, run.config)
+    for chain, scores in run.header.scores.items():
+        set_scores(state, chain, scores)
+    gate = _SimulatedExecutor(state) if admit else None
+    events = run.events
+    at = 0
+    while at < len(events):
+        event = events[at]
+        at += 1
+        _fold(state, event)
+        if isinstance(event, Shutdown):
+            break
+        if not isinstance(event, Tick):
+            continue
+        polled_end = min(len(events), at + event.polled)
+        while at < polled_end and not isinstance(events[at], Tick | Shutdown):
+            _fold(state, events[at])
+            at += 1
+        try:
+            actions = run_pass(state)
+        except Exception:  # like the live loop, which recorded a LocalFailure next
+            actions = []
+        now_ms = state.last_tick_ms
+        shown = [document(action) for action in actions] if gate is None else gate.judge(actions, now_ms)
+        yield {"at_ms": event.at_ms, "actions": shown}
+    yield {"snapshot": snapshot_document(SnapshotBuilder(state).last, state.now_ms)}
+
+
+def _fold(state: EngineState, event: Event) -> None:
+    try:
+        fold(state, event)
+    except Exception:  # like the live loop, which recorded a LocalFailure next
+        pass
+    state.controls.clear()
+
+
+class _SimulatedExecutor:
+    """Simulated executor: returns its verdict on each action."""
+
+    def __init__(self, state: EngineState) -> None:
+        config = msgspec.structs.replace(state.config, action_queue_capacity=NO_LIMIT)
+        self._outbox = Outbox(config, Admission(config, state.gate_of))
+        self._deferred: dict[Any, tuple[int, str]] = {}
+
+    def judge(self, actions: list[Action], now_ms: int) -> list[dict[str, object]]:
+        """Returns the actions of a tick with their verdicts, after all deferred ones that were due before."""
+        outbox = self._outbox
+        while (due_ms := outbox.due_ms()) is not None and due_ms <= now_ms:
+            self._step(due_ms)
+        outbox.admission.prune(now_ms)
+        for action in actions:
+            outbox.submit(action)
+        verdicts: dict[Any, Verdict] = {}
+        while outbox.waiting:
+            key, verdict = self._step(now_ms)
+            verdicts[key] = verdict
+        outbox.backpressure_changes().clear()
+        return [
+            _with_verdict(action, verdicts.get(key_of(action)) or self._rest(action, now_ms))
+            for action in actions
+        ]
+
+    def _rest(self, action: Action, now_ms: int) -> Verdict:
+        due_ms, reason = self._deferred[key_of(action)]
+        return Defer(max(0, due_ms - now_ms), reason, True)
+
+    def _step(self, now_ms: int) -> tuple[Any, Verdict]:
+        step = self._outbox.step(now_ms)
+        assert step is not None
+        key = key_of(step.action)
+        if isinstance(step, Dispatch):
+            self._deferred.pop(key, None)
+            self._outbox.succeeded(step.action)
+            return key, ADMIT
+        if isinstance(step, Dropped):
+            self._deferred.pop(key, None)
+            return key, Defer(0, step.reason)
+        if isinstance(step.verdict, Defer):
+            self._deferred[key] = (now_ms + step.verdict.retry_after_ms, step.verdict.reason)
+        return key, step.verdict
+
+
+def _with_verdict(action: Action, verdict: Verdict) -> dict[str, object]:
+    """Returns the fields of an action with those of its verdict; `until_ms` and `reason` of the action win."""
+    fields = msgspec.to_builtins(verdict)
+    fields.pop("slot", None)
+    shown = {**document(action), **fields}
+    for name in ("retry_after_ms", "until_ms", "reason"):
+        shown.setdefault(name, None)
+    return shown

@@ -1,0 +1,135 @@
+"""Settings of the engine: every number with its unit in the name, and its default."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from agent.programs.reconciler.inputs import Id
+from discovery.errors import LocalError
+
+Count: TypeAlias = Annotated[int, Meta(ge=0)]
+Positive: TypeAlias = Annotated[int, Meta(ge=1)]
+
+
+class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All settings of the engine. A recorded run contains the fields that differ from the defaults."""
+
+    # the loop
+    tick_interval_ms: Positive = 500
+    idle_tick_interval_ms: Positive = 5_000
+    """Interval of ticks while no event arrives and nothing is due soon (`is_idle`)."""
+    event_queue_capacity: Positive = 1024
+    events_per_tick: Positive = 32
+    """Queued events folded within a tick; the others are folded after it."""
+    action_queue_capacity: Positive = 1024
+    full_pass_interval_ms: Count = 30_000
+    """Interval of passes over everything; those in between look at changed ids only."""
+    sample_ttl_ms: Count = 30_000
+    """Lifetime of RTT and health samples."""
+    probe_refresh_ms: Count = 12_000
+    """Time after which a sample is folded again although it equals the last one."""
+    scored_chains_per_tick: Count = 32
+    """Chains that are scored per tick; all get their turn."""
+    score_refresh_ms: Count = 30_000
+    """Time after which a chain is scored again."""
+    recent_failures_capacity: Positive = 256
+
+    # locality and peers
+    degraded_rtt_ms: float = 250.0
+    """An RTT strictly above this limit puts the peer on the avoid list."""
+    avoid_ttl_ms: Count = 300_000
+    link_degraded_ms: Count = 1_500
+    link_unreachable_ms: Count = 5_000
+    """Silence on a link after which its peer counts as degraded, and as unreachable."""
+    dead_after_ms: Count = 60_000
+    """Time after which an unreachable node no longer counts as a holder."""
+
+    # actions
+    in_flight_ms: Count = 60_000
+    """Time after which an action without a reported outcome is considered lost."""
+    start_in_flight_ms: Count = 30_000
+    stop_grace_ms: Count = 30_000
+    """Time from a StopDaemon to its deadline."""
+
+    # backoff of daemons
+    backoff_initial_ms: Count = 500
+    backoff_max_ms: Count = 60_000
+    crash_window_ms: Count = 60_000
+    crash_loop_crashes: Positive = 5
+    crash_loop_ms: Count = 300_000
+    loop_over_ms: Count = 12_000
+    """Run time after which a daemon has left its crash loop: a crash after such a run is too late to be part of one."""
+    stable_run_ms: Count = 60_000
+    """Run time after which the crashes before the run are forgotten, when the run ends."""
+    short_run_ms: Count = 1_000
+    """Run time below which a clean exit counts as a crash."""
+
+    # drain and maintenance
+    drain_deadline_ms: Count = 300_000
+    maintenance_deadline_ms: Count = 600_000
+    recovery_ramp_ms: Count = 300_000
+    exempt_chains: tuple[Id, ...] = ("admin",)
+    """Chains that a node in maintenance may hold: the admin chain, and its own action chain."""
+
+    # scheduler
+    score_floor: float = 0.5
+    """Score below which a holder is moved, if another node is better by more than the gap."""
+    score_gap: float = 0.2
+    rebalance_cooldown_ms: Count = 300_000
+
+    # admit
+    pull_cooldown_ms: Count = 250
+    stabilise_ms: Count = 60_000
+    """Time between pulls and drops of the same chain. A pull of a later version doesn't wait."""
+    migrations_per_window: Positive = 10
+    migration_window_ms: Count = 1_000
+    """Window of `migrations_per_window`, which limits the MigrateBlob actions per zone."""
+    backpressure_high: Positive = 1000
+    backpressure_low: Count = 200
+    backpressure_retry_ms: Positive = 5_000
+    """Time after which an action deferred by backpressure is tried again."""
+
+    # executor
+    strikes_max: Count = 16
+    """Retries and deferrals of an action, except those for a slot, before it is dropped."""
+    dispatches_at_once: Positive = 8
+    dispatch_timeout_ms: Positive = 60_000
+
+    # this node's own health
+    cpu_budget_permille: int = 950
+    mem_budget_permille: int = 950
+    disk_budget_permille: int = 950
+    """Share of the host's resources. 1000: the node never becomes degraded because of them."""
+    budget_margin_permille: int = 50
+    """Margin below its budget that a load must reach to count as recovered."""
+    disk_margin_permille: int = 10
+    """Margin for the disk, whose usage doesn't hover around a value."""
+    health_samples: Positive = 3
+    """Samples in a row that make the node degraded, or recovered."""
+    health_sample_interval_ms: Count = 5_000
+    late_tick_ms: Count = 500
+
+    def overrides(self) -> dict[str, object]:
+        """Returns the fields that differ from the defaults, by name."""
+        fields = msgspec.structs.asdict(self)
+        return {name: value for name, value in fields.items() if value != getattr(_DEFAULTS, name)}
+
+
+_DEFAULTS = EngineConfig()
+
+
+def with_overrides(overrides: dict[str, object]) -> EngineConfig:
+    """Returns a config with these fields changed; raises LocalError for unknown fields and invalid values."""
+    for name in overrides:
+        if name not in EngineConfig.__struct_fields__:
+            import difflib
+
+            nearest = difflib.get_close_matches(name, EngineConfig.__struct_fields__, 1, 0.0)
+            raise LocalError(f"config has no field `{name}`; did you mean `{nearest[0]}`?")
+    try:
+        return msgspec.convert(overrides, EngineConfig)
+    except msgspec.ValidationError as why:
+        raise LocalError(f"config: {why}") from why

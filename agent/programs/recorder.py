@@ -1,0 +1,85 @@
+"""Recorder of a node's folded events: `qd agent --record FILE` writes a file that `qd replay` can fold again.
+
+Line 1 names the node and the config fields that differ from the defaults; each further line is one event, in the order in
+which the engine folds them. Each process begins a new file; the earlier ones are kept as FILE.1, FILE.2 and so on,
+because an updated node starts with the same options. A disk error ends the recording and nothing else. Events are written
+as soon as they are folded, whole lines in one write, so the file of a killed process ends with a whole line.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from agent.programs.reconciler.inputs import Event, Id, encode_line
+from agent.programs.reconciler.tuning import EngineConfig
+from discovery.errors import LocalError
+
+LINES_MAX = 1000
+"""Maximum of lines kept in memory; a flood of events between two ticks is written earlier."""
+
+
+class Recorder:
+    """Appends events to a new file. `failed` is the reason if writing failed; `lost` counts the events that are missing
+    since then."""
+
+    def __init__(self, path: Path, this_node: Id, config: EngineConfig) -> None:
+        self.path = path
+        self.failed: str | None = None
+        self.lost = 0
+        self._lines: list[bytes] = []
+        try:
+            from agent.programs.reconciler.replay import RunHeader
+
+            _keep_earlier(path)
+            self._file: BinaryIO = path.open("wb", buffering=0)
+            self._file.write(msgspec.json.encode(RunHeader(this_node, config.overrides())) + b"\n")
+        except OSError as why:
+            raise LocalError(f"record {path}: {why.strerror}; name a file that can be written") from why
+
+    def write(self, event: Event) -> None:
+        """Adds an event, which the next `flush` writes."""
+        if self.failed is not None:
+            self.lost += 1
+            return
+        try:
+            self._lines.append(encode_line(event))
+        except (msgspec.EncodeError, TypeError, ValueError, OverflowError) as why:
+            self._give_up(why)
+        if len(self._lines) >= LINES_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Writes the added events to the file, whole lines in one write."""
+        if not self._lines or self.failed is not None:
+            return
+        lines, self._lines = self._lines, []
+        rest = memoryview(b"".join(lines))
+        try:
+            while rest:
+                rest = rest[self._file.write(rest) :]
+        except (OSError, ValueError) as why:
+            self.lost += len(lines) - 1
+            self._give_up(why)
+
+    def close(self) -> None:
+        """Writes the remaining events and closes the file."""
+        self.flush()
+        try:
+            self._file.close()
+        except OSError as why:
+            self._give_up(why)
+
+    def _give_up(self, why: Exception) -> None:
+        self.lost += 1
+        self.failed = self.failed or f"recording to {self.path} ended: {why}"
+
+
+def _keep_earlier(path: Path) -> None:
+    if path.is_file() and path.stat().st_size:
+        number = 1
+        while (kept := path.with_name(f"{path.name}.{number}")).exists():
+            number += 1
+        path.rename(kept)

@@ -1,0 +1,129 @@
+"""Brings the values of secrets and contacts to every host that may hold them.
+
+The admin chain says which values are in force. The host that took a new one gives it to a few others before it answers.
+Every other host, also one that joins later or was off, asks the members until it has all of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from typing import Annotated, Any
+
+import msgspec
+
+from agent.chain.admin.admin_state import AdminState
+from agent.context.node_context import NodeContext
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.network.call_params import octets
+from agent.secrets.secret_store import may_hold_secrets
+from discovery.errors import Refused, RemoteError
+from discovery.levels import SECRETS, supports
+from discovery.links import Handler, Link
+from discovery.member import Member
+
+FETCH, KEEP = "secret_values", "keep_secret"
+VALUES_PER_CALL = 64
+GIVEN_TO = 8
+"""Number of hosts that get a new value at once."""
+ASKED = 3
+"""Number of hosts that are asked in one round."""
+CALL_S = 3.0
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
+
+
+class _Wanted(msgspec.Struct):
+    digests: Annotated[list[str], msgspec.Meta(max_length=VALUES_PER_CALL)]
+
+
+class SecretSync:
+    """Keeps the store of one node in step with the admin chain."""
+
+    def __init__(self, context: NodeContext, fanout: Fanout) -> None:
+        self._store = context.place.secrets
+        self._changed = context.topics.secrets_changed
+        self._fanout = fanout
+        self._news = asyncio.Event()
+        self._pause_s = FIRST_PAUSE_S
+
+    def admin_changed(self, state: AdminState) -> None:
+        """Deletes the values that are no longer in force, and has the new ones fetched."""
+        if self._store.follow(state.secrets, state.contacts):
+            self.members_changed()
+            self._changed.publish()
+
+    def members_changed(self) -> None:
+        """Asks for lacking values at once, because a host that has them may have come."""
+        if self._store.lacking():
+            self._pause_s = FIRST_PAUSE_S
+            self._news.set()
+
+    async def run(self) -> None:
+        """Fetches values whenever some are lacking."""
+        while True:
+            self._news.clear()
+            if self._store.lacking():
+                await self._fetch()
+                await asyncio.sleep(FIRST_PAUSE_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._pause_s if self._store.lacking() else None):
+                    await self._news.wait()
+            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+
+    async def _fetch(self) -> None:
+        for member in self._holders(ASKED):
+            if not (lacking := list(self._store.lacking())):
+                return
+            wanted = {"digests": random.sample(lacking, min(len(lacking), VALUES_PER_CALL))}
+            answers = await self._fanout.ask([member], FETCH, wanted, CALL_S, needs="envelopes")
+            for _, answer in answers.given:
+                for envelope in answer["envelopes"][:VALUES_PER_CALL]:
+                    with contextlib.suppress(OSError, RemoteError, Refused):
+                        self._store.put(envelope if isinstance(envelope, bytes) else b"")
+            if len(self._store.lacking()) < len(lacking):
+                self._pause_s = FIRST_PAUSE_S
+                self._changed.publish()
+
+    async def spread(self, digest: str) -> bool:
+        """Gives a value to some other hosts. Returns False if there are some, and none took it."""
+
+        def request(member: Member) -> dict[str, Any]:
+            return {"envelope": self._store.envelope_for(digest, member.record.pub)}
+
+        others = self._holders(GIVEN_TO)
+        return not others or bool((await self._fanout.ask(others, KEEP, request, CALL_S, needs=None)).given)
+
+    def _holders(self, most: int) -> list[Member]:
+        """Returns some of the other live nodes that may hold values, by chance."""
+        found = [
+            member
+            for member in self._fanout.live_members()
+            if may_hold_secrets(member.record.kind, member.record.max_role)
+            and supports(member.record, SECRETS)
+        ]
+        return random.sample(found, min(most, len(found)))
+
+    async def _serve(self, link: Link, params: Any) -> Any:
+        """Returns `{"envelopes"}`: those of the wanted values that this node holds, encrypted for the caller."""
+        try:
+            wanted = msgspec.convert(params, _Wanted)
+        except msgspec.ValidationError as why:
+            raise RemoteError(f"invalid request: {why}") from why
+        caller = next((m.record for m in self._fanout.live_members() if m.id == link.login.node), None)
+        if caller is None or not may_hold_secrets(caller.kind, caller.max_role):
+            raise Refused("max_role", "only hosts with max_role admin are given secrets and contacts")
+        found = (self._store.envelope_for(digest, caller.pub) for digest in wanted.digests)
+        return {"envelopes": [envelope for envelope in found if envelope is not None]}
+
+    async def _keep(self, link: Link, params: Any) -> Any:
+        try:
+            self._store.put(octets(params, "envelope"))
+        except OSError as why:
+            raise Refused("disk", f"the value can't be stored: {why.strerror}") from why
+        finally:
+            self._changed.publish()
+        return {}
+
+    def methods(self) -> dict[str, Handler]:
+        return {FETCH: self._serve, KEEP: self._keep}

@@ -1,0 +1,129 @@
+"""Trial of a spec on one node: a spec that was applied with --confirm is in force until its time is over.
+
+Each node ends the trial by its own clock and goes back to the spec before, whether or not it has a network. The node that
+committed the spec then writes that down on the admin chain, for nodes that come later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.chain.admin.admin_state import Spec
+from agent.chain.journal.journal import Journal
+from agent.process.event_log import wall_ms
+from agent.process.system.deadline import Clocks, Deadline
+from discovery.errors import Refused
+
+TRIAL = "spec trial"
+CHECK_EVERY_S = 30.0
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """A spec on trial, as it is stored for the next agent."""
+
+    op_id: str
+    deadline: Deadline
+    hosts: dict[str, str]
+    """Names of the hosts that were in view when it began, by id. All of them have to confirm."""
+
+
+class SpecTrial:
+    """The trial of one node. `hosts()` returns the names of the hosts in view by id, `on_end` gets the spec when its time is
+    over."""
+
+    def __init__(
+        self, journal: Journal, hosts: Callable[[], Mapping[str, str]], on_end: Callable[[Spec], object]
+    ) -> None:
+        self._journal = journal
+        self._hosts = hosts
+        self._on_end = on_end
+        self._timer: asyncio.TimerHandle | None = None
+        self._spec: Spec | None = None
+        """The spec on trial, also after the end of its time."""
+        self._trial: Trial | None = journal.get(TRIAL, kind=Trial)
+
+    def spec_in_force(self, spec: Spec | None) -> Spec | None:
+        """Returns the spec that counts here, for the one that is in force by the admin chain: that one, or the one before it
+        once its trial has ended."""
+        if spec is None or spec.confirm is None:
+            self._spec = None
+            self._store(None)
+            self._stop_timer()
+            return spec
+        self._spec = spec
+        if self._trial is None or self._trial.op_id != spec.op_id:
+            deadline = Deadline.after(spec.confirm.within_ms, Clocks.read())
+            self._store(Trial(spec.op_id, deadline, dict(self._hosts())))
+        if not self.left_ms:
+            return spec.before
+        if self._timer is None:
+            self._set_timer()
+        return spec
+
+    @property
+    def left_ms(self) -> int:
+        """Time until the trial ends; 0 if there is none."""
+        if self._trial is None or self._spec is None:
+            return 0
+        return self._trial.deadline.left_ms(Clocks.read())
+
+    @property
+    def running(self) -> Spec | None:
+        """The spec on trial, until its time is over."""
+        return self._spec if self.left_ms else None
+
+    @property
+    def hosts(self) -> Mapping[str, str]:
+        """Names of the hosts that have to confirm the running trial, by id."""
+        return {} if self._trial is None else {**self._hosts(), **self._trial.hosts}
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Returns the trial as a change that waits, see `UnconfirmedChanges.rows`."""
+        if (spec := self.running) is None or spec.confirm is None:
+            return []
+        return [
+            {
+                "id": spec.confirm.id,
+                "op": "apply",
+                "what": f"spec {spec.op_id}",
+                "by": spec.by,
+                "fingerprint": spec.fingerprint,
+                "age_ms": max(0, wall_ms() - spec.at_ms),
+                "left_ms": self.left_ms,
+            }
+        ]
+
+    def close(self) -> None:
+        self._stop_timer()
+
+    def _store(self, trial: Trial | None) -> None:
+        if trial == self._trial:
+            return
+        self._trial = trial
+        with contextlib.suppress(Refused):  # a full disk is reported elsewhere
+            self._journal.set(TRIAL, None if trial is None else msgspec.to_builtins(trial), durable=True)
+
+    def _set_timer(self) -> None:
+        delay_s = min(CHECK_EVERY_S, self.left_ms / 1000)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        if self.left_ms:
+            assert self._trial is not None
+            self._store(
+                msgspec.structs.replace(self._trial, deadline=self._trial.deadline.renewed(Clocks.read()))
+            )
+            self._set_timer()
+        elif self._spec is not None:
+            self._on_end(self._spec)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -1,0 +1,1 @@
+"""Supervises the processes of daemons: start, health, logs and exit."""

@@ -1,0 +1,169 @@
+"""Sends controls, such as a drain, to one daemon: as datagrams for the SDK, and by the hooks of its spec.
+
+The daemon binds the abstract socket that QD_CONTROL_SOCKET names, and the agent sends one JSON object a datagram to
+that name. There is no connection, so a restarted agent or a restarted SDK goes on at once. A program without the SDK
+binds nothing and gets no datagrams. The daemon never sends on this socket."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from collections import deque
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from agent.daemons.daemon_controls import (
+    BackpressureOff,
+    BackpressureOn,
+    DaemonControl,
+    DrainFinish,
+    DrainStart,
+)
+from agent.process.sd_notify import abstract_address
+from agent.programs.reconciler.actions import DispatchError
+from agent.programs.supervisor.launch import run_command, signal_by_name
+from agent.spec.spec_file import ControlHooks, DaemonSpec, Hook
+
+HOOK_TIMEOUT_S = 30.0
+QUEUE_MAX = 16
+"""Controls that wait, for a hook to end or for space in the daemon's socket; after that the oldest are dropped."""
+RETRY_INTERVAL_S = 0.1
+RETRIES_MAX = 50
+
+
+def hook_for(hooks: ControlHooks, control: DaemonControl) -> Hook | None:
+    match control:
+        case DrainStart():
+            return hooks.drain_start
+        case DrainFinish():
+            return hooks.drain_finish
+        case BackpressureOn():
+            return hooks.backpressure_on
+        case BackpressureOff():
+            return hooks.backpressure_off
+    return None
+
+
+def limit_grace(control: DaemonControl, spec: DaemonSpec) -> DaemonControl:
+    """Limits the time in a DrainStart to the daemon's own grace period, because its stop comes at the same moment."""
+    if isinstance(control, DrainStart):
+        return DrainStart(min(control.grace_period_ms, round(spec.grace_s * 1000)))
+    return control
+
+
+class ControlSender:
+    """Sends controls to one daemon in order. `send_signal` signals its main process, whose id `pid` returns."""
+
+    def __init__(
+        self,
+        spec: DaemonSpec,
+        env: Mapping[str, str],
+        address: str,
+        *,
+        pid: Callable[[], int],
+        send_signal: Callable[[signal.Signals], bool],
+        on_failure: Callable[[str], None],
+    ) -> None:
+        self._spec = spec
+        self._env = env
+        self._address = abstract_address(address)
+        self._pid = pid
+        self._send_signal = send_signal
+        self._on_failure = on_failure
+        self._hook_queue: deque[DaemonControl] = deque(maxlen=QUEUE_MAX)
+        self._datagrams: deque[bytes] = deque(maxlen=QUEUE_MAX)
+        self._hook_task: asyncio.Task[None] | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self._retries = 0
+
+    def update_spec(self, spec: DaemonSpec) -> None:
+        """Uses the hooks of this spec from now on."""
+        self._spec = spec
+
+    def send(self, control: DaemonControl) -> None:
+        """Sends a control, or queues it behind earlier ones. Never waits."""
+        self._datagrams.append(msgspec.json.encode(control))
+        if self._retry_timer is None:
+            self._send_datagrams()
+        if hook_for(self._spec.control, control) is not None:
+            self._hook_queue.append(control)
+            if self._hook_task is None:
+                self._hook_task = asyncio.get_running_loop().create_task(self._run_hooks())
+
+    def close(self) -> None:
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+        if self._hook_task is not None:
+            self._hook_task.cancel()
+
+    def _send_datagrams(self) -> None:
+        """Sends the queued datagrams. Retries for 5 s when the daemon's socket is full.
+
+        Datagrams to a socket that no daemon has bound are dropped."""
+        self._retry_timer = None
+        try:
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        except OSError as error:
+            self._retry(f"controls not sent: {error.strerror}")
+            return
+        with sock:
+            while self._datagrams:
+                try:
+                    sock.sendto(self._datagrams[0], socket.MSG_DONTWAIT, self._address)
+                except BlockingIOError:
+                    if self._retry("controls not delivered: the daemon doesn't read its control socket"):
+                        return
+                except OSError:
+                    self._datagrams.clear()
+                else:
+                    self._datagrams.popleft()
+                self._retries = 0
+
+    def _retry(self, failure: str) -> bool:
+        """Schedules another try and returns True. After 5 s it drops the datagrams and reports the failure."""
+        self._retries += 1
+        if self._retries <= RETRIES_MAX:
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self._send_datagrams)
+            return True
+        self._datagrams.clear()
+        self._retries = 0
+        self._on_failure(failure)
+        return False
+
+    async def _run_hooks(self) -> None:
+        try:
+            while self._hook_queue:
+                control = self._hook_queue.popleft()
+                hook = hook_for(self._spec.control, control)
+                try:
+                    await self._run_hook(control, hook)
+                except (DispatchError, OSError) as error:
+                    self._on_failure(f"{type(control).__name__} hook: {error}")
+        finally:
+            self._hook_task = None
+
+    async def _run_hook(self, control: DaemonControl, hook: Hook | None) -> None:
+        if hook is None:
+            return
+        if isinstance(hook, str):
+            self._send_signal(signal_by_name(hook))
+            return
+        env = hook_environment(self._env, self._pid())
+        if isinstance(control, DrainStart):
+            env["QD_GRACE_MS"] = str(control.grace_period_ms)
+        elif isinstance(control, BackpressureOn):
+            env["QD_LEVEL"] = f"{control.level:g}"
+        end, last_line = await run_command(hook, env, self._spec, HOOK_TIMEOUT_S)
+        name = type(control).__name__
+        if end is None:
+            self._on_failure(f"{name} hook: not finished within {HOOK_TIMEOUT_S:g} s, killed")
+        elif end.status != 0:
+            self._on_failure(f"{name} hook: {end.words()}" + (f": {last_line}" if last_line else ""))
+
+
+def hook_environment(env: Mapping[str, str], pid: int) -> dict[str, str]:
+    """Returns the environment of a hook or health check: the daemon's, without the variables of its own process."""
+    own = ("QD_DAEMON_RUN", "QD_CONTROL_SOCKET", "WATCHDOG_USEC")
+    return {**{name: value for name, value in env.items() if name not in own}, "QD_PID": str(pid)}

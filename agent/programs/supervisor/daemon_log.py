@@ -1,0 +1,449 @@
+"""The log of one daemon: the file that its output goes to, and the newest lines of that file in memory.
+
+The daemon writes straight to the file, so no line is lost while no agent runs. The last 2,048 lines (1 MiB at most)
+are kept in memory. At 10 MiB the file is rotated, and three older files are kept."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote
+
+from agent.host.log_query import SentLine, escaped
+from agent.process.host_text import host_text
+from agent.process.system.small_files import write_file
+from agent.process.system.textfiles import strip_colours
+from agent.programs.supervisor import safe_files
+from agent.programs.supervisor.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
+from agent.programs.supervisor.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
+
+MEMORY_LINES = 2048
+MEMORY_BYTES = 1 << 20
+LINE_MAX_BYTES = 16 * 1024
+READ_MAX_BYTES = 1 << 20
+"""Most bytes of one read. When a daemon has written more since the last one, the older part is only in the file."""
+RELOAD_BYTES = 256 * 1024
+"""Bytes at the end of an existing file that are read into memory when the log is opened."""
+ROTATE_BYTES = 10 << 20
+OLD_FILES = 3
+FOLLOWER_LINES_MAX = 4096
+MASK = "•••"
+SECRET_MIN_CHARS = 4
+"""A shorter secret is not masked: it would match in other words, too."""
+
+
+class LogLine(NamedTuple):
+    """One line, with terminal control characters escaped. `at_ms` is the Unix time in ms when it was read.
+
+    That is up to a second after it was written. None for a line that was written while no agent ran."""
+
+    at_ms: int | None
+    line: str
+    number: int | None = None
+    """Its place in the log, where that was asked for."""
+
+    def data(self) -> SentLine:
+        """Returns the line as it is sent."""
+        data: SentLine = {"at_ms": self.at_ms, "line": self.line}
+        return data if self.number is None else {**data, "number": self.number}
+
+
+def masked(text: str, secrets: Iterable[str]) -> str:
+    """Returns a daemon's output without its secrets, to be quoted in a reason. Reasons reach every role, and contacts."""
+    parts = {part.strip() for secret in secrets for part in secret.splitlines()}
+    for part in sorted(parts, key=len, reverse=True):
+        if len(part) >= SECRET_MIN_CHARS:
+            text = text.replace(part, MASK).replace(quote(part, safe=""), MASK)
+    return text
+
+
+class DaemonLog:
+    """Reads and rotates the log of one daemon. `on_follow` is called when somebody starts to follow the log."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        on_follow: Callable[[], None] = lambda: None,
+        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        rotate_bytes: int = ROTATE_BYTES,
+    ) -> None:
+        self.path = path
+        self.rotations = 0
+        self.failure = ""
+        """The last failure. The caller clears it after reporting it."""
+        self._on_follow = on_follow
+        self._wall_ms = wall_ms
+        self._rotate_bytes = rotate_bytes
+        self.secrets: Collection[str] = ()
+        """Values of the daemon's secrets."""
+        self._lines: deque[LogLine] = deque()
+        self._lines_bytes = 0
+        self.added = 0
+        """Number of lines that were read since this log was opened."""
+        self._is_cut = False
+        """True if the file has lines that are no longer in memory."""
+        self._partial_line = b""
+        self._skip_line = False
+        """True while the rest of a line is left out that was too long or began before the first byte read."""
+        self._offset = 0
+        self.file: FileId | None = None
+        """The file that `_offset` belongs to."""
+        self._data_begin = 0
+        """Offset of the first data: a rotation may leave a hole before it."""
+        self._timestamps = LogTimestamps()
+        self._appended_marks: int | None = None
+        """Number of times that marks were appended to the timestamps file. None: the file has to be written whole."""
+        self._fd: int | None = None
+        """Descriptor of the file that a process writes to. It stays valid when the file is renamed or deleted."""
+        self._file_missing = False
+        """True once it was reported that the file of `_fd` is no longer at `path`."""
+        self._followers: list[_Follower] = []
+        self._rotation: asyncio.Future[None] | None = None
+        self._file_readers = 0
+        self._reload()
+
+    def open(self) -> int:
+        """Returns a descriptor for a daemon to append to. Its file is read until `release`. OSError."""
+        self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._drop_hole()
+        fd, replaced = safe_files.open_or_replace(self.path, os.O_WRONLY | os.O_APPEND)
+        if replaced:
+            self.failure = "its log was a link or not a regular file; a new file replaced it"
+        self._attach(fd)
+        return fd
+
+    def _drop_hole(self) -> None:
+        """Replaces a file that begins with a hole, before a process starts to write. An OSError is ignored."""
+        if not self._data_begin or self._fd is not None or self._rotation is not None:
+            return
+        with contextlib.suppress(OSError):
+            if _file_id(self.path.lstat()) == self.file and (
+                removed := drop_hole(self.path, self._rotate_bytes)
+            ):
+                self.file = _file_id(self.path.lstat())
+                self._shift_offsets(Rotated(removed, 0))
+                self._appended_marks = None
+                self._save_timestamps()
+
+    def adopt(self, pid: int, file: FileId | None) -> None:
+        """Attaches to the output of a process that an earlier agent has started. `file` is its log file, if known."""
+        for number in (1, 2):
+            path = f"/proc/{pid}/fd/{number}"
+            with contextlib.suppress(OSError):
+                if _file_id(os.stat(path)) == (file or self.file):  # noqa: PTH116
+                    self._attach(path)
+                    return
+
+    def release(self) -> None:
+        """Detaches from the process, which has ended or is left to the next agent."""
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+            if self._file_missing:
+                self._file_missing = False
+                self._reset(None)
+
+    def _attach(self, fd: int | str) -> None:
+        """Opens another descriptor of the file that is open as `fd`, a number or a path in /proc."""
+        self.release()
+        path = fd if isinstance(fd, str) else f"/proc/self/fd/{fd}"
+        self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        file = _file_id(os.fstat(self._fd))
+        if file != self.file:
+            self._reset(file)
+            self._reload()
+
+    def _reset(self, file: FileId | None) -> None:
+        """Starts at the beginning of a file."""
+        self.file, self._offset, self._data_begin, self._partial_line = file, 0, 0, b""
+        self._timestamps, self._appended_marks, self._skip_line = LogTimestamps(), None, False
+
+    @property
+    def followed(self) -> bool:
+        return bool(self._followers)
+
+    def poll(self) -> bool:
+        """Reads new output, and rotates the file when it is too big. Returns True when there was new output."""
+        if self._rotation is not None:
+            return True
+        self._check_path()
+        size = self._size()
+        if size == self._offset:
+            return False
+        if size < self._offset:
+            self._reset(self.file)
+            if self._fd is not None:
+                self._add(LogLine(self._wall_ms(), "… this log was emptied"))
+        self._read(size)
+        if size - self._data_begin >= self._rotate_bytes and not self._file_readers:
+            self._start_rotation()
+        return True
+
+    @contextlib.asynccontextmanager
+    async def unrotated(self) -> AsyncIterator[int]:
+        """Keeps the files as they are, for a reader of them. Returns the offset behind the last line that is in memory."""
+        if self._rotation is not None:
+            await asyncio.wait([self._rotation])
+        self._file_readers += 1
+        try:
+            self.poll()
+            yield self._offset - len(self._partial_line)
+        finally:
+            self._file_readers -= 1
+
+    def has_in_memory(self, limit: int) -> bool:
+        """Returns True if the last `limit` lines are in memory, or all that there are."""
+        self.poll()
+        older = self._is_cut or self.path.with_name(f"{self.path.name}.1").exists()
+        return len(self._lines) >= limit or not older
+
+    def unfinished_line(self) -> list[LogLine]:
+        """Returns the last line if it has no end yet."""
+        if not self._partial_line:
+            return []
+        return [LogLine(self._wall_ms(), escaped(host_text(bytes(self._partial_line))))]
+
+    def tail(self, limit: int) -> list[LogLine]:
+        """Returns the last `limit` lines, oldest first. A line without its end yet comes last."""
+        self.poll()
+        lines = [*self._lines, *self.unfinished_line()]
+        return lines[max(0, len(lines) - limit) :] if limit > 0 else []
+
+    def newer(self, added: int) -> list[LogLine]:
+        """Returns the complete lines that were read after the first `added`, as far as they are in memory."""
+        count = min(self.added - added, len(self._lines))
+        return list(islice(reversed(self._lines), count))[::-1]
+
+    async def follow(self, limit: int = 0) -> AsyncGenerator[LogLine, None]:
+        """Yields the last `limit` complete lines, and then each new line.
+
+        A reader that is too slow gets a line that tells how many lines were dropped."""
+        self.poll()
+        follower = _Follower()
+        lines = list(self._lines)
+        for line in lines[max(0, len(lines) - limit) :] if limit > 0 else []:
+            follower.put(line)
+        self._followers.append(follower)
+        self._on_follow()
+        try:
+            while True:
+                for line in await follower.get(self._wall_ms):
+                    yield line
+        finally:
+            self._followers.remove(follower)
+
+    def last_line(self, limit: int = 120) -> str:
+        """Returns the last line that isn't blank, without colours and secrets, and cut to `limit` characters."""
+        for line in reversed(self.tail(8)):
+            if text := masked(strip_colours(line.line), self.secrets).strip():
+                return text if len(text) <= limit else text[: limit - 1] + "…"
+        return ""
+
+    async def flush(self) -> None:
+        """Waits for a rotation under way, and writes the timestamps for the next agent."""
+        if self._rotation is not None:
+            await asyncio.wait([self._rotation])
+        self._appended_marks = None
+        self._save_timestamps()
+
+    def _save_timestamps(self) -> None:
+        """Saves the time of new lines at once, because a kill of the agent leaves no time for it later.
+
+        Not flushed to the disk: the lines aren't either."""
+        if self.file is None or not self._timestamps:
+            return
+        try:
+            if self._appended_marks is None or self._appended_marks >= MARKS_MAX:
+                self._appended_marks = None
+                write_file(self._timestamps_path, self._timestamps.dump(self.file), durable=False)
+                self._appended_marks = 0
+            else:
+                fd = safe_files.open_file(self._timestamps_path, os.O_WRONLY | os.O_APPEND)
+                with os.fdopen(fd, "wb") as file:
+                    file.write(self._timestamps.dump_new())
+                self._appended_marks += 1
+        except OSError:
+            self._appended_marks = None
+
+    @property
+    def _timestamps_path(self) -> Path:
+        return timestamps_path(self.path)
+
+    def _size(self) -> int:
+        return safe_files.size_of(self.path) if self._fd is None else os.fstat(self._fd).st_size
+
+    def _check_path(self) -> None:
+        """Reports once that somebody has renamed or deleted the file while the daemon writes to it.
+
+        The file is still read and rotated. The next start of the daemon creates a new one."""
+        if self._fd is None or self._file_missing:
+            return
+        try:
+            file = _file_id(self.path.lstat())
+        except OSError:
+            file = None
+        if file != self.file:
+            self._file_missing = True
+            change = "moved" if os.fstat(self._fd).st_nlink else "deleted"
+            self.failure = (
+                f"its log was {change}: new output is still shown, and the next start creates the file again"
+            )
+            self._add(
+                LogLine(self._wall_ms(), f"… the file of this log was {change}; new output is still shown")
+            )
+
+    def _reload(self) -> None:
+        """Reads the end of an existing file into memory."""
+        try:
+            with os.fdopen(self._open_to_read(), "rb") as file:
+                stat, self._data_begin = os.fstat(file.fileno()), data_begin(file.fileno())
+        except OSError:
+            return
+        self.file = _file_id(stat)
+        with (
+            contextlib.suppress(OSError),
+            os.fdopen(safe_files.open_file(self._timestamps_path, os.O_RDONLY), "rb") as timestamps,
+        ):
+            self._timestamps.load(timestamps.read(), self.file, stat.st_size)
+        self._offset = max(self._data_begin, stat.st_size - RELOAD_BYTES)
+        self._skip_line = self._offset > 0
+        self._is_cut = self._is_cut or self._offset > self._data_begin
+        self._read(stat.st_size, is_new=False)
+
+    def _open_to_read(self) -> int:
+        return safe_files.open_file(self.path, os.O_RDONLY) if self._fd is None else os.dup(self._fd)
+
+    def _read(self, size: int, *, is_new: bool = True) -> None:
+        """Reads the file up to `size` and adds its lines.
+
+        Lines that aren't new get their times from the timestamps file."""
+        at_ms = self._wall_ms() if is_new else None
+        if size - self._offset > READ_MAX_BYTES:
+            skipped = size - READ_MAX_BYTES - self._offset
+            self._offset += skipped
+            self._is_cut = True
+            self._partial_line, self._skip_line = b"", True
+            self._add(LogLine(at_ms, f"… {skipped:,} bytes not shown; they are in the file"))
+        try:
+            with os.fdopen(self._open_to_read(), "rb") as file:
+                file.seek(self._offset)
+                data = file.read(size - self._offset)
+        except OSError:
+            return
+        line_end = self._offset
+        self._offset += len(data)
+        if at_ms is not None:
+            self._timestamps.add(line_end, self._offset, at_ms)
+            self._save_timestamps()
+        *parts, rest = data.split(b"\n")
+        for part in parts:
+            line_end += len(part) + 1
+            at_ms = at_ms if is_new else self._timestamps.time_of(line_end)
+            line, self._partial_line = self._partial_line + part, b""
+            if self._skip_line:
+                self._skip_line = False
+            else:
+                self._add(LogLine(at_ms, decode_line(line)))
+        if self._skip_line:
+            return
+        self._partial_line += rest
+        if len(self._partial_line) > LINE_MAX_BYTES:
+            self._add(LogLine(at_ms, decode_line(self._partial_line)))
+            self._partial_line, self._skip_line = b"", True
+
+    def _add(self, line: LogLine) -> None:
+        self._lines.append(line)
+        self.added += 1
+        self._lines_bytes += len(line.line)
+        while len(self._lines) > MEMORY_LINES or (self._lines_bytes > MEMORY_BYTES and len(self._lines) > 1):
+            self._lines_bytes -= len(self._lines.popleft().line)
+            self._is_cut = True
+        for follower in self._followers:
+            follower.put(line)
+
+    def _start_rotation(self) -> None:
+        """Rotates the file in a thread. Removes the timestamps file, whose offsets are wrong from then on."""
+        with contextlib.suppress(OSError):
+            self._timestamps_path.unlink()
+        self._appended_marks = None
+        fd = None if self._fd is None else os.dup(self._fd)
+        rotation = asyncio.get_running_loop().run_in_executor(
+            None, rotate, self.path, OLD_FILES, OLD_FILE_MAX_BYTES, fd, self._offset
+        )
+        self._rotation = asyncio.ensure_future(self._finish_rotation(rotation))
+
+    async def _finish_rotation(self, rotation: asyncio.Future[Rotated]) -> None:
+        try:
+            rotated = await rotation
+            self._save_old_timestamps(rotated)
+            self._shift_offsets(rotated)
+            self.rotations += 1
+        except OSError as error:
+            self.failure = f"log not rotated: {error.strerror}"
+        finally:
+            self._rotation = None
+            self._save_timestamps()
+
+    def _save_old_timestamps(self, rotated: Rotated) -> None:
+        """Saves the times of the lines that are in the newest old file now, and moves those of the others along."""
+        paths = [self.path.with_name(f"{self.path.name}.{number}") for number in range(1, OLD_FILES + 1)]
+        with contextlib.suppress(OSError):
+            for older, newer in reversed(list(zip(paths[1:], paths, strict=False))):
+                with contextlib.suppress(FileNotFoundError):
+                    timestamps_path(newer).replace(timestamps_path(older))
+            info = paths[0].stat()
+            times = self._timestamps.head(rotated.removed or rotated.data_begin, info.st_size)
+            write_file(timestamps_path(paths[0]), times.dump(_file_id(info)), durable=False)
+
+    def _shift_offsets(self, rotated: Rotated) -> None:
+        """Adapts all offsets to the part of the file that is left."""
+        self._timestamps.cut(rotated.removed)
+        self._offset = max(0, self._offset - rotated.removed)
+        self._data_begin = rotated.data_begin
+
+
+class _Follower:
+    """A queue of lines for one reader. Drops the oldest lines when it is full."""
+
+    def __init__(self) -> None:
+        self._lines: deque[LogLine] = deque()
+        self._dropped = 0
+        self._has_lines: asyncio.Future[None] | None = None
+
+    def put(self, line: LogLine) -> None:
+        if len(self._lines) >= FOLLOWER_LINES_MAX:
+            self._lines.popleft()
+            self._dropped += 1
+        self._lines.append(line)
+        if self._has_lines is not None and not self._has_lines.done():
+            self._has_lines.set_result(None)
+
+    async def get(self, wall_ms: Callable[[], int]) -> list[LogLine]:
+        """Waits for lines, and returns all of them."""
+        while not self._lines:
+            self._has_lines = asyncio.get_running_loop().create_future()
+            await self._has_lines
+        lines, dropped = list(self._lines), self._dropped
+        self._lines.clear()
+        self._dropped = 0
+        if dropped:
+            lines.insert(0, LogLine(wall_ms(), f"… {dropped:,} lines not shown: this reader was too slow"))
+        return lines
+
+
+def _file_id(info: os.stat_result) -> FileId:
+    return info.st_dev, info.st_ino
+
+
+def decode_line(line: bytes) -> str:
+    """Returns a line of the file as text, escaped and cut to 16 KiB."""
+    text = host_text(line[:LINE_MAX_BYTES].removesuffix(b"\r"))
+    return escaped(text) + ("…" if len(line) > LINE_MAX_BYTES else "")

@@ -1,0 +1,615 @@
+"""One process of a daemon, from its start or adoption to its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import time
+from collections.abc import Callable
+from typing import Literal
+
+from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
+from agent.daemons.daemon_controls import DaemonControl, Shutdown
+from agent.process.process_id import (
+    ProcessEnd,
+    age_s,
+    any_of_groups,
+    end_of,
+    identify,
+    kill_run,
+    name_of,
+    pidfd_of,
+    processes_of_run,
+    run_id_of,
+    signal_group,
+    signal_one,
+    stat_of,
+)
+from agent.process.run_program import release_process
+from agent.process.system.full_disk import FullDisk
+from agent.process.system.path_calls import call_on_path
+from agent.programs.reconciler.actions import DispatchError
+from agent.programs.reconciler.inputs import DaemonLifecycle
+from agent.programs.supervisor.adopted import taken_over_text
+from agent.programs.supervisor.control_delivery import ControlSender, hook_environment, limit_grace
+from agent.programs.supervisor.daemon_log import DaemonLog
+from agent.programs.supervisor.exec_errors import failure_hint, resource_error
+from agent.programs.supervisor.exit_status import CLEAN_END, ExitContext, explain_exit, with_full_disk
+from agent.programs.supervisor.health_checks import run_checks
+from agent.programs.supervisor.launch import (
+    command_of,
+    launch,
+    other_user,
+    readiness_of,
+    stop_signal,
+    user_of,
+)
+from agent.programs.supervisor.notify_socket import Notification, NotifySocket, socket_name
+from agent.programs.supervisor.reported_health import HealthState
+from agent.programs.supervisor.run_files import RunFile, new_run
+from agent.programs.supervisor.supervisor_context import SupervisorContext
+from agent.programs.supervisor.watchdog import Watchdog
+from agent.spec.spec_file import DaemonSpec
+
+EARLY_EXIT_S = 60.0
+"""An exit before this time is taken for a fault of the command or its settings, and explained with its output."""
+GROUP_CHECK_INTERVAL_S = 0.1
+ABORT_TIMEOUT_S = 2.0
+"""Time from SIGABRT to SIGKILL after a watchdog timeout: enough to write a core dump."""
+KILL_TIMEOUT_S = 5.0
+"""A process that still exists this long after SIGKILL is reported as a failure."""
+STOP_TIME_STEP_S = 0.01
+"""The smallest change of its stop time that a daemon is told."""
+SNAPSHOT_SAVED = "saved"
+ADOPTED_START_TIMEOUT_S = 20.0
+"""Least time to become ready after an adoption, because an unheard READY=1 has to be sent again."""
+
+
+class DaemonProcess:
+    """Supervises one process of a daemon. Created by `start` or `adopt`; calls `context.on_exit` at its end."""
+
+    def __init__(self, context: SupervisorContext, run: RunFile, log: DaemonLog, *, adopted: bool) -> None:
+        self.run = run
+        self.adopted = adopted
+        self.status = ""
+        self.stopping = False
+        """True once the daemon has sent STOPPING=1, or was told to stop."""
+        self.code_changed = False
+        """True for a class whose files on disk are newer than those that it runs."""
+        self.health_known = False
+        """True once the daemon or its health check has reported a health."""
+        self.has_snapshots = False
+        """True once the daemon has reported that it saves snapshots."""
+        self.notify_socket: NotifySocket | None = None
+        self.log = log
+        log.secrets = context.secrets_of(run.spec).values()
+        self._context = context
+        self._loop = asyncio.get_running_loop()
+        self._leader_fd: int | None = None
+        self._main_fd: int | None = None
+        self._health = HealthState(run.daemon, self._publish, (run.health, run.reason))
+        self._env = context.environment(run)
+        self._controls = ControlSender(
+            run.spec,
+            self._env,
+            socket_name(context.node_id, run.daemon, run.token, "c"),
+            pid=lambda: self.pid,
+            send_signal=self._signal_main,
+            on_failure=self._report_failure,
+        )
+        self._failure = ""
+        """Reason for which the agent ends the daemon, though nobody asked for a stop."""
+        self._start_deadline: float | None = None
+        self._error_number: int | None = None
+        """ERRNO= of the daemon, sent before a failure."""
+        self._snapshot_result = SNAPSHOT_SAVED
+        """Last report about its snapshots."""
+        self._kill_at: float | None = None
+        self._grace_deadline: float | None = None
+        """End of the daemon's own grace period, with its extensions. None until the stop."""
+        self._stopped_at = 0.0
+        self._stop_deadline = math.inf
+        """Latest end that the last caller of `stop` allows."""
+        watchdog_s = run.spec.watchdog_s if run.watchdog_s is None else run.watchdog_s
+        self._watchdog = Watchdog(watchdog_s, self._on_watchdog_timeout)
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._health_check: asyncio.Task[None] | None = None
+        self._early_notifications: list[Notification] = []
+        """Notifications that came before `start` had learnt the pid."""
+        self._killed = self._closed = False
+
+    @classmethod
+    async def start(cls, context: SupervisorContext, spec: DaemonSpec, log: DaemonLog) -> DaemonProcess:
+        """Executes the daemon's command. DispatchError says why that is impossible; nothing is left behind then."""
+        run = new_run(spec)
+        stop_signal(spec)
+        other_user(spec)
+        context.require_secrets(spec)
+        process = cls(context, run, log, adopted=False)
+        path = context.run_file(spec.name)
+        try:
+            process._open_notify_socket()
+            output = log.open()
+            try:
+                run.log_file = log.file
+                run.write(path)
+                pid, fd = await launch(spec, process._env, output)
+            finally:
+                os.close(output)
+        except BaseException as error:
+            process._remove_files()
+            if isinstance(error, OSError):
+                raise DispatchError(f"{path.parent}: {resource_error(error)}") from error
+            raise
+        process._leader_fd = process._main_fd = fd
+        process.run.leader = identify(pid)
+        process._write_run_file()
+        process._supervise()
+        early, process._early_notifications = process._early_notifications, []
+        for notification in early:
+            process._on_notification(notification)
+        return process
+
+    @classmethod
+    def adopt(cls, context: SupervisorContext, run: RunFile, log: DaemonLog) -> DaemonProcess | None:
+        """Supervises a process that an earlier agent has started. Returns None when that process is gone.
+
+        After the agent has executed itself anew the process is still a child, and its exit status can be read."""
+        if run.leader is None:
+            return None
+        leader_fd = pidfd_of(run.leader)
+        main_fd = leader_fd if run.main is None else pidfd_of(run.main)
+        if main_fd is None:
+            if leader_fd is not None:
+                os.close(leader_fd)
+            return None
+        process = cls(context, run, log, adopted=True)
+        process._leader_fd, process._main_fd = leader_fd, main_fd
+        process.stopping = run.stop_requested
+        log.adopt(process.pid, run.log_file)
+        try:
+            process._open_notify_socket()
+        except OSError as error:
+            process._report_failure(f"its READY=1 and watchdog messages can't be received: {error.strerror}")
+        process._supervise(running_s=age_s(run.leader))
+        return process
+
+    @property
+    def pid(self) -> int:
+        main = self.run.main or self.run.leader
+        return 0 if main is None else main.pid
+
+    @property
+    def ready(self) -> bool:
+        return self.run.ready
+
+    @property
+    def stop_requested(self) -> bool:
+        return self.run.stop_requested
+
+    @property
+    def spec(self) -> DaemonSpec:
+        """The spec of the start, with the later changes that needed no new process."""
+        return self.run.spec
+
+    @property
+    def condition(self) -> Condition:
+        return self._health.condition
+
+    @property
+    def saturation(self) -> float | None:
+        return self._health.saturation
+
+    @property
+    def _grace_ms(self) -> int:
+        return round(self.spec.grace_s * 1000)
+
+    @property
+    def _exits_early(self) -> bool:
+        return time.time() - self.run.started_ms / 1000 < EARLY_EXIT_S
+
+    def update_spec(self, spec: DaemonSpec) -> None:
+        """Applies a changed spec to the running process. A stop under way keeps its times."""
+        previous, self.run.spec = self.run.spec, spec
+        self._write_run_file()
+        self._controls.update_spec(spec)
+        if self.run.ready and previous.health != spec.health:
+            self._health.check_result = HEALTHY_CONDITION
+            self._health.publish()
+            self._start_health_check()
+        if self._start_deadline is not None and "start" in self._timers:
+            self._start_deadline += spec.start_timeout_s - previous.start_timeout_s
+            self._set_timer("start", self._start_deadline, self._on_start_timeout)
+
+    def stop(self, limit_s: float) -> None:
+        """Sends the stop signal, and kills the process group after the grace period.
+
+        `limit_s` counts instead if it is less. Later calls only change that limit."""
+        now = self._loop.time()
+        is_first_call = self._grace_deadline is None
+        if self._grace_deadline is None:
+            self._stopped_at, self._grace_deadline = now, now + self.spec.grace_s
+        self._stop_deadline = now + limit_s
+        if not self.run.stop_requested:
+            self.run.stop_requested = self.stopping = True
+            self._write_run_file()
+        self._cancel_timers("start")
+        self._watchdog.stop()
+        if self._failure or self._killed:
+            return
+        self._schedule_kill(now)
+        if is_first_call:
+            for number in (stop_signal(self.spec), signal.SIGCONT):
+                self._signal_all(number)
+
+    def _schedule_kill(self, now: float) -> None:
+        """Sets the time of SIGKILL, and tells the daemon how much time is left if that has changed."""
+        assert self._grace_deadline is not None
+        kill_at = min(self._grace_deadline, self._stop_deadline)
+        if self._kill_at is None or abs(kill_at - self._kill_at) >= STOP_TIME_STEP_S:
+            self._kill_at = kill_at
+            self._controls.send(Shutdown(round(max(0.0, kill_at - now) * 1000)))
+            self._set_timer("kill", kill_at, self._kill)
+
+    def send_control(self, control: DaemonControl) -> None:
+        """Sends any control but Shutdown, which belongs to `stop`."""
+        if not isinstance(control, Shutdown):
+            self._controls.send(limit_grace(control, self.spec))
+
+    def poll_log(self) -> bool:
+        """Reads new output. Returns True when there was some."""
+        has_output = self.log.poll()
+        if self.log.failure:
+            self._report_failure(self.log.failure)
+            self.log.failure = ""
+        return has_output
+
+    def detach(self) -> None:
+        """Ends the supervision and leaves the process running. The run file lets the next agent adopt it."""
+        self._closed = True
+        self._close()
+
+    # --- start
+
+    def _open_notify_socket(self) -> None:
+        name = self._env.get("NOTIFY_SOCKET")
+        if name is None or readiness_of(self.spec) == "none":
+            return
+        uids = {0, os.geteuid()}
+        if (user := user_of(self.spec)) is not None:
+            uids.add(user.pw_uid)
+        self.notify_socket = NotifySocket(name, uids, self._on_notification)
+
+    def _supervise(self, running_s: float = 0.0) -> None:
+        """Watches for the end of a process that has run for `running_s`, and waits until the daemon is ready."""
+        for fd in self._pidfds():
+            self._loop.add_reader(fd, self._on_process_end, fd)
+        if self.run.ready or readiness_of(self.spec) != "sd_notify":
+            self._set_ready(running_s)
+            return
+        self._publish_start("starting", running_s)
+        least_s = ADOPTED_START_TIMEOUT_S if self.adopted else 0.0
+        self._start_deadline = self._loop.time() + max(least_s, self.spec.start_timeout_s - running_s)
+        self._set_timer("start", self._start_deadline, self._on_start_timeout)
+
+    def _publish_start(self, signal: Literal["starting", "started"], running_s: float) -> None:
+        running_ms = round(running_s * 1000)
+        reason = taken_over_text(running_ms)
+        self._publish(
+            DaemonLifecycle(
+                self.run.daemon, signal, reason=reason, grace_ms=self._grace_ms, running_ms=running_ms
+            )
+        )
+
+    def _set_ready(self, running_s: float = 0.0) -> None:
+        if not self.run.ready:
+            self.run.ready = True
+            self._write_run_file()
+        self._cancel_timers("start")
+        self._publish_start("started", running_s)
+        self._health.start()
+        if readiness_of(self.spec) != "none":
+            self._watchdog.start()
+        self._start_health_check()
+
+    def _start_health_check(self) -> None:
+        """Starts the health check of the spec, and cancels the one before."""
+        if self._health_check is not None:
+            self._health_check.cancel()
+            self._health_check = None
+        if self.spec.health is not None:
+            env = hook_environment(self._env, self.pid)
+            self._health_check = self._loop.create_task(run_checks(self.spec, env, self._on_check_result))
+
+    def _on_start_timeout(self) -> None:
+        self._fail(f"not ready: no READY=1 within {self.spec.start_timeout_s:g} s", signal.SIGKILL)
+
+    # --- notifications and health
+
+    def _on_notification(self, notification: Notification) -> None:
+        if self._closed:
+            return
+        if self.run.leader is None:
+            self._early_notifications.append(notification)
+            return
+        if notification.status is not None:
+            self.status = notification.status
+        if notification.main_pid is not None:
+            self._set_main_process(notification.main_pid)
+        if notification.error_number is not None:
+            self._error_number = notification.error_number
+        if notification.watchdog:
+            self._watchdog.feed()
+        if notification.watchdog_s is not None:
+            self.run.watchdog_s = notification.watchdog_s
+            self._write_run_file()
+            self._watchdog.set_period(notification.watchdog_s)
+        if notification.watchdog_trigger and self.run.ready and not self.stopping:
+            self._fail("watchdog: requested by the daemon itself", signal.SIGABRT)
+        if notification.stopping:
+            self.stopping = True
+            self._watchdog.stop()
+        if notification.extend_s is not None:
+            self._extend_timeout(notification.extend_s)
+        if notification.health is not None:
+            self._health.reported = notification.health
+            self.health_known = True
+        if notification.saturation is not None:
+            self._health.saturation = notification.saturation
+        self.code_changed |= notification.code_changed
+        if notification.snapshot is not None:
+            self._take_snapshot_report(notification.snapshot)
+        if notification.ready and not self.run.ready and not self._failure:
+            self._set_ready()
+        self._health.publish()
+
+    def _take_snapshot_report(self, result: str) -> None:
+        """Reports a snapshot that could not be saved, once for each reason."""
+        self.has_snapshots = True
+        if result not in (SNAPSHOT_SAVED, self._snapshot_result):
+            self._report_failure(f"snapshot not saved, the one before stays: {result}")
+        self._snapshot_result = result
+        self._context.on_snapshot(self.run.daemon)
+
+    def _extend_timeout(self, extension_s: float) -> None:
+        """Extends the time limit of the start or stop that is under way; nothing else has a time limit."""
+        now = self._loop.time()
+        if self._grace_deadline is not None:
+            self._grace_deadline = max(self._grace_deadline, now + extension_s)
+            if not self._killed:
+                self._schedule_kill(now)
+        elif self._start_deadline is not None and not self.run.ready:
+            self._start_deadline = max(self._start_deadline, now + extension_s)
+            self._set_timer("start", self._start_deadline, self._on_start_timeout)
+
+    def _on_check_result(self, condition: Condition) -> None:
+        self._health.check_result = condition
+        self.health_known = True
+        self._health.publish()
+
+    def _on_watchdog_timeout(self, period_s: float) -> None:
+        self._fail(f"watchdog: no message for {period_s:g} s", signal.SIGABRT)
+
+    def _set_main_process(self, pid: int) -> None:
+        """Makes another process the main one, after MAINPID=. Ignores processes that don't belong to this daemon.
+
+        A process belongs to the daemon by its session, its group, or the run id in its environment."""
+        leader, stat = self.run.leader, stat_of(pid)
+        if leader is None or pid == self.pid or stat is None:
+            return
+        if leader.pid not in (stat.session, stat.group) and run_id_of(pid) != self.run.id:
+            return
+        main = identify(pid)
+        fd = None if main is None else pidfd_of(main)
+        if fd is None:
+            return
+        previous_fd, self._main_fd = self._main_fd, fd
+        if previous_fd is not None and previous_fd != self._leader_fd:
+            self._loop.remove_reader(previous_fd)
+            os.close(previous_fd)
+        self.run.main = main
+        self._write_run_file()
+        self._loop.add_reader(fd, self._on_process_end, fd)
+
+    # --- end
+
+    def _fail(self, reason: str, number: signal.Signals) -> None:
+        """Ends a daemon that doesn't work, which counts as a crash."""
+        if self._failure or self.run.stop_requested:
+            return
+        self._failure = reason
+        self._cancel_timers("start")
+        self._watchdog.stop()
+        if self.run.ready:
+            self._health.reported = (DaemonHealth.UNHEALTHY, reason)
+            self._health.publish()
+        if number == signal.SIGKILL:
+            self._kill()
+            return
+        self._signal_main(number)
+        self._signal_main(signal.SIGCONT)
+        self._set_timer("kill", self._loop.time() + ABORT_TIMEOUT_S, self._kill)
+
+    def _kill(self) -> None:
+        self._killed = True
+        self._signal_all(signal.SIGKILL)
+        self._set_timer("killed", self._loop.time() + KILL_TIMEOUT_S, self._on_kill_timeout)
+
+    def _on_kill_timeout(self) -> None:
+        self._report_failure(f"process {self.pid} is still running {KILL_TIMEOUT_S:g} s after SIGKILL")
+
+    def _on_process_end(self, fd: int) -> None:
+        if self.notify_socket is not None:
+            self.notify_socket.drain()
+        if fd not in (self._main_fd, self._leader_fd):
+            return
+        end = end_of(fd, reap=False)
+        if end is None:
+            return
+        self._loop.remove_reader(fd)
+        if fd != self._main_fd:
+            end_of(fd, reap=True)
+        elif self._failure:
+            self._context.run_in_background(self._find_cause(fd, end))
+        elif self._killed:
+            self._finish(fd, end)
+        elif self.run.stop_requested:
+            self._context.run_in_background(self._wait_for_group(fd, end))
+        elif end.status == 0 and self._exits_early:
+            self._context.run_in_background(self._end_background_processes(fd, end))
+        elif end.status == 0 and self.run.ready:
+            self._finish(fd, end)
+        else:
+            self._context.run_in_background(self._find_cause(fd, end))
+
+    async def _wait_for_group(self, fd: int, end: ProcessEnd) -> None:
+        """Gives the rest of the process group the same time to end: a shell ends before the program that it runs."""
+        groups = {process.pid for process in (self.run.leader, self.run.main) if process is not None}
+        while not self._killed and not self._closed:
+            with contextlib.suppress(
+                OSError
+            ):  # without a free descriptor nothing is known, so the group still counts
+                if not await asyncio.to_thread(any_of_groups, groups):
+                    break
+            await asyncio.sleep(GROUP_CHECK_INTERVAL_S)
+        if not self._closed:
+            self._finish(fd, end)
+
+    async def _end_background_processes(self, fd: int, end: ProcessEnd) -> None:
+        """Kills and names the processes of a program that went into the background right after its start.
+
+        The next start would begin another one beside them."""
+        found: dict[str, list[int]] = {}
+        with contextlib.suppress(OSError):
+            found = await asyncio.to_thread(processes_of_run, {self.run.id})
+        pids = [pid for pid in found.get(self.run.id, ()) if pid != self.pid]
+        names = dict.fromkeys(filter(None, map(name_of, pids)))
+        kill_run(pids, self.run.id)
+        if not self._closed:
+            await self._find_cause(fd, end, " and ".join(names))
+
+    async def _find_cause(self, fd: int, end: ProcessEnd, background: str = "") -> None:
+        """Looks for the cause of a crash in the daemon's files and disks, as far as they answer, and then finishes."""
+        if self._closed:
+            return
+        self._signal_all(signal.SIGKILL)
+        self._cancel_timers("start")
+        self._watchdog.stop()
+        hint, command, cwd = "", command_of(self.spec), self.spec.cwd
+        if end.status and self._exits_early:
+            with contextlib.suppress(OSError):
+                hint = await call_on_path(cwd or command[0], lambda: failure_hint(command, self._env, cwd))
+        full_disk = await self._context.find_full_disk(self.spec)
+        if not self._closed:
+            self._finish(fd, end, background, hint, full_disk)
+
+    def _finish(
+        self,
+        fd: int,
+        end: ProcessEnd,
+        background: str = "",
+        hint: str = "",
+        full_disk: FullDisk | None = None,
+    ) -> None:
+        """Kills the rest of the process group, closes everything, and publishes the end with its reason."""
+        self._signal_all(signal.SIGKILL)
+        end_of(fd, reap=True)
+        if self._leader_fd is not None and self._leader_fd != fd:
+            release_process(self._loop, self._leader_fd)
+            self._leader_fd = None
+        if self._closed:
+            return
+        self._closed = True
+        self.poll_log()
+        event = with_full_disk(
+            explain_exit(self.run, end, self._exit_context(end, background, hint)), full_disk
+        )
+        self._close()
+        self._remove_files()
+        self._publish(event)
+        self._context.on_exit(self.run.daemon)
+
+    def _exit_context(self, end: ProcessEnd, background: str, hint: str) -> ExitContext:
+        return ExitContext(
+            failure=self._failure,
+            killed_after_s=self._loop.time() - self._stopped_at if self._killed else None,
+            background=background,
+            error_number=self._error_number,
+            last_line=self.log.last_line() if end != CLEAN_END or self._exits_early else "",
+            hint=hint,
+        )
+
+    def _remove_files(self) -> None:
+        with contextlib.suppress(OSError):
+            self._context.run_file(self.run.daemon).unlink()
+        self.log.release()
+        if self.notify_socket is not None:
+            self.notify_socket.close()
+
+    def _close(self) -> None:
+        for fd in self._pidfds():
+            self._loop.remove_reader(fd)
+            os.close(fd)
+        self._leader_fd = self._main_fd = None
+        self._cancel_timers(*self._timers)
+        if self._health_check is not None:
+            self._health_check.cancel()
+        self._controls.close()
+        self._health.close()
+        self.log.release()
+        if self.notify_socket is not None:
+            self.notify_socket.close()
+
+    # --- helpers
+
+    def _pidfds(self) -> set[int]:
+        return {fd for fd in (self._leader_fd, self._main_fd) if fd is not None}
+
+    def _publish(self, event: DaemonLifecycle) -> None:
+        """Publishes an event. Saves a reported health before, so that the next agent knows it."""
+        if event.signal == "health" and event.health is not None:
+            reported = self._health.reported
+            if reported != (self.run.health, self.run.reason) and not self._failure:
+                self.run.health, self.run.reason = reported
+                self._write_run_file()
+        self._context.on_event(event)
+
+    def _report_failure(self, reason: str) -> None:
+        self._context.on_failure(self.run.daemon, reason)
+
+    def _write_run_file(self) -> None:
+        try:
+            self.run.write(self._context.run_file(self.run.daemon))
+        except OSError as error:
+            self._report_failure(
+                f"the list of running daemons could not be saved: {error.strerror}; a restarted "
+                f"agent may have to search for it"
+            )
+
+    def _signal_main(self, number: signal.Signals) -> bool:
+        return self._main_fd is not None and signal_one(self._main_fd, number)
+
+    def _signal_all(self, number: signal.Signals) -> None:
+        """Signals the process group of the daemon; that of its main process too, where MAINPID= named another one."""
+        leader, main = self.run.leader, self.run.main
+        if leader is not None:
+            signal_group(self._leader_fd, leader.pid, self.run.id, number)
+        stat = None if main is None else stat_of(main.pid)
+        if main is None or stat is None or (leader is not None and stat.group == leader.pid):
+            return
+        if stat.group == main.pid:
+            signal_group(self._main_fd, main.pid, self.run.id, number)
+        else:
+            self._signal_main(number)
+
+    def _set_timer(self, name: str, at: float, callback: Callable[[], None]) -> None:
+        self._cancel_timers(name)
+        self._timers[name] = self._loop.call_at(at, callback)
+
+    def _cancel_timers(self, *names: str) -> None:
+        for name in names:
+            if (timer := self._timers.pop(name, None)) is not None:
+                timer.cancel()

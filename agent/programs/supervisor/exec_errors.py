@@ -1,0 +1,223 @@
+"""Explains why a command can't be executed, and how to correct it.
+
+The system's own error is too short for that: "No such file or directory" has ten causes.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import platform
+import shlex
+import stat
+import struct
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from agent.host.log_query import escaped
+from agent.process.host_text import host_text
+from agent.process.run_program import Program
+from agent.process.system.path_calls import PathHangs, call_on_path, visit
+
+HEAD_BYTES = 4096
+SHEBANG = b"#!"
+BOM = b"\xef\xbb\xbf"
+ELF = b"\x7fELF"
+PT_INTERP = 3
+"""Type of the ELF program header that names the loader."""
+MACHINES = {
+    3: "i386",
+    8: "mips",
+    20: "ppc",
+    21: "ppc64",
+    22: "s390x",
+    40: "arm",
+    62: "x86_64",
+    183: "aarch64",
+    243: "riscv64",
+    258: "loongarch64",
+}
+"""Values of e_machine in an ELF header, with the names of `uname -m`."""
+RESOURCE_CURES = {
+    errno.EMFILE: "the agent has reached its limit of open files; raise it, in a unit with LimitNOFILE=",
+    errno.ENFILE: "this host has reached its limit of open files; raise fs.file-max",
+    errno.EAGAIN: "the limit of processes is reached; raise it, in a unit with TasksMax=",
+    errno.ENOMEM: "this host has too little free memory",
+}
+
+
+def resource_error(error: OSError) -> str:
+    """Explains an error that came before the command was executed: a missing resource of the agent or host."""
+    cure = RESOURCE_CURES.get(error.errno or 0)
+    return f"{error.strerror}; {cure}" if cure else str(error.strerror)
+
+
+async def start_error(program: Program, error: Exception) -> str:
+    """Explains why a program was not started, and names the program or its directory."""
+    name, cwd = escaped(program.words[0]), program.cwd
+    env = os.environ if program.env is None else program.env
+    if not isinstance(error, OSError) or isinstance(error, PathHangs):
+        return escaped(str(error)) if isinstance(error, PathHangs) else f"{name}: {error}"
+
+    def explain() -> str:
+        if cwd is not None and not os.path.isdir(cwd):  # noqa: PTH112 - never raises
+            return f"cwd {escaped(cwd)}: {directory_error(cwd, env)}"
+        if cwd is not None and error.filename == cwd:
+            return f"cwd {escaped(cwd)}: {error.strerror}"
+        return f"{name}: {exec_error(program.words, env, cwd, error)}"
+
+    try:
+        return await call_on_path(shlex.join(program.words), explain)
+    except OSError:
+        return f"{name}: {resource_error(error)}"
+
+
+def exec_error(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
+    """Explains the error of a command that the system refused to execute."""
+    return host_text(_explain(command, env, cwd, error))
+
+
+def _explain(command: Sequence[str], env: Mapping[str, str], cwd: str | None, error: OSError) -> str:
+    program = command[0]
+    system_error = error.strerror or type(error).__name__
+    path = _find_program(program, env, cwd)
+    if path is None:
+        return _explain_missing(program, env, system_error)
+    if path.is_dir():
+        return "is a directory; name the program in it"
+    if error.errno == errno.EACCES:
+        return f"{system_error}; {_explain_permission(path)}"
+    if error.errno in (errno.ENOENT, errno.ENOEXEC):
+        return _explain_format(path)
+    return system_error
+
+
+def failure_hint(command: Sequence[str], env: Mapping[str, str], cwd: str | None) -> str:
+    """Returns a probable cause for the failure of a program that was executed; "" when none is known.
+
+    The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows. Blocks."""
+    for word in command[1:]:
+        if word.startswith("~/"):
+            return f"`~` is not expanded in `{escaped(word)}`; {_whole_path_hint(word, env)}"
+    for word in command:
+        visit(Path(cwd or ".") / word)
+        if _first_line(_head(Path(cwd or ".") / word)).endswith(b"\r"):
+            return f"{escaped(word)} has Windows line endings; save it with Unix line endings"
+    return ""
+
+
+def directory_error(cwd: str, env: Mapping[str, str]) -> str:
+    """Explains why a daemon can't start in its `cwd`."""
+    if cwd.startswith("~"):
+        return f"`~` is not expanded here; {_whole_path_hint(cwd, env)}"
+    return "is not a directory" if os.path.exists(cwd) else "no such directory; create it"  # noqa: PTH110
+
+
+def _find_program(program: str, env: Mapping[str, str], cwd: str | None) -> Path | None:
+    """Returns the first file with the program's name, executable or not."""
+    folders = [""] if "/" in program else os.get_exec_path(env)
+    paths = [Path(cwd or ".") / folder / program for folder in folders]
+    return next((path for path in paths if os.path.exists(path)), None)  # noqa: PTH110 - never raises
+
+
+def _explain_missing(program: str, env: Mapping[str, str], system_error: str) -> str:
+    if program.startswith("~"):
+        return f"`~` is not expanded here; {_whole_path_hint(program, env)}"
+    if "$" in program:
+        return '`$` is not expanded here; write the value itself, or use ["sh", "-c", "…"]'
+    try:
+        words = shlex.split(program)
+    except ValueError:
+        words = program.split()
+    if len(words) > 1:
+        listed = ", ".join(f'"{escaped(word)}"' for word in words)
+        return f"no program has this name; `command` is a list of words: [{listed}]"
+    if "/" in program:
+        return system_error
+    folders = escaped(":".join(os.get_exec_path(env)))
+    return f"{system_error}: not in PATH ({folders}); install it or give its whole path"
+
+
+def _whole_path_hint(word: str, env: Mapping[str, str]) -> str:
+    home = env.get("HOME")
+    if home is None or not word.startswith("~/"):
+        return "write the whole path"
+    return f"write {escaped(home.rstrip('/') + word[1:])}"
+
+
+def _explain_permission(path: Path) -> str:
+    if not path.stat().st_mode & 0o111:
+        return f"it is not executable: chmod +x {escaped(str(path))}"
+    if os.statvfs(path).f_flag & os.ST_NOEXEC:
+        return "its file system is mounted `noexec`"
+    interpreter = _interpreter(_head(path))
+    if interpreter and not os.access(interpreter, os.X_OK):
+        return f"its interpreter {escaped(interpreter)} is not executable"
+    return "the daemon's user may not execute it"
+
+
+def _explain_format(path: Path) -> str:
+    """Explains why an existing file is no program for this host."""
+    head = _head(path)
+    if head.startswith(ELF):
+        return _explain_elf(head)
+    if head.startswith(SHEBANG):
+        if _first_line(head).endswith(b"\r"):
+            return "has Windows line endings; save it with Unix line endings"
+        interpreter = _interpreter(head)
+        if not interpreter:
+            return "its first line names no interpreter"
+        return f"its interpreter {escaped(interpreter)} is missing; install it or correct the first line"
+    if head.startswith(BOM + SHEBANG):
+        return "begins with a byte-order mark; save it without"
+    if not head:
+        return "is empty"
+    return "is not a program for this host; a script names its interpreter in the first line, like #!/bin/sh"
+
+
+def _explain_elf(head: bytes) -> str:
+    order = ">" if head[5:6] == b"\x02" else "<"
+    is_64_bit = head[4:5] == b"\x02"
+    try:
+        (machine,) = struct.unpack_from(f"{order}H", head, 18)
+        built_for = MACHINES.get(machine, f"machine {machine}")
+        loader = _elf_loader(head, order, is_64_bit)
+    except struct.error:
+        return "is incomplete"
+    if loader and not Path(loader).exists():
+        return f"is built for {built_for} and needs a loader that is missing: {escaped(loader)}"
+    return f"is built for {built_for}; this host is {platform.machine()}"
+
+
+def _elf_loader(head: bytes, order: str, is_64_bit: bool) -> str:
+    """Returns the path of the loader that an ELF file names; "" for a static program."""
+    (table,) = struct.unpack_from(f"{order}{'Q' if is_64_bit else 'I'}", head, 32 if is_64_bit else 28)
+    size, count = struct.unpack_from(f"{order}2H", head, 54 if is_64_bit else 42)
+    for number in range(count):
+        at = table + number * size
+        if struct.unpack_from(f"{order}I", head, at)[0] == PT_INTERP:
+            (offset,) = struct.unpack_from(
+                f"{order}{'Q' if is_64_bit else 'I'}", head, at + (8 if is_64_bit else 4)
+            )
+            return os.fsdecode(head[offset:].partition(b"\0")[0])
+    return ""
+
+
+def _interpreter(head: bytes) -> str:
+    words = _first_line(head).removeprefix(SHEBANG).split()
+    return os.fsdecode(words[0]) if head.startswith(SHEBANG) and words else ""
+
+
+def _first_line(head: bytes) -> bytes:
+    return head.partition(b"\n")[0]
+
+
+def _head(path: Path) -> bytes:
+    """Returns the first bytes of a regular file; b"" for anything else."""
+    try:
+        if stat.S_ISREG(path.stat().st_mode):
+            with path.open("rb") as f:
+                return f.read(HEAD_BYTES)
+    except (OSError, ValueError):
+        pass
+    return b""

@@ -1,0 +1,60 @@
+"""The last lines that failed commands of `qd run` printed. Their host keeps them for a day, readable for its agent alone."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from agent.core.ops.message import is_op_id
+from agent.core.rights import COMMAND_LOG_PREFIX
+from agent.host.log_query import escaped
+from agent.process.host_text import host_text
+from agent.process.system.small_files import write_file
+
+LOG_PREFIX = COMMAND_LOG_PREFIX
+"""Stands before the id of a command where the name of a log is expected."""
+FOLDER = "failed_commands"
+KEPT_S = 24 * 3600
+COMMANDS_MAX = 100
+LINES_MAX, BYTES_MAX = 100, 16 * 2**10
+"""Limits for the output that is kept of one command."""
+
+
+def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
+    """Keeps the end of what a command has printed. An OSError is ignored: the command is on record all the same."""
+    cut = output[-BYTES_MAX:]
+    lines = [escaped(host_text(line)) for line in cut.splitlines()[-LINES_MAX:]]
+    if not lines:
+        return
+    with contextlib.suppress(OSError):
+        folder = node_folder / FOLDER
+        folder.mkdir(exist_ok=True, mode=0o700)
+        write_file(folder / op_id, msgspec.json.encode(lines), durable=False)
+    delete_old(node_folder)
+
+
+def kept_lines(node_folder: Path, op_id: str) -> Sequence[str]:
+    """Returns the lines of a command; empty if none are kept."""
+    delete_old(node_folder)
+    try:
+        return (
+            msgspec.json.decode((node_folder / FOLDER / op_id).read_bytes(), type=list[str])
+            if is_op_id(op_id)
+            else []
+        )
+    except (OSError, msgspec.MsgspecError):
+        return []
+
+
+def delete_old(node_folder: Path) -> None:
+    """Deletes what is older than a day, and all but the newest commands."""
+    with contextlib.suppress(OSError):
+        files = sorted((entry.stat().st_mtime, entry.path) for entry in os.scandir(node_folder / FOLDER))
+        for at, (written_s, path) in enumerate(files):
+            if at < len(files) - COMMANDS_MAX or time.time() - written_s > KEPT_S:
+                os.unlink(path)  # noqa: PTH108

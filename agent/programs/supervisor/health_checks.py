@@ -1,0 +1,87 @@
+"""Health checks of a daemon: the exit status of a command, a TCP connection, or an HTTP answer.
+
+One failure makes a daemon degraded, because it may be a chance; two in a row make it unhealthy. One success makes it
+healthy again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
+from agent.core.ops.endpoint import parse_endpoint
+from agent.host.log_query import escaped
+from agent.programs.reconciler.actions import DispatchError
+from agent.programs.supervisor.launch import run_command
+from agent.spec.spec_file import DaemonSpec, HealthCheck
+from discovery.errors import LocalError
+
+FIRST_CHECK_S = 1.0
+"""Time before the first check; a shorter interval counts instead."""
+UNHEALTHY_FAILURES = 2
+REASON_MAX = 160
+
+
+async def run_checks(
+    spec: DaemonSpec, env: Mapping[str, str], on_result: Callable[[Condition], None]
+) -> None:
+    """Checks the health at each interval until this task is cancelled. Never runs two checks at a time."""
+    check = spec.health
+    if check is None:
+        return
+    failures = 0
+    await asyncio.sleep(min(FIRST_CHECK_S, check.interval_s))
+    while True:
+        started = time.monotonic()
+        reason = await check_once(check, spec, env)
+        failures = failures + 1 if reason else 0
+        if not reason:
+            on_result(HEALTHY_CONDITION)
+        else:
+            health = DaemonHealth.UNHEALTHY if failures >= UNHEALTHY_FAILURES else DaemonHealth.DEGRADED
+            on_result((health, reason[:REASON_MAX]))
+        await asyncio.sleep(max(0.05, check.interval_s - (time.monotonic() - started)))
+
+
+async def check_once(check: HealthCheck, spec: DaemonSpec, env: Mapping[str, str]) -> str:
+    """Runs one check. Returns the reason of its failure; "" after a success."""
+    if check.exec is None:
+        return await _check_address(check)
+    try:
+        async with asyncio.timeout(check.timeout_s):
+            return await _check_exec(check.exec, spec, env, check.timeout_s)
+    except TimeoutError:
+        return f"exec check: no answer within {check.timeout_s:g} s"
+    except DispatchError as error:
+        return f"exec check: {error.reason}"
+    except OSError as error:
+        return f"check: {error.strerror or type(error).__name__}"
+
+
+async def _check_exec(argv: list[str], spec: DaemonSpec, env: Mapping[str, str], timeout_s: float) -> str:
+    end, last_line = await run_command(argv, env, spec, timeout_s)
+    if end is None:
+        return f"exec check: not finished within {timeout_s:g} s"
+    if end.status == 0:
+        return ""
+    return f"exec check: {end.words()}" + (f": {last_line}" if last_line else "")
+
+
+async def _check_address(check: HealthCheck) -> str:
+    from agent.mesh.network.probe import probe  # late: many agents have no such daemon
+
+    kind = "tcp" if check.tcp is not None else "http"
+    try:
+        endpoint = parse_endpoint(check.tcp or check.http or "")
+    except LocalError as why:
+        return f"{kind} check: {escaped(str(why))}"
+    found = await probe(endpoint, check.timeout_s)
+    if found.ok:
+        return ""
+    if found.result == "timeout":
+        return f"{kind} check: no answer within {check.timeout_s:g} s"
+    if found.status is not None:
+        return f"http check: answered {found.detail}"
+    return f"{kind} check: {endpoint.host_header}: {found.detail}"

@@ -1,0 +1,43 @@
+"""Finds the processes of daemons whose run file is damaged or missing, by their environment and their output."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection
+from pathlib import Path
+
+from agent.process.process_id import RUN_MARK, environment_of, pids, stat_of
+from agent.programs.supervisor.supervisor_context import SupervisorContext
+
+
+def find_lost_runs(context: SupervisorContext, names: Collection[str]) -> dict[str, dict[str, list[int]]]:
+    """Returns the processes of these daemons, oldest first, by daemon and run id. Blocks.
+
+    The run id is "" for a program that has overwritten its environment, as nginx and PostgreSQL do."""
+    found: dict[str, dict[str, list[int]]] = {}
+    folder, own_run = context.folder.resolve(), os.environ.get(RUN_MARK)
+    for _, pid in sorted((stat.start, pid) for pid in pids() if (stat := stat_of(pid)) is not None):
+        env = environment_of(pid)
+        run_id = env.get(RUN_MARK, "")
+        if pid == os.getpid() or run_id == own_run:
+            continue
+        name = _log_owner(folder, pid)
+        if not name and run_id and env.get("QD_NODE") == context.node_id:
+            name = env.get("QD_DAEMON", "")
+            snapshot = str(context.snapshot_file(name))
+            if env.get("QD_SNAPSHOT", snapshot) != snapshot:  # of a copy of this node in another folder
+                continue
+        if name in names:
+            found.setdefault(name, {}).setdefault(run_id, []).append(pid)
+    return found
+
+
+def _log_owner(folder: Path, pid: int) -> str:
+    """Returns the daemon to whose log a process writes its output; "" for none."""
+    for fd in (1, 2):
+        with contextlib.suppress(OSError):
+            target = Path(f"/proc/{pid}/fd/{fd}").readlink()
+            if target.parent.parent == folder and target.name.startswith("log"):
+                return target.parent.name
+    return ""

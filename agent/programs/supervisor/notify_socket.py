@@ -1,0 +1,221 @@
+"""Receives the notifications of one daemon by systemd's sd_notify protocol: datagrams of `NAME=VALUE` lines.
+
+The socket has an abstract name that only the daemon gets. A restarted agent binds the same name, so a daemon that
+runs on is heard again. The kernel tells who sends: only the agent's user, root and the daemon's user are accepted. A
+daemon that sends too much blocks in its own send until the agent reads again."""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import contextlib
+import math
+import os
+import socket
+import struct
+from collections.abc import Callable
+
+import msgspec
+
+from agent.core.daemon_health import DaemonHealth
+from agent.process.event_log import plain
+from agent.process.host_text import host_text
+from agent.process.sd_notify import abstract_address
+
+DATAGRAM_MAX_BYTES = 4096
+STATUS_MAX = 256
+REASON_MAX = 200
+EXTENSION_MAX_S = 3600.0
+"""The longest extension by one EXTEND_TIMEOUT_USEC."""
+ERRNO_MAX = 4095
+"""Highest error number of Linux (MAX_ERRNO)."""
+READS_PER_EVENT = 16
+"""Datagrams that are read before other work of the event loop has its turn."""
+QUEUE_MAX = 64
+"""More datagrams than the kernel queues for a socket (net.unix.max_dgram_qlen)."""
+RATE_LIMIT = 200
+"""Datagrams that are read in one window."""
+RATE_WINDOW_S = 1.0
+_CREDENTIALS = struct.Struct("3i")
+
+
+class Notification(msgspec.Struct, frozen=True, kw_only=True):
+    """One datagram. None and False: it has no such line."""
+
+    ready: bool = False
+    reloading: bool = False
+    stopping: bool = False
+    watchdog: bool = False
+    watchdog_trigger: bool = False
+    """WATCHDOG=trigger: the daemon wants to be treated like after a watchdog timeout."""
+    status: str | None = None
+    main_pid: int | None = None
+    extend_s: float | None = None
+    watchdog_s: float | None = None
+    """New watchdog period; 0 is no watchdog."""
+    error_number: int | None = None
+    """ERRNO= of a failure that the daemon is about to end with."""
+    health: tuple[DaemonHealth, str] | None = None
+    saturation: float | None = None
+    code_changed: bool = False
+    """X_QD_CODE_CHANGED=1: the files of the daemon's class on disk are newer than those that it runs."""
+    snapshot: str | None = None
+    """X_QD_SNAPSHOT: `saved` when the daemon has a new snapshot or will have one; else why it could not save one."""
+
+
+def parse(data: bytes) -> tuple[Notification, int]:
+    """Returns the notification, and the number of its invalid lines. Unknown names are ignored, like in systemd."""
+    fields: dict[str, object] = {}
+    invalid = 0
+    for line in host_text(data).split("\n"):
+        if not line:
+            continue
+        name, equals, value = line.partition("=")
+        if not equals:
+            invalid += 1
+            continue
+        try:
+            match name:
+                case "READY":
+                    fields["ready"] = value == "1"
+                case "RELOADING":
+                    fields["reloading"] = value == "1"
+                case "STOPPING":
+                    fields["stopping"] = value == "1"
+                case "WATCHDOG":
+                    fields["watchdog" if value == "1" else "watchdog_trigger"] = value in ("1", "trigger")
+                case "STATUS":
+                    fields["status"] = plain(value)[:STATUS_MAX]
+                case "MAINPID":
+                    fields["main_pid"] = _number(value, 2**31 - 1)
+                case "EXTEND_TIMEOUT_USEC":
+                    fields["extend_s"] = min(EXTENSION_MAX_S, _number(value, 2**64) / 1e6)
+                case "WATCHDOG_USEC":
+                    fields["watchdog_s"] = 0.0 if value == "0" else _number(value, 2**64) / 1e6
+                case "ERRNO":
+                    fields["error_number"] = _number(value, ERRNO_MAX)
+                case "X_QD_HEALTH":
+                    health, _, reason = value.partition(":")
+                    fields["health"] = (DaemonHealth(health.strip()), plain(reason).strip()[:REASON_MAX])
+                case "X_QD_SATURATION":
+                    saturation = float(value)
+                    if math.isnan(saturation):
+                        raise ValueError("not a number")
+                    fields["saturation"] = min(1.0, max(0.0, saturation))
+                case "X_QD_CODE_CHANGED":
+                    fields["code_changed"] = value == "1"
+                case "X_QD_SNAPSHOT":
+                    fields["snapshot"] = plain(value).strip()[:REASON_MAX]
+        except ValueError:
+            invalid += 1
+    return Notification(**fields), invalid  # type: ignore[arg-type]
+
+
+def _number(text: str, maximum: int) -> int:
+    """Returns a positive decimal number. ValueError for anything else."""
+    if not (text.isascii() and text.isdigit() and len(text) <= 20 and 0 < int(text) <= maximum):
+        raise ValueError(f"not a number: {text[:32]}")
+    return int(text)
+
+
+def socket_name(node_id: str, daemon: str, token: str, kind: str) -> str:
+    """Returns the abstract name of a daemon's socket, 108 bytes at most. `@` stands for its NUL byte."""
+    return f"@quarterdeck/{node_id}/{daemon}/{token}{kind}"
+
+
+class NotifySocket:
+    """Receives the notifications of one daemon, and passes each one to `on_notification`."""
+
+    def __init__(self, name: str, uids: set[int], on_notification: Callable[[Notification], None]) -> None:
+        """Binds the socket and accepts datagrams of the users in `uids`. OSError when the name is taken."""
+        self.name = name
+        self.received = self.invalid = self.foreign = self.pauses = 0
+        self._uids = uids
+        self._on_notification = on_notification
+        self._loop = asyncio.get_running_loop()
+        self._window_start, self._reads_in_window = 0.0, 0
+        self._resume_timer: asyncio.TimerHandle | None = None
+        self._sock = socket.socket(
+            socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
+        )
+        try:
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+            self._sock.bind(abstract_address(name))
+        except BaseException:
+            self._sock.close()
+            raise
+        self._loop.add_reader(self._sock, self._on_readable)
+
+    def close(self) -> None:
+        """Closes the socket and drops the datagrams that wait in it. Safe to call twice."""
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+        if self._sock.fileno() >= 0:
+            self._loop.remove_reader(self._sock)
+            self._sock.close()
+
+    def drain(self) -> None:
+        """Reads all datagrams that wait, such as the last ones of a process that has ended."""
+        for _ in range(QUEUE_MAX):
+            if self._sock.fileno() < 0 or not self._receive():
+                return
+
+    def _on_readable(self) -> None:
+        now = self._loop.time()
+        if now - self._window_start >= RATE_WINDOW_S:
+            self._window_start, self._reads_in_window = now, 0
+        for _ in range(READS_PER_EVENT):
+            if self._sock.fileno() < 0 or not self._receive():
+                return
+            self._reads_in_window += 1
+            if self._reads_in_window >= RATE_LIMIT:
+                self._pause()
+                return
+
+    def _pause(self) -> None:
+        """Stops reading until the window is over. The kernel's queue fills up meanwhile, and the sender blocks."""
+        if self._sock.fileno() >= 0:
+            self.pauses += 1
+            self._loop.remove_reader(self._sock)
+            self._resume_timer = self._loop.call_at(self._window_start + RATE_WINDOW_S, self._resume)
+
+    def _resume(self) -> None:
+        self._resume_timer = None
+        self._loop.add_reader(self._sock, self._on_readable)
+
+    def _receive(self) -> bool:
+        """Reads one datagram. Returns False when none waits."""
+        ancillary_size = socket.CMSG_SPACE(_CREDENTIALS.size)
+        flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
+        try:
+            data, ancillary, received_flags, _ = self._sock.recvmsg(DATAGRAM_MAX_BYTES, ancillary_size, flags)
+        except (BlockingIOError, InterruptedError):
+            return False
+        except OSError:
+            self.invalid += 1
+            return False
+        uid = -1
+        for level, kind, value in ancillary:
+            if level == socket.SOL_SOCKET and kind == socket.SCM_CREDENTIALS:
+                _, uid, _ = _CREDENTIALS.unpack_from(value)
+            elif level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
+                _close_descriptors(value)
+        if uid not in self._uids:
+            self.foreign += 1
+        elif received_flags & socket.MSG_TRUNC or not data:
+            self.invalid += 1
+        else:
+            notification, invalid = parse(data)
+            self.invalid += invalid
+            self.received += 1
+            self._on_notification(notification)
+        return True
+
+
+def _close_descriptors(value: bytes) -> None:
+    """Closes descriptors that came with a datagram. The agent has no use for them."""
+    fds = array.array("i")
+    fds.frombytes(value[: len(value) - len(value) % fds.itemsize])
+    for fd in fds:
+        with contextlib.suppress(OSError):
+            os.close(fd)

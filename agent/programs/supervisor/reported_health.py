@@ -1,0 +1,85 @@
+"""The health of one daemon: the worse of its own report and the result of its health check."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
+from agent.programs.reconciler.inputs import DaemonLifecycle
+
+PUBLISH_INTERVAL_S = 0.2
+SATURATION_STEP = 0.01
+"""The smallest change of the saturation that is published."""
+_SEVERITY = {DaemonHealth.HEALTHY: 0, DaemonHealth.DEGRADED: 1, DaemonHealth.UNHEALTHY: 2}
+
+
+def worse(one: Condition, other: Condition) -> Condition:
+    """Returns the worse of two conditions; both reasons when they are equally bad."""
+    if _SEVERITY[one[0]] != _SEVERITY[other[0]]:
+        return max(one, other, key=lambda condition: _SEVERITY[condition[0]])
+    reasons = dict.fromkeys(filter(None, (one[1], other[1])))
+    return one[0], "; ".join(reasons)
+
+
+class HealthState:
+    """Publishes changes of a daemon's health and saturation as events, one set every 0.2 s at most.
+
+    `start` comes first: nothing is published before the daemon runs."""
+
+    def __init__(
+        self,
+        daemon: str,
+        on_event: Callable[[DaemonLifecycle], None],
+        reported: Condition = HEALTHY_CONDITION,
+    ) -> None:
+        self.reported = reported
+        self.check_result = HEALTHY_CONDITION
+        self.saturation: float | None = None
+        self._daemon = daemon
+        self._on_event = on_event
+        self._published = HEALTHY_CONDITION
+        self._published_saturation: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._started = False
+
+    @property
+    def condition(self) -> Condition:
+        return worse(self.reported, self.check_result)
+
+    def start(self) -> None:
+        """Publishes what differs from a healthy daemon now, and changes from now on."""
+        self._started = True
+        self.publish()
+
+    def publish(self) -> None:
+        """Publishes changes, at once or when 0.2 s have passed since the last ones."""
+        if not self._started or self._timer is not None or not self._has_changes():
+            return
+        if (condition := self.condition) != self._published:
+            self._published = condition
+            self._on_event(DaemonLifecycle(self._daemon, "health", *condition))
+        if self._saturation_has_changed():
+            self._published_saturation = self.saturation
+            self._on_event(DaemonLifecycle(self._daemon, "saturation", saturation=self.saturation))
+        self._timer = asyncio.get_running_loop().call_later(PUBLISH_INTERVAL_S, self._on_timer)
+
+    def close(self) -> None:
+        """Publishes nothing more."""
+        self._started = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.publish()
+
+    def _has_changes(self) -> bool:
+        return self.condition != self._published or self._saturation_has_changed()
+
+    def _saturation_has_changed(self) -> bool:
+        if self.saturation is None or self._published_saturation is None:
+            return self.saturation is not self._published_saturation
+        change = abs(self.saturation - self._published_saturation)
+        return change >= SATURATION_STEP or (change > 0 and self.saturation in (0.0, 1.0))

@@ -1,0 +1,155 @@
+"""Run files: one small file for each daemon that runs, so that the next agent adopts its process.
+
+The file is written twice: before the fork with a random run id, and after it with the identity of the process. An
+agent that is killed in between leaves a file without a process. The next agent finds the process by the run id in its
+environment. The lock makes that reliable: a forked child holds it until it has executed its program, and the next
+agent waits for it.
+
+Nothing here is flushed to the disk. A power failure may damage a file, but it also ends the process. Where a
+file is damaged or missing and the process runs, `lost_runs` finds it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import secrets
+import time
+from pathlib import Path
+
+import msgspec
+
+from agent.core.daemon_health import DaemonHealth
+from agent.process.process_id import ProcessId, boot_id
+from agent.process.system.full_disk import open_lock
+from agent.process.system.small_files import write_file
+from agent.programs.supervisor import safe_files
+from agent.programs.supervisor.log_timestamps import FileId
+from agent.spec.spec_file import RESTARTING_KEYS, DaemonSpec
+from discovery.errors import LocalError
+
+LOCK_TIMEOUT_S = 5.0
+PLACEMENT_KEYS = ("on", "count", "all", "after", "restart_on_update", "copy_log", "snapshot", "resources")
+"""Keys of a spec about where and when a daemon runs. They say nothing about its process."""
+LATER_KEYS = ("resources", "unit", "container", "copy_log", "snapshot", "secrets")
+"""Keys of a spec that an agent of an earlier version refuses to read in a run file."""
+_DEFAULTS = DaemonSpec(name="")
+
+
+class RunFile(msgspec.Struct, kw_only=True):
+    """One process of a daemon. The file exists from before the fork to the end of the process."""
+
+    version: int = 1
+    daemon: str
+    id: str
+    """Random run id; the process has it in QD_DAEMON_RUN."""
+    token: str
+    """Random end of the names of the daemon's sockets."""
+    boot: str
+    spec: DaemonSpec
+    started_ms: int
+    """Unix milliseconds."""
+    leader: ProcessId | None = None
+    """The process that was started, which leads its session and group."""
+    main: ProcessId | None = None
+    """The main process, where MAINPID= named another one than the leader."""
+    ready: bool = False
+    stop_requested: bool = msgspec.field(default=False, name="asked")
+    health: DaemonHealth = DaemonHealth.HEALTHY
+    reason: str = ""
+    """The reason that the daemon gave for its health."""
+    watchdog_s: float | None = None
+    """Watchdog period that the daemon has set by WATCHDOG_USEC=, instead of that in the spec. 0 is no watchdog."""
+    log_file: FileId | None = None
+    """The file that the output goes to, even if somebody has renamed it."""
+    secret_names: dict[str, str] = {}
+    """In the file: `secrets` of the spec, at a place where earlier versions ignore it."""
+
+    def write(self, path: Path) -> None:
+        """Writes the file, whole or not at all. Leaves out keys that earlier versions refuse. OSError."""
+        fields = msgspec.to_builtins(self) | {"secret_names": self.spec.secrets}
+        for key in LATER_KEYS:
+            del fields["spec"][key]
+        write_file(path, msgspec.json.encode(fields), durable=False)
+
+
+def new_run(spec: DaemonSpec) -> RunFile:
+    """Returns the run file of a process that is about to start."""
+    return RunFile(
+        daemon=spec.name,
+        id=secrets.token_hex(16),
+        token=secrets.token_hex(5),
+        boot=boot_id(),
+        spec=spec,
+        started_ms=time.time_ns() // 1_000_000,
+    )
+
+
+def read_run(path: Path) -> RunFile | None:
+    """Reads a run file. Returns None when it is missing or damaged."""
+    try:
+        with os.fdopen(safe_files.open_file(path, os.O_RDONLY), "rb") as file:
+            run = msgspec.json.decode(file.read(), type=RunFile)
+    except (OSError, msgspec.MsgspecError):
+        return None
+    run.spec = msgspec.structs.replace(run.spec, secrets=run.secret_names)
+    return run if run.version == 1 and run.daemon == path.parent.name else None
+
+
+def fingerprint_of(spec: DaemonSpec) -> str:
+    """Returns a hash that tells whether a changed spec needs a new process: `PROCESS` or `PROCESS.SUPERVISION`.
+
+    PROCESS is of the keys that only a new process can apply. SUPERVISION is of the keys that the running process can
+    get, such as the health check. Keys about the placement don't count, nor do keys at their default: a later
+    version, which has more keys, computes the same hash."""
+    if spec.adopts is not None:  # no other key of an adopted unit needs a restart
+        return _digest("\0".join(spec.adopts).encode())
+    fields = {
+        key: value
+        for key, value in msgspec.to_builtins(spec).items()
+        if key not in PLACEMENT_KEYS and getattr(spec, key) != getattr(_DEFAULTS, key)
+    }
+    process = {key: fields.pop(key) for key in tuple(fields) if key == "name" or key in RESTARTING_KEYS}
+    parts = (process, fields) if fields else (process,)
+    return ".".join(_digest(msgspec.json.encode(part, order="deterministic")) for part in parts)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
+
+
+class SupervisorLock:
+    """File lock of the one agent that supervises the daemons of a folder.
+
+    A forked child shares the lock until it has executed its program."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._fd: int | None = None
+
+    def acquire(self, timeout_s: float | None = None) -> None:
+        """Waits for the lock, 5 s by default: as long as another agent takes to end. LocalError after that."""
+        if self._fd is not None:
+            return
+        fd = open_lock(self._path)
+        deadline = time.monotonic() + (LOCK_TIMEOUT_S if timeout_s is None else timeout_s)
+        while True:
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except OSError:
+                if time.monotonic() >= deadline:
+                    os.close(fd)
+                    folder = self._path.parent
+                    raise LocalError(
+                        f"daemons in {folder}: another agent supervises them; stop it first"
+                    ) from None
+                time.sleep(0.01)
+        self._fd = fd
+
+    def release(self) -> None:
+        if self._fd is not None:
+            with contextlib.suppress(OSError):
+                os.close(self._fd)
+            self._fd = None

@@ -1,0 +1,181 @@
+"""Rules for an `[[alert]]` of a spec, and the capabilities that a node needs to send the alert. Pure.
+
+Every member can read the spec, so it must not contain secrets: it names contacts, whose URLs are stored
+apart. Only URLs without a login are allowed in a spec.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+import msgspec
+
+from agent.core.lists import LISTS
+from agent.core.ops.secret_args import NAME_PATTERN
+from agent.core.quantities import duration_ms
+from agent.spec.spec_file import AlertSpec
+from discovery.errors import LocalError
+
+SCHEMES = ("json", "xml", "form")
+"""URL schemes that are allowed in a spec. The first one works without extra packages."""
+VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spec.for_alerts))
+"""Views that alerts may use: their rows are states that last, or events that are reported once."""
+LATER_VIEWS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
+CONTACT = re.compile(NAME_PATTERN)
+MAX_FOR_MS = 7 * 24 * 3600 * 1000
+MIN_AGAIN_MS = 1000
+
+
+class ReceiverNeeds(NamedTuple):
+    """Capabilities that a node needs to send an alert."""
+
+    contacts: tuple[str, ...] = ()
+    program: str = ""
+    apprise: bool = False
+
+    @property
+    def text(self) -> str:
+        """The needs as text; equal for equal needs."""
+        return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
+
+
+class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"}):
+    """Holds an alert as it is in force: the keys of an `[[alert]]` or of a built-in one, with their defaults."""
+
+    name: str
+    when: str
+    for_: str | int | float = 0
+    to: list[str] = []
+    run: list[str] = []
+    again: str | int | float | None = None
+    builtin: bool = False
+    """True for a built-in alert, also if the spec changes some of its keys."""
+    since_ms: int = 0
+    """Unix time before which events are no news, because nobody had asked to hear of them."""
+
+    def spec_keys(self) -> dict[str, object]:
+        """Returns the keys that an `[[alert]]` with the same meaning has."""
+        keys = {"name": self.name, "when": self.when, "for": self.for_}
+        return {**keys, "to": self.to, "run": self.run, "again": self.again}
+
+
+def is_url(to: str) -> bool:
+    """Returns True if `to` is a URL, and False if it names a contact."""
+    return "://" in to
+
+
+def needs_of(alert: AlertRule) -> ReceiverNeeds:
+    """Returns the capabilities that sending the alert takes."""
+    urls = [to for to in alert.to if is_url(to)]
+    contacts = sorted({to for to in alert.to if not is_url(to)})
+    return ReceiverNeeds(
+        tuple(contacts),
+        alert.run[0] if alert.run else "",
+        any(urlsplit(url).scheme != "json" for url in urls),
+    )
+
+
+def for_ms(alert: AlertRule) -> int:
+    """Returns how long a row must exist before the alert is sent."""
+    return duration_ms(alert.for_)
+
+
+def reminder_ms(alert: AlertRule) -> int | None:
+    """Returns the interval of reminders; None if the alert is sent once."""
+    return None if alert.again is None else duration_ms(alert.again)
+
+
+def check_alert(alert: AlertSpec, *, when: bool) -> None:
+    """Raises LocalError for an invalid alert. `when`: checks its locator, too, which imports the views."""
+    name = alert.name
+    if not name.strip() or not name.isprintable() or name != name.strip():
+        raise LocalError(
+            "alert: `name`: not a name; use printable characters, with no space at its start or end"
+        )
+    what = f"alert {name}"
+    for key, given in (("for", alert.for_), ("again", alert.again)):
+        if given is None:
+            continue
+        try:
+            ms = duration_ms(given)
+        except ValueError as why:
+            raise LocalError(f"{what}: `{key}`: {why}") from why
+        if key == "for" and ms > MAX_FOR_MS:
+            raise LocalError(f"{what}: `for`: longer than a week; give a shorter one")
+        if key == "again" and ms < MIN_AGAIN_MS:
+            raise LocalError(f"{what}: `again`: less than a second; give a longer one, or leave it out")
+    for to in alert.to or ():
+        _check_to(what, to)
+    if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
+        raise LocalError(
+            f"{what}: `run`: {printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
+        )
+    if when and alert.when is not None:
+        _check_when(what, alert.when)
+
+
+def _check_to(what: str, to: str) -> None:
+    if not is_url(to):
+        if not CONTACT.fullmatch(to):
+            raise LocalError(
+                f"{what}: `to`: {printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
+            )
+        return
+    cure = "store the URL with `qd contacts add NAME URL`, and write NAME here"
+    try:
+        parts = urlsplit(to)
+        login = "@" in parts.netloc or parts.port == 0
+    except ValueError as why:
+        raise LocalError(f"{what}: `to`: not a URL ({why}); write it as json://HOST:PORT/PATH") from why
+    keys = {key.lower() for key, _ in parse_qsl(parts.query, keep_blank_values=True)}
+    if login or keys & {"user", "pass", "password", "token"} or any(key[:1] in (" ", "+") for key in keys):
+        raise LocalError(
+            f"{what}: `to`: the URL contains a login, and every member can read the spec; {cure}"
+        )
+    if parts.scheme not in SCHEMES:
+        legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
+        raise LocalError(f"{what}: `to`: only {legal} URLs are allowed in a spec; {cure}")
+    if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
+        raise LocalError(f"{what}: `to`: not a whole URL; write it as json://HOST:PORT/PATH")
+
+
+def _check_when(what: str, when: str) -> None:
+    from agent.views.registry import LocatorError, parse_locator
+
+    try:
+        locator = parse_locator(when)
+    except LocatorError as why:
+        raise LocalError(
+            f"{what}: `when`: {why.text}, at character {why.pos + 1}; see `qd view --help`"
+        ) from why
+    if locator.view not in VIEWS:
+        raise LocalError(
+            f"{what}: `when`: alerts can't use the view {locator.view}; use {', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
+            + f"; for nodes with this word write `fleet {locator.view}`" * (locator.view in LATER_VIEWS)
+        )
+
+
+def with_view(text: str) -> str:
+    """Returns the locator of an alert in force or of a silence. There a first word of LATER_VIEWS is a word to find in the
+    fleet, as it was up to 0.3.0."""
+    return f"fleet {text}" if not LATER_VIEWS.isdisjoint(text.split()[:1]) else text
+
+
+def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
+    """Raises LocalError if an alert is about nodes of another mesh than its own."""
+    from agent.views.registry import parse_locator
+
+    for alert in alerts:
+        locator = parse_locator(with_view(alert.when or "fleet"))
+        if locator.mesh not in (None, mesh) and locator.view != "meshes":
+            raise LocalError(
+                f"alert {alert.name}: `when`: an alert sees only its own mesh; apply it to mesh "
+                f"{locator.mesh}, "
+                f"or leave @{locator.mesh} out"
+            )
+
+
+def printable(text: str, most: int = 160) -> str:
+    return "".join(c if c.isprintable() else "?" for c in text)[:most]

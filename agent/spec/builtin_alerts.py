@@ -1,0 +1,97 @@
+"""The built-in alerts, and the rules that are in force for a spec and the contacts of its mesh. Pure.
+
+A built-in alert is an ordinary rule. To add one, give its view the column that its `when` needs, and add a row to `BUILTIN`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
+
+import msgspec
+
+from agent.spec.alert_rules import AlertRule
+from agent.spec.spec_file import AlertSpec
+from discovery.errors import LocalError
+from discovery.wording import some_names
+
+BUILTIN: Mapping[str, AlertRule] = {
+    name: AlertRule(name=name, when=when, for_=lasting, builtin=True)
+    for name, when, lasting in (
+        ("host down", "fleet state:dead", "30s"),
+        ("unplanned reboot", "failures source:boot", 0),
+        ("service failed", "daemons failing:yes", "1m"),
+        ("out of memory", "failures source:oom", 0),
+        ("disk full", "disks state:full,read_only,hanging", "1m"),
+        ("hardware failing", "hardware state:failing", "1m"),
+        ("check failed", "checks state:down", 0),
+        ("certificate expires", "checks expiring:yes", 0),
+        ("job failed", "jobs trouble:yes", "10s"),
+        ("patch report", "jobs report:yes", 0),
+    )
+}
+JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_majority:yes", for_="10s")
+"""Comes with the first alert of a spec that has receivers. It waits, because nodes that come back together are seen one
+after the other."""
+NO_CONTACTS: Mapping[str, int] = MappingProxyType({})
+
+
+def rules_in_force(
+    alerts: Sequence[AlertSpec], contacts: Mapping[str, int] = NO_CONTACTS, *, any_contact: bool = False
+) -> list[AlertRule]:
+    """Returns the rules of a spec, followed by the built-in ones that it doesn't name.
+
+    `contacts`: the contacts that get built-in alerts, with the time at which each was added. `any_contact`: the mesh has a
+    contact for messages, even if it gets no built-in alert.
+    """
+    to, since_ms = sorted(contacts), min(contacts.values(), default=0)
+    builtin = {
+        name: msgspec.structs.replace(rule, to=to, since_ms=since_ms) for name, rule in BUILTIN.items()
+    }
+    rules = [_rule(alert, builtin.get(alert.name)) for alert in alerts if alert.enabled]
+    named = {alert.name for alert in alerts}
+    if JOB_ALERT.name not in named:
+        rules += _job_alert([rule for rule in rules if not rule.builtin])
+    if contacts or any_contact:
+        rules += [rule for name, rule in builtin.items() if name not in named]
+    return rules
+
+
+def _stands_alone(alert: AlertSpec) -> bool:
+    """Returns True if an alert takes nothing from a built-in one of its name, as was true of all alerts up to 0.3.0."""
+    return alert.when is not None and (alert.to is not None or alert.run is not None)
+
+
+def _rule(alert: AlertSpec, builtin: AlertRule | None) -> AlertRule:
+    base = AlertRule(name=alert.name, when="") if builtin is None or _stands_alone(alert) else builtin
+    given = {key: getattr(alert, key) for key in ("when", "for_", "to", "run", "again")}
+    return msgspec.structs.replace(base, **{key: value for key, value in given.items() if value is not None})
+
+
+def _job_alert(rules: Sequence[AlertRule]) -> list[AlertRule]:
+    """Returns the alert about paused jobs, unless a rule is about jobs. It has the receivers of the first rule about nodes,
+    or else of the first one that has any."""
+    sent = [rule for rule in rules if rule.to or rule.run]
+    if not sent or any(rule.when.split()[:1] == ["jobs"] for rule in rules):
+        return []
+    of = next((rule for rule in sent if rule.when.split()[:1] == ["fleet"]), sent[0])
+    return [msgspec.structs.replace(JOB_ALERT, to=of.to, run=of.run)]
+
+
+def check_complete(alert: AlertSpec) -> None:
+    """Raises LocalError for an alert that has no `when` and can't take one from a built-in alert."""
+    if alert.when is None and alert.name not in BUILTIN and (alert.enabled or alert.name != JOB_ALERT.name):
+        raise LocalError(
+            f"alert {alert.name}: no `when`; give it one, or the name of a built-in alert: {', '.join(BUILTIN)}"
+        )
+
+
+def left_out(rules: Iterable[AlertRule], contacts: Iterable[str]) -> list[str]:
+    """Returns a sentence for each rule that replaces a built-in one and doesn't go to all of these contacts."""
+    wanted = set(contacts)
+    return [
+        f"alert {rule.name}: the spec replaces the built-in one, and leaves out {some_names(missed)}; "
+        f"add {'it' if len(missed) == 1 else 'them'} to its `to`"
+        for rule in rules
+        if rule.name in BUILTIN and not rule.builtin and (missed := sorted(wanted.difference(rule.to)))
+    ]

@@ -1,0 +1,499 @@
+"""Parser of spec files: returns a checked `FleetSpec`, or raises an error of one line with the table, entry and key.
+
+A parsed spec can be applied: names are unique, selectors parse, `after` has no cycle, and signals exist on this host. Short
+forms are normalised: the `tcp` of a health check is HOST:PORT, and `resources.memory` a number of bytes.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Callable, Collection, Iterable, Mapping
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import msgspec
+
+from agent.core.quantities import parse_keep_bytes, parse_keep_ms, parse_size
+from agent.core.settings.option_parsers import host_port
+from agent.process.system.textfiles import parse_toml
+from agent.spec.alert_rules import check_alert, printable
+from agent.spec.builtin_alerts import check_complete
+from agent.spec.selector import read_selector
+from agent.spec.spec_file import (
+    AlertSpec,
+    ArtifactSpec,
+    ChainSpec,
+    CheckSpec,
+    ControlHooks,
+    DaemonSpec,
+    FleetSpec,
+    HealthCheck,
+    PatchSpec,
+    Resources,
+)
+from agent.spec.spec_lines import line_of
+from agent.spec.unit_names import is_protected, unit_name
+from discovery.errors import LocalError
+from discovery.member import addr_text
+from discovery.wording import with_advice
+
+SPEC_MAX_BYTES = 256 * 1024
+ENTRIES_MAX = 1_000
+"""Maximum of daemons, and of entries in each other table."""
+ENV_MAX = 256
+RESERVED = ("admin",)
+"""Names of chains that the mesh itself uses."""
+LOOPBACK = "127.0.0.1"
+TABLES: Mapping[str, type[msgspec.Struct]] = {
+    "daemon": DaemonSpec,
+    "chain": ChainSpec,
+    "artifact": ArtifactSpec,
+    "alert": AlertSpec,
+    "patch": PatchSpec,
+    "check": CheckSpec,
+}
+_INNER: Mapping[str, type[msgspec.Struct]] = {
+    "health": HealthCheck,
+    "control": ControlHooks,
+    "resources": Resources,
+}
+PROGRAM_KEYS = ("command", "entry_point", "unit", "container")
+"""Keys of which a daemon has exactly one: they say what runs."""
+ADOPTED_KEYS = frozenset({"name", "unit", "container", "on", "count", "all", "after", "health"})
+"""Keys that are allowed for a unit or container."""
+_UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]{1,247}\.service")
+_OTHER_UNIT = re.compile(r"\.(socket|timer|target|mount|automount|swap|path|slice|scope|device)$")
+_CONTAINER = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
+_T = TypeVar("_T", bound=msgspec.Struct)
+_AT = re.compile(r" - at `\$(.*)`$")
+_LIST_HINT = {"command", "exec", "after", "to", "run"}
+_REQUIRED = {"schedule": '"0 3 * * sun"', "timezone": '"Europe/Berlin"', "on": '"kind=compute"'}
+_WORDS = {"array": "a list", "object": "a table", "str": "text", "int": "a whole number", "float": "a number"}
+_SYNONYMS: Mapping[str, str] = {
+    **dict.fromkeys(("args", "run", "exec_start", "program"), "command"),
+    **dict.fromkeys(("depends_on", "requires", "needs"), "after"),
+    **dict.fromkeys(("nodes", "where", "selector", "placement"), "on"),
+    **dict.fromkeys(("environment", "vars"), "env"),
+    **dict.fromkeys(("dir", "workdir", "working_directory"), "cwd"),
+    **dict.fromkeys(("instances", "scale"), "count"),
+    **dict.fromkeys(("service", "systemd", "systemd_unit"), "unit"),
+    **dict.fromkeys(("docker", "podman", "image"), "container"),
+    "signal": "stop_signal",
+    "healthcheck": "health",
+    "copies": "replicas",
+    **dict.fromkeys(("interval", "interval_s", "period"), "every"),
+    **dict.fromkeys(("keyword", "body", "expect"), "contains"),
+    **dict.fromkeys(("cron", "schedule"), "heartbeat"),
+    "headers": "secrets",
+    **dict.fromkeys(("disabled", "disable", "active", "off"), "enabled"),
+    **dict.fromkeys(("requests", "requirements"), "resources"),
+    **dict.fromkeys(("cpus", "cores"), "cpu"),
+    **dict.fromkeys(("mem", "ram"), "memory"),
+    **dict.fromkeys(("max_bytes", "retention_bytes", "max_size"), "keep_bytes"),
+    **dict.fromkeys(("max_age", "retention", "ttl", "keep"), "keep_for"),
+}
+"""Names that other programs use for these keys, for the hint in an error."""
+
+
+class _WrongKey(LocalError):
+    """An error in one key of an entry."""
+
+    def __init__(self, text: str, key: str) -> None:
+        super().__init__(text)
+        self.key = key
+
+
+def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
+    """Parses a spec; raises LocalError(`what: why; what to do`) for the first error.
+
+    `in_force`: the mesh uses this spec already. Rules that version 0.1.0 did not have are skipped then: refusing the spec
+    would stop running daemons."""
+    try:
+        size = len(text.encode())
+    except UnicodeEncodeError as why:
+        raise LocalError("spec: it contains an incomplete character; save it as UTF-8") from why
+    if size > SPEC_MAX_BYTES:
+        raise LocalError(f"spec: {size} bytes; at most {SPEC_MAX_BYTES} are allowed")
+    tables = _tables(text)
+    daemons = [_check_daemon(daemon) for daemon in _entries("daemon", DaemonSpec, tables)]
+    _check_order(daemons)
+    chains = _entries("chain", ChainSpec, tables)
+    for chain in chains:
+        _check_chain(chain)
+    if any(chain.name in RESERVED for chain in chains):
+        raise LocalError(f"chain {RESERVED[0]}: every mesh has one of that name; rename yours")
+    alerts = _entries("alert", AlertSpec, tables)
+    for alert in alerts:
+        check_alert(alert, when=not in_force)
+        check_complete(alert)
+    artifacts = _entries("artifact", ArtifactSpec, tables)
+    checks = _entries("check", CheckSpec, tables, text, _check_check)
+    patches = _entries("patch", PatchSpec, tables, check=_check_patch)
+    spec = FleetSpec(
+        daemon=daemons, chain=chains, artifact=artifacts, alert=alerts, check=checks, patch=patches
+    )
+    if not in_force:
+        if not tables:
+            raise LocalError(
+                "it has no table, so all daemons would be stopped; if you want that, write `daemon = []`"
+            )
+        _check_newer_rules(spec)
+    return spec
+
+
+def _check_newer_rules(spec: FleetSpec) -> None:
+    """Checks rules that version 0.1.0 did not have; what they forbid never worked."""
+    for daemon in spec.daemon:
+        if daemon.cwd is not None and not daemon.cwd.startswith("/"):
+            message = printable(daemon.cwd)
+            raise LocalError(f"daemon {daemon.name}: `cwd`: {message!r} is relative; write it from / on")
+    for name in {chain.name for chain in spec.chain} & {artifact.name for artifact in spec.artifact}:
+        raise LocalError(f"artifact {name}: a chain has the same name; rename one of them")
+
+
+def read_resources(given: Any) -> Resources | None:
+    """Parses the resources that a daemon class declares, by the rules for `resources` in a spec; returns None if it declares
+    none. Raises LocalError(`requirements: why; what to do`) if they are invalid."""
+    if given is None or given == {}:
+        return None
+    if not isinstance(given, dict):
+        raise LocalError('requirements: no dictionary; return {"cpu": 0.5, "memory": "512M"}, or {}')
+    found = _convert({str(key): value for key, value in given.items()}, Resources, "requirements")
+    return None if found == Resources() else found
+
+
+def _tables(text: str) -> dict[str, Any]:
+    tables = _lower_keys(parse_toml(text), TABLES, "spec")
+    for name, entries in tables.items():
+        if name not in TABLES:
+            raise LocalError(
+                f"spec: no table `{printable(name)}`; did you mean `[[{_nearest(name, TABLES)}]]`?"
+            )
+        if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+            raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
+        if len(entries) > ENTRIES_MAX:
+            line = f"line {line_of(text, name, ENTRIES_MAX + 1)}: " if name == "check" else ""
+            raise LocalError(f"{line}{name}: {len(entries)} of them; {ENTRIES_MAX} at most")
+    return tables
+
+
+def _entries(
+    table: str,
+    form: type[_T],
+    tables: Mapping[str, Any],
+    text: str | None = None,
+    check: Callable[[_T], None] | None = None,
+) -> list[_T]:
+    """Parses the entries of one table, and checks that their names are unique. With the `text` of the spec, an error names
+    its line."""
+    found: dict[str, _T] = {}
+    for number, written in enumerate(tables.get(table, ()), 1):
+        try:
+            entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
+            name = entry.get("name")
+            what = (
+                f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
+            )
+            if name is None:
+                raise LocalError(f"{what}: no `name`; give it one")
+            parsed = _convert(entry, form, what)
+            if found.setdefault(name, parsed) is not parsed:
+                raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
+            if check is not None:
+                check(parsed)
+        except LocalError as why:
+            if text is None:
+                raise
+            line = line_of(text, table, number, why.key if isinstance(why, _WrongKey) else "")
+            raise LocalError(f"line {line}: {why}") from why
+    return list(found.values())
+
+
+def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> dict[str, Any]:
+    """Returns the entry with its known keys in lower case: some editors and most phones begin a line with a capital."""
+    found: dict[str, Any] = {}
+    for key, value in entry.items():
+        name = key.lower() if key.lower() in legal else key
+        if name in found:
+            raise LocalError(f"{what}: `{name}` appears twice, in upper and lower case; keep one of them")
+        found[name] = value
+    return found
+
+
+def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
+    _check_keys(entry, form, what, "")
+    for key, inner in _INNER.items():
+        if form is DaemonSpec and isinstance(entry.get(key), dict):
+            entry = {**entry, key: _lower_keys(entry[key], inner.__struct_fields__, what)}
+            _check_keys(entry[key], inner, what, f"{key}.")
+    if isinstance(health := entry.get("health"), dict) and type(health.get("tcp")) is int:
+        entry = {**entry, "health": {**health, "tcp": str(health["tcp"])}}
+    if form is DaemonSpec and isinstance(needs := entry.get("resources"), dict):
+        entry = {**entry, "resources": _parse_memory(needs, what, "resources.")}
+    if form is Resources:
+        entry = _parse_memory(entry, what, "")
+    try:
+        return msgspec.convert(entry, form)
+    except msgspec.ValidationError as why:
+        at = _AT.search(str(why))
+        key = re.split(r"[.\[]", at[1].removeprefix("."))[0] if at else ""
+        raise _WrongKey(f"{what}: {_error_text(why, form)}", key) from why
+
+
+def _parse_memory(needs: dict[str, object], what: str, prefix: str) -> dict[str, object]:
+    """Returns the needs with `memory` in bytes."""
+    if isinstance(memory := needs.get("memory"), str):
+        return {**needs, "memory": _checked(what, f"{prefix}memory", lambda: parse_size(memory))}
+    return needs
+
+
+def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str, prefix: str) -> None:
+    legal = form.__struct_encode_fields__
+    for key in entry:
+        if key not in legal:
+            near = f"{prefix}{_nearest(key, legal)}"
+            raise _WrongKey(f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?", key)
+
+
+def _error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> str:
+    """Returns the message of msgspec with the key in front, and a hint where there is one."""
+    text = str(error)
+    at = _AT.search(text)
+    key = at[1].removeprefix(".") if at else ""
+    message = (text[: at.start()] if at else text).replace("`", "")
+    message = re.sub(
+        r"\b(array|object|str|int|float)\b", lambda word: _WORDS[word[0]], message[:1].lower() + message[1:]
+    )
+    message = message.replace(" | null", "")
+    if re.search(r"number.*got text", message):
+        message += "; write it without quotes"
+    first = re.split(r"[.\[]", key.removeprefix("health."), maxsplit=1)[0]
+    if key == "name" and "regex" in message:
+        message = (
+            "not a name; use small letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
+        )
+    elif key.startswith("env["):
+        message += '; write each value in quotes: env = { PORT = "80" }'
+    elif first == "secrets":
+        key, (name, secret) = (
+            first,
+            ("Authorization", "token") if form is CheckSpec else ("DB_PASSWORD", "db"),
+        )
+        message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
+    elif first == "status":
+        key, message = first, "not a list of HTTP statuses; write status = [200, 401]"
+    elif key == "readiness":
+        message += "; use exec, sd_notify or none"
+    elif key == "reboot":
+        message += '; use "needed", "always" or "never"'
+    elif (lacking := message.rpartition("missing required field ")[2]) in _REQUIRED:
+        message = f"no `{lacking}`; add one, such as {lacking} = {_REQUIRED[lacking]}"
+    elif key == "snapshot":
+        message += '; write snapshot = "host", or leave it out'
+    elif key == "resources":
+        message += '; write resources = { cpu = 0.5, memory = "512M" }'
+    elif first in _LIST_HINT and "expected a list" in message:
+        message += f'; write {first} = ["…", "…"]'
+    return f"`{key}`: {message}" if key else message
+
+
+def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
+    what = f"daemon {daemon.name}"
+    given = [f"`{key}`" for key in PROGRAM_KEYS if getattr(daemon, key) not in (None, [])]
+    if len(given) != 1:
+        message = f"{', '.join(given[:-1])} and {given[-1]}" if given else "nothing to run"
+        raise LocalError(f"{what}: {message}; give exactly one of command, entry_point, unit and container")
+    if daemon.adopts is not None:
+        daemon = _check_adopted(what, daemon)
+    if daemon.count is not None and daemon.all:
+        raise LocalError(f"{what}: both `count` and `all`; keep one of them")
+    _check_programs(what, daemon)
+    _checked(what, "on", lambda: read_selector(daemon.on))
+    for key in ("entry_point", "cwd", "user"):
+        value = getattr(daemon, key)
+        if value is not None and (not value or "\0" in value or len(value) > 4096):
+            raise LocalError(
+                f"{what}: `{key}`: empty, too long, or with a NUL in it; leave it out or correct it"
+            )
+    _check_variables(what, daemon)
+    _check_signal(what, "stop_signal", daemon.stop_signal)
+    for key in ControlHooks.__struct_fields__:
+        hook = getattr(daemon.control, key)
+        if isinstance(hook, str):
+            _check_signal(what, f"control.{key}", hook)
+        elif hook == []:
+            raise LocalError(f"{what}: `control.{key}`: an empty command; leave it out")
+    for key, number in _float_settings(daemon):
+        if number != number:
+            raise LocalError(f"{what}: `{key}`: not a number; give seconds")
+    if daemon.resources == Resources():
+        raise LocalError(f"{what}: `resources`: neither `cpu` nor `memory`; give one, or leave it out")
+    if daemon.health is None:
+        return daemon
+    return msgspec.structs.replace(daemon, health=_check_health(what, daemon.health))
+
+
+def _check_variables(what: str, daemon: DaemonSpec) -> None:
+    for key, variables in (("env", daemon.env), ("secrets", daemon.secrets)):
+        if len(variables) > ENV_MAX:
+            raise LocalError(f"{what}: `{key}`: {len(variables)} variables; {ENV_MAX} at most")
+        for variable in variables:
+            if not variable or "=" in variable or "\0" in variable:
+                raise LocalError(
+                    f"{what}: `{key}`: {printable(variable)!r} is not a valid name of a variable; correct it"
+                )
+    for variable in sorted(daemon.env.keys() & daemon.secrets.keys()):
+        raise LocalError(f"{what}: `secrets`: {printable(variable)} is in `env`, too; keep one of them")
+
+
+def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
+    """Checks a unit or container; returns the daemon with its full name, and with `all` if it has no count. Keys about how
+    to run the service are refused: its own manager has them."""
+    kind, whose = ("unit", "systemd") if daemon.unit is not None else ("container", "its engine")
+    for field in msgspec.structs.fields(daemon):
+        default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+        if field.name not in ADOPTED_KEYS and getattr(daemon, field.name) != default:
+            raise LocalError(f"{what}: `{field.name}`: {whose} manages this for a {kind}; leave it out")
+    if daemon.unit is not None:
+        name = unit_name(daemon.unit)
+        if not _UNIT.fullmatch(name) or name.endswith("@.service") or _OTHER_UNIT.search(daemon.unit):
+            why = (
+                "not a service of systemd; write it as nginx.service, an instance as "
+                "postgresql@15-main.service"
+            )
+            if daemon.unit.endswith((".timer", ".socket", ".path")):
+                service = f"{printable(daemon.unit.rpartition('.')[0])}.service"
+                why = f"not a service of systemd; name the service that it starts, mostly {service}"
+            raise LocalError(f"{what}: `unit`: {printable(daemon.unit)!r} is {why}")
+        if is_protected([name]):
+            raise LocalError(
+                f"{what}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
+            )
+        daemon = msgspec.structs.replace(daemon, unit=name)
+    elif not _CONTAINER.fullmatch(daemon.container or ""):
+        message = printable(daemon.container or "")
+        raise LocalError(
+            f"{what}: `container`: {message!r} is not a container's name; `qd services --all` shows them"
+        )
+    return daemon if daemon.count is not None else msgspec.structs.replace(daemon, all=True)
+
+
+def _check_programs(what: str, daemon: DaemonSpec) -> None:
+    """Checks that no command begins with an empty word. Other arguments may be empty."""
+    commands = {"command": daemon.command, "health.exec": daemon.health.exec if daemon.health else None}
+    commands |= {f"control.{key}": getattr(daemon.control, key) for key in ControlHooks.__struct_fields__}
+    for key, words in commands.items():
+        if isinstance(words, list) and words and not words[0]:
+            raise LocalError(f"{what}: `{key}`: its first item is empty; it has to be the program")
+
+
+def _check_chain(chain: ChainSpec) -> None:
+    what = f"chain {chain.name}"
+    _checked(what, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
+    if (age := chain.keep_for) is not None:
+        _checked(what, "keep_for", lambda: parse_keep_ms(age))
+
+
+def _check_patch(entry: PatchSpec) -> None:
+    from agent.spec.patch_entries import key_checks  # late: few specs have one
+
+    for key, check in key_checks(entry):
+        _checked(f"patch {entry.name}", key, check)
+
+
+def _check_check(check: CheckSpec) -> None:
+    from agent.spec.check_rules import check_rules  # late: most specs have no check
+
+    for key, rule in check_rules(check):
+        _checked(f"check {check.name}", key, rule)
+
+
+def _check_health(what: str, health: HealthCheck) -> HealthCheck:
+    kinds = [key for key in ("exec", "tcp", "http") if getattr(health, key) is not None]
+    if len(kinds) != 1:
+        message = " and ".join(f"`{kind}`" for kind in kinds) if kinds else "none of `exec`, `tcp` and `http`"
+        raise LocalError(f"{what}: `health`: {message}; give exactly one of exec, tcp and http")
+    if health.tcp is not None:
+        tcp = health.tcp
+        addr = _checked(what, "health.tcp", lambda: host_port(f"{LOOPBACK}:{tcp}" if tcp.isdigit() else tcp))
+        return msgspec.structs.replace(health, tcp=addr_text(addr))
+    if health.http is not None:
+        url = health.http
+        _checked(what, "health.http", lambda: _check_url(url))
+    return health
+
+
+def _check_url(url: str) -> None:
+    parts = urlsplit(url)
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
+        raise ValueError("not an http:// or https:// URL without a login; for anything else use `exec`")
+    if not url.isascii() or not url.isprintable() or " " in url or len(url) > 2048:
+        raise ValueError(
+            "it is too long, or has characters that are not allowed in a URL; write it as "
+            "http://127.0.0.1:8080/health"
+        )
+    if parts.port == 0:
+        raise ValueError("not a port; use 1 to 65535")
+
+
+def _check_signal(what: str, key: str, name: str) -> None:
+    known = [member.name for member in signal.Signals]
+    if name in known:
+        return
+    near = _nearest(name, known)
+    cure = f"did you mean {near}?" + ("" if key == "stop_signal" else ' A command is a list: ["…"]')
+    raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {cure}")
+
+
+def _check_order(daemons: Iterable[DaemonSpec]) -> None:
+    """Checks that every `after` names a daemon of the spec, and that there is no cycle."""
+    after = {daemon.name: daemon.after for daemon in daemons}
+    for name, before in after.items():
+        for other in before:
+            if other not in after:
+                near = f"did you mean {_nearest(other, after)}?"
+                raise LocalError(f"daemon {name}: `after`: no daemon {other}; {near}")
+    try:
+        TopologicalSorter(after).prepare()
+    except CycleError as why:
+        circle = list(reversed(why.args[1]))
+        shown = circle if len(circle) <= 8 else [*circle[:6], "…", circle[-1]]
+        raise LocalError(
+            f"daemon {' → '.join(shown)}: `after`: each waits for the next one in a circle; remove "
+            f"one `after`"
+        ) from why
+
+
+def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
+    try:
+        return check()
+    except (ValueError, LocalError) as why:
+        raise _WrongKey(
+            f"{what}: `{key}`: {with_advice(printable(str(why), 320), 'correct it')}", key
+        ) from why
+
+
+def _float_settings(daemon: DaemonSpec) -> Iterable[tuple[str, float]]:
+    yield "grace_s", daemon.grace_s
+    yield "start_timeout_s", daemon.start_timeout_s
+    if daemon.health is not None:
+        yield "health.interval_s", daemon.health.interval_s
+        yield "health.timeout_s", daemon.health.timeout_s
+
+
+def _nearest(word: str, legal: Iterable[str]) -> str:
+    """Returns the likely key: another program's name for it, a short form of it (`cmd`), or the most similar one."""
+    import difflib
+
+    choices = sorted(legal)
+    if _SYNONYMS.get(word) in choices:
+        return _SYNONYMS[word]
+    short = [choice for choice in choices if len(word) > 1 and _shortens(word, choice)]
+    return short[0] if len(short) == 1 else difflib.get_close_matches(word[:64], choices, n=1, cutoff=0.0)[0]
+
+
+def _shortens(word: str, whole: str) -> bool:
+    rest = iter(whole)
+    return word[0] == whole[0] and all(char in rest for char in word)

@@ -1,0 +1,73 @@
+"""The `[[patch]]` entries of a spec: their checks, and what `qd apply` says about them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+
+from agent.core.ops.job_args import SETTLE_MAX_MS
+from agent.core.ops.job_batches import batch_size, tag_key
+from agent.core.quantities import UNIT_MS, duration_ms, duration_text
+from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
+from agent.spec.selector import CONSOLE, Matched, read_selector
+from agent.spec.spec_file import PatchSpec
+from discovery.wording import some_names
+
+WINDOW_MAX_MS = 7 * UNIT_MS["d"]
+REBOOTS = {"needed": "each reboots if it needs to", "always": "each reboots", "never": "none reboots"}
+
+
+def window_ms(entry: PatchSpec) -> int:
+    """Returns the length of an entry's windows. Raises ValueError."""
+    if (length := duration_ms(entry.window, WINDOW_MAX_MS)) < 1000:
+        raise ValueError('too short for any host to begin; give a time such as "3h"')
+    return length
+
+
+def settle_ms(entry: PatchSpec) -> int:
+    """Returns the entry's `settle` in milliseconds. Raises ValueError."""
+    return duration_ms(entry.settle, SETTLE_MAX_MS)
+
+
+def key_checks(entry: PatchSpec) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yields each key with a function that raises ValueError or LocalError if its value is wrong."""
+    yield "schedule", lambda: check_schedule(entry.schedule)
+    yield "timezone", lambda: check_timezone(entry.timezone)
+    yield "on", lambda: _check_hosts(entry.on)
+    yield "window", lambda: window_ms(entry)
+    yield "batch", lambda: batch_size(str(entry.batch), 1)
+    yield "apart", lambda: entry.apart is None or tag_key(entry.apart)
+    yield "settle", lambda: settle_ms(entry)
+
+
+def _check_hosts(on: str) -> None:
+    if not read_selector(on).terms:
+        raise ValueError('empty; write "node=*" for all hosts')
+
+
+def selects(entry: PatchSpec, node: Matched) -> bool:
+    """Returns True for a host that an entry is about. That is never a console or a workstation, even if it is named."""
+    return node.kind != CONSOLE and not node.workstation and read_selector(entry.on).matches(node)
+
+
+class Preview(msgspec.Struct, frozen=True):
+    """The next window of an entry."""
+
+    name: str
+    hosts: list[str]
+    next_at_ms: int | None
+    reboot: str
+    text: str
+
+
+def preview(entry: PatchSpec, nodes: Iterable[Matched], now_ms: int) -> Preview:
+    hosts = sorted(node.name for node in nodes if selects(entry, node))
+    at_ms = next_time(entry.schedule, entry.timezone, now_ms)
+    when = "never" if at_ms is None else f"{local_text(at_ms, entry.timezone)} ({entry.timezone})"
+    what = "security fixes" if entry.security else "all upgrades"
+    text = (
+        f"patch {entry.name}: {what} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
+        f"for {duration_text(window_ms(entry))}; {REBOOTS[entry.reboot]}"
+    )
+    return Preview(entry.name, hosts, at_ms, entry.reboot, text)

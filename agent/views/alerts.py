@@ -1,0 +1,157 @@
+"""Lists the alerts of all visible meshes, firing ones first."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from agent.core.lists.alerts import ALERTS
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.list_view import Fields, States, list_view
+from agent.views.safe_text import clean, elide, shorten, shorten_reason, width
+from agent.views.spans import Line
+from agent.views.table import CellContext, text_column
+
+STATES = States(
+    {"firing": "dead", "acked": "degraded", "silenced": "leaving", "pending": "joining", "over": "alive"},
+    counted=("firing", "acked", "silenced", "pending"),
+)
+RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].words)}
+
+
+class AlertRow(ReportedRow):
+    """Shows one alert."""
+
+    __slots__ = ("name", "rank", "state", "subject", "to")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.name = clean(data.get("name"))
+        self.subject = clean(data.get("subject"))
+        self.state = clean(data.get("state"))
+        self.reason = clean(data.get("text"))
+        self.to = self.text("to")
+        self.id = clean(data.get("id")) or f"{self.mesh}/{self.name}/{self.subject}"
+        self.rank = RANKS.get(self.state, len(RANKS))
+
+    def age_ms(self, now: float) -> float | None:
+        """Milliseconds for which the alert has fired, or has been over."""
+        since = self.figure("since_ms")
+        return None if since is None else since + (now - self.received) * 1000
+
+    @property
+    def note(self) -> str:
+        """Reason why a notification failed, or the person who acked the alert."""
+        return clean(self.data.get("reason"))
+
+    @property
+    def by(self) -> str:
+        """Name of the node that sent the last notification."""
+        return clean(self.data.get("by"))
+
+    @property
+    def operator(self) -> str:
+        """Name of the operator who has acked or silenced the alert; empty if nobody has."""
+        return clean(self.data.get("operator"))
+
+    @property
+    def silence(self) -> str:
+        """Locator of the silence that mutes the alert."""
+        value = self.data.get("silence")
+        return value if isinstance(value, str) else ""
+
+    def operator_text(self) -> str:
+        """Returns `ops: new disk is coming`, or `ops until 12-24 15:20: …` for a silence."""
+        until_ms = self.figure("until_ms") if self.state == "silenced" else None
+        until = "" if until_ms is None else f" until {formatting.minute(until_ms)}"
+        text = self.operator + until
+        return ": ".join(filter(None, (text, clean(self.data.get("note"))))) if self.operator else ""
+
+    def notified_text(self, context: CellContext | None = None) -> str:
+        """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
+        if (at_ms := self.figure("told_at_ms")) is None:
+            return ""
+        names = self.to if self.data.get("notified") is None else self.text("notified")
+        return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
+
+    def detail(self, now: float) -> str:
+        """Returns the line below an alert that waits for a receiver; empty for others."""
+        why = clean(self.data.get("not_sent"))
+        return f"not sent to {why}" if why else ""
+
+    def paragraph(self, now: float) -> str:
+        """Returns the whole alert as one paragraph."""
+        notified, taken = self.notified_text(), ""
+        if self.operator:
+            since_ms = (self.figure("operator_ms") or 0.0) + (now - self.received) * 1000
+            taken = f"{self.state} {formatting.age(since_ms)} ago by {self.operator_text()}"
+        lasting = "firing" if self.state in ("acked", "silenced") else self.state
+        parts = [
+            f"{self.name}: {self.reason or self.subject}",
+            f"{lasting} for {formatting.age(self.age_ms(now))}",
+            taken or (self.state if lasting != self.state else ""),
+            f"`qd silence {self.id} --for 0` ends the silence" if self.silence else "",
+            f"sent to {notified}" + (f" by {self.by}" if self.by else "")
+            if notified
+            else "no notification sent",
+            "" if taken and self.note == f"acked by {self.operator}" else self.note,
+            f"alert {self.id}",
+        ]
+        return "; ".join(part for part in parts if part)
+
+    def search_words(self) -> list[str]:
+        return [
+            self.name,
+            self.subject,
+            self.state,
+            self.id,
+            self.to,
+            self.by,
+            self.note,
+            self.operator_text(),
+        ]
+
+
+class Alerts(FleetAnswers[AlertRow]):
+    """Holds the alerts of the last answer."""
+
+    def __init__(self) -> None:
+        super().__init__(AlertRow)
+
+
+def _notified(alert: AlertRow, context: CellContext, cells: int) -> Line:
+    text = alert.notified_text(context)
+    return [(elide(text, cells, context.glyphs.ellipsis), "text")] if text else [(formatting.UNKNOWN, "soft")]
+
+
+field = Fields(ALERTS)
+VIEW = list_view(
+    ALERTS,
+    field("state", "", (8,), 0, cell=STATES.cell),
+    field("since_ms", "FOR", priority=1),
+    field("name", "ALERT", (10, 22, 40), 1, role="name", grows=(1, 5)),
+    field("subject", "", (14, 24, 40), 3, grows=(4,)),
+    field.mesh(),
+    text_column(
+        "operator", "TAKEN BY", (8, 40), 1, AlertRow.operator_text, "who has acked or silenced it, until when, and why",
+        cut=shorten, needs="taken", grows=(4,),
+    ),
+    field("id", "", (8,), 5, value=lambda alert, now: alert.id),
+    text_column(
+        "told", "NOTIFIED", (12, 40), 4, AlertRow.notified_text, "who was notified, and when last",
+        cell=_notified, ideal=lambda a, s: width(a.notified_text(s)), grows=(5,),
+    ),
+    field("text", "", (14, 56, 400), 0, cut=shorten_reason, grows=(2, 6)),
+    hidden=(field.hidden("to"),),
+    model=Alerts,
+    detail=AlertRow.detail,
+    order=lambda alert: (alert.rank, alert.figure("since_ms") or 0.0, alert.id),
+    lead=STATES.lead,
+    summary=STATES.summary,
+    every_s=2,
+    empty=(
+        "no alerts now or in the last day",
+        "a dead host, a full disk or a failed service would show up here",
+    ),
+)  # fmt: skip

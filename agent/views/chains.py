@@ -1,0 +1,259 @@
+"""Lists chains and artifacts of the mesh, with the number of their replicas and the copies under way."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from agent.core.lists.chains import CHAINS
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.formatting import number
+from agent.views.list_view import Fields, list_view
+from agent.views.locator import Locator, Term
+from agent.views.safe_text import clean, shorten, width
+from agent.views.spans import Line
+from agent.views.table import CellContext, hidden, text_cell, text_column
+
+ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
+"""Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""
+SYSTEM_PREFIXES = (NODE_CHAIN_PREFIX, "mesh/")
+FORECAST_FRESH_S = 15.0
+"""Seconds for which an answer is fresh enough for a forecast."""
+NAMES_MAX = 64
+"""Number of holders and pulls that are read from a row."""
+
+
+class Pull:
+    """Describes a copy under way: its node, and the share that has arrived; None if that isn't known yet."""
+
+    __slots__ = ("node", "share")
+
+    def __init__(self, data: Mapping[str, Any]) -> None:
+        self.node = clean(data.get("node"))
+        done, total = number(data.get("done")), number(data.get("total"))
+        self.share = None if done is None or not total or total < 0 else max(0.0, min(1.0, done / total))
+
+    @property
+    def text(self) -> str:
+        return f"{self.node} {'begins' if self.share is None else formatting.share(self.share)}"
+
+
+class ChainRow(ReportedRow):
+    """Shows one chain or artifact, with counts by the answering node. `settles` counts on by the viewer's clock."""
+
+    __slots__ = ("desired", "held", "holders", "kind", "leader", "name", "pulls", "rank")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.name = clean(data.get("name"))
+        self.kind = clean(data.get("kind"))
+        self.leader = clean(data.get("leader"))
+        self.node = mesh_source(self.mesh)
+        holders = data.get("holders")
+        self.holders = tuple(clean(name) for name in holders[:NAMES_MAX]) if isinstance(holders, list) else ()
+        pulls = data.get("pulls")
+        given = pulls[:NAMES_MAX] if isinstance(pulls, list) else []
+        self.pulls = tuple(Pull(pull) for pull in given if isinstance(pull, Mapping))
+        self.held, self.desired = number(data.get("held")), number(data.get("desired"))
+        self.id = f"{self.mesh}/{self.kind}/{self.name}"
+        self.rank = self._rank()
+        words = [self.name, self.kind, self.mesh, *self.holders, *(pull.node for pull in self.pulls)]
+        self._search = " ".join([*words, self.text("hash")]).lower()
+
+    def _rank(self) -> float:
+        """Returns the sort rank: chains without any holder first, then those with one, those with too few, and running
+        copies."""
+        if self.missing:
+            return 0 if not self.held else 1 if self.held > 1 else 0.5
+        return 2 if self.pulls else 3 if self.surplus or self.held is None else 4
+
+    @property
+    def is_system(self) -> bool:
+        """True for chains that the mesh keeps by itself: the admin chain and each node's action chain."""
+        return self.kind == "chain" and (self.name == ADMIN_CHAIN or self.name.startswith(SYSTEM_PREFIXES))
+
+    @property
+    def missing(self) -> int:
+        """Number of missing replicas; 0 if that isn't known."""
+        return 0 if self.held is None or self.desired is None else max(0, int(self.desired - self.held))
+
+    @property
+    def surplus(self) -> int:
+        """Number of replicas more than wanted."""
+        return 0 if self.held is None or self.desired is None else max(0, int(self.held - self.desired))
+
+    @property
+    def uncounted_text(self) -> str:
+        """Text about holders that don't count, because they are drained or in maintenance."""
+        extra = len(self.holders) - int(self.held or 0)
+        if extra <= 0 or self.held is None or len(self.holders) == NAMES_MAX:
+            return ""
+        who = "1 holder is" if extra == 1 else f"{extra} holders are"
+        return f"{who} drained or in maintenance and not counted"
+
+    @property
+    def held_text(self) -> str:
+        """Returns `2/3`: replicas that exist and that are wanted; `–` for unknown."""
+        return "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (self.held, self.desired))
+
+    def left_ms(self, now: float) -> float | None:
+        """Milliseconds until changes of the chain may go on, once it has settled; None if none wait."""
+        left = number(self.data.get("stabilising_ms"))
+        left = None if not left else left - (now - self.received) * 1000
+        return left if left is not None and left > 0 else None
+
+    def pulls_text(self) -> str:
+        """Returns each copy under way with its progress; empty if there is none."""
+        return ", ".join(pull.text for pull in self.pulls)
+
+    def repair_text(self, now: float) -> str:
+        """Returns what is done about its missing copies, or what holds that back."""
+        coming, left = self.pulls_text(), self.left_ms(now)
+        again = f"made again in {formatting.countdown(left)}" if left else "about to be made again"
+        soon = again if self.held else "no copy is being made"
+        how = f"being copied to {coming}" if coming else clean(self.data.get("held_back")) or soon
+        return "; ".join(filter(None, (how, self.uncounted_text)))
+
+    def detail(self, now: float) -> str:
+        """Returns the line below a chain with too few or too many replicas; empty if the number is right."""
+        coming, left = self.pulls_text(), self.left_ms(now)
+        waits = (
+            f"changes to its copies wait for another {formatting.countdown(left)}" if left is not None else ""
+        )
+        if self.missing:
+            lack = f"{self.missing} more wanted" if self.held else "no node has a copy"
+            return f"{lack}: {self.repair_text(now)}"
+        if self.surplus:
+            return ", ".join(part for part in (f"{self.surplus} more than wanted", waits) if part)
+        return f"being copied to {coming}" if coming else ""
+
+    def paragraph(self, now: float) -> str:
+        """Returns everything about the chain as one paragraph."""
+        left = self.left_ms(now)
+        parts = [
+            f"{self.kind or 'chain'} {self.name}",
+            f"{self.held_text} held" + (f": {', '.join(self.holders)}" if self.holders else ""),
+            f"leader {self.leader}"
+            if self.leader
+            else "no leader"
+            if self.name != ADMIN_CHAIN
+            else "on every node",
+            self.detail(now),
+            f"settles in {formatting.countdown(left)}" if left is not None and not self.missing else "",
+            "" if self.size is None else formatting.size(self.size),
+            f"sha256 {clean(self.data.get('hash'))}" if self.data.get("hash") else "",
+        ]
+        return "; ".join(part for part in parts if part)
+
+    @property
+    def size(self) -> float | None:
+        return number(self.data.get("size"))
+
+    def opens(self) -> Locator | None:
+        """Returns a locator for the fleet view that shows the holders; None if there is no holder."""
+        if not self.holders:
+            return None
+        return Locator("fleet", (Term("compare", "\0".join(self.holders), "name"),))
+
+
+def mesh_source(mesh: str) -> str:
+    """Returns the name under which a mesh is listed as silent, so that its old rows stay for a while."""
+    return f"mesh {mesh}"
+
+
+def read_chain(data: Mapping[str, Any], now: float) -> ChainRow | None:
+    """Returns a row from a document; None if it has no name."""
+    return ChainRow(data, now) if isinstance(data.get("name"), str) and clean(data["name"]) else None
+
+
+class Chains(FleetAnswers[ChainRow]):
+    """Holds the chains and artifacts of the last answer."""
+
+    def __init__(self) -> None:
+        super().__init__(read_chain)
+
+    def recent(self, now: float) -> list[ChainRow]:
+        """Returns all rows if the answer is fresh enough for a forecast, else none."""
+        return (
+            list(self.rows.values())
+            if self.answered_at is not None and now - self.answered_at <= FORECAST_FRESH_S
+            else []
+        )
+
+
+def _summary(chains: list[ChainRow]) -> Line:
+    """Returns the number of chains that lack replicas, and of those with copies under way."""
+    lacking, moving = sum(chain.missing > 0 for chain in chains), sum(bool(chain.pulls) for chain in chains)
+    out: Line = [(f"{lacking} short of copies  ", "hot")] if lacking else []
+    return [*out, (f"{moving} on the way", "text")] if moving else out
+
+
+def chain_lead(chain: ChainRow, context: CellContext) -> Line:
+    """Sign before a chain: missing replicas, a copy under way, or all well."""
+    if chain.missing:
+        return [
+            (context.glyphs.state("degraded") if chain.held else "!", "degraded" if chain.held else "dead")
+        ]
+    if chain.pulls:
+        return [(context.glyphs.state("updating"), "updating")]
+    return [(context.glyphs.state("alive"), "alive")] if chain.held is not None else [("?", "soft")]
+
+
+def _held(chain: ChainRow, context: CellContext, cells: int) -> Line:
+    return [(chain.held_text, "hot" if chain.missing else "text")]
+
+
+def _settles(chain: ChainRow, context: CellContext, cells: int) -> Line:
+    left = chain.left_ms(context.now)
+    return [] if left is None else [(formatting.countdown(left), "hot")]
+
+
+def _coming(chain: ChainRow, context: CellContext, cells: int) -> Line:
+    return [(shorten(chain.pulls_text(), cells, context.glyphs.ellipsis), "updating")] if chain.pulls else []
+
+
+def _held_by(chain: ChainRow) -> str:
+    """Returns the holders, without the mesh's name before each."""
+    return ", ".join(name.removeprefix(f"{chain.mesh}.") for name in chain.holders)
+
+
+def _led_by(chain: ChainRow) -> str:
+    return chain.leader.removeprefix(f"{chain.mesh}.")
+
+
+field = Fields(CHAINS)
+VIEW = list_view(
+    CHAINS,
+    field("name", "", (12, 40), 0, role="name", grows=(3,)),
+    field("kind", "", (8,)),
+    field("held", "", (5,), 0, cell=_held, about="number of copies: existing / wanted"),
+    field("size", priority=5),
+    field("leader", "", (14, 40), 3, cell=text_cell(_led_by), ideal=lambda c, s: width(_led_by(c)), grows=(6,)),
+    field("stabilising_ms", "SETTLES", key="settles", cell=_settles, value=ChainRow.left_ms, needs="settles"),
+    text_column(
+        "coming", "COMING", (16, 60), 1, ChainRow.pulls_text, "copies being made, with their progress",
+        cell=_coming, needs="coming", grows=(5,),
+    ),
+    field.mesh(7),
+    field(
+        "holders", "", (16, 400), 4,
+        cell=text_cell(_held_by, cut=shorten), ideal=lambda c, s: width(_held_by(c)), grows=(6,),
+    ),
+    hidden=(
+        hidden("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
+        hidden("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
+    ),
+    model=Chains,
+    order=lambda chain: (chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh),
+    detail=ChainRow.detail,
+    lead=chain_lead,
+    summary=_summary,
+    noun=("chain or file", "chains and files"),
+    none="no chains or stored files",
+    every_s=2,
+    empty=(
+        "this mesh stores no chains or files",
+        "`qd put FILE` stores a file,  `[[chain]]` in a spec for `qd apply` creates a chain",
+    ),
+)  # fmt: skip

@@ -1,0 +1,198 @@
+"""Lists the checks of a mesh, trouble first, each with a bar of its last hours."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import groupby
+from typing import Any
+
+import msgspec
+
+from agent.core.lists.checks import (
+    CHECKS,
+    DOWN,
+    LINE_DOWN,
+    PARTIAL,
+    PENDING,
+    UNKNOWN,
+    UP,
+    CheckHost,
+    LineDown,
+)
+from agent.core.lists.checks import STATES as STATE_WORDS
+from agent.core.lists.listing import Listing
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.formatting import mappings
+from agent.views.glyphs import Glyphs
+from agent.views.list_view import Fields, States, list_view
+from agent.views.safe_text import clean, shorten
+from agent.views.spans import Line
+from agent.views.table import CellContext, hidden
+from discovery.wording import counted, some_names, span_text
+
+STATES = States(
+    {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
+    counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
+)
+DAY_MS = 86_400_000
+LINE = "(line)"
+"""Kind and id of the row that stands for a line which is down. No check can have this name."""
+_LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
+"""Height and colour of each letter of a bar. The height alone tells them apart, too."""
+
+
+class CheckRow(ReportedRow):
+    """Shows one check. Its node is the first host that it belongs to, if there is any."""
+
+    __slots__ = ("hosts", "name", "state")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.name, self.state = self.text("name"), self.text("state")
+        self.id = f"{self.mesh}/{clean(data.get('id')) or self.name}"
+        self.hosts = [
+            CheckHost(clean(host.get("node")), clean(host.get("node_id")), host.get("absent") is True)
+            for host in mappings(data.get("hosts"))
+        ]
+        if first := next(
+            (host for host in self.hosts if not host.absent), self.hosts[0] if self.hosts else None
+        ):
+            self.node, self.node_id = first.node, first.node_id
+
+    @property
+    def is_expiring(self) -> bool:
+        return self.data.get("expiring") is True
+
+    @property
+    def has_expired(self) -> bool:
+        left_ms = self.figure("cert_left_ms")
+        return left_ms is not None and left_ms <= 0
+
+    def age_ms(self, now: float) -> float | None:
+        since_ms = self.figure("since_ms")
+        return None if since_ms is None else since_ms + (now - self.received) * 1000
+
+    @property
+    def expiry(self) -> str:
+        return f"the certificate {self.validity}"
+
+    @property
+    def validity(self) -> str:
+        """Says when the first certificate of its chain ends."""
+        left_ms, at = (
+            self.figure("cert_left_ms") or 0.0,
+            formatting.date(self.figure("cert_expires_at_ms"))[:16],
+        )
+        for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
+            left_ms -= left_ms % unit_ms if left_ms >= 2 * unit_ms else 0
+        return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
+
+    def detail(self, now: float) -> str:
+        """Returns the line that explains its trouble; empty without any."""
+        if self.has_expired and self.state in (DOWN, PARTIAL):
+            return self.reason  # mostly that is the reason, and the column `CERT` has it, too
+        return "; ".join(filter(None, (self.reason, self.expiry * self.is_expiring)))
+
+    def paragraph(self, now: float) -> str:
+        seen = ", ".join(
+            f"{clean(each.get('node'))} {took_text(formatting.number(each.get('took_ms'))) if each.get('ok') else 'fails'}"
+            for each in mappings(self.data.get("results"))
+        )
+        why = self.detail(now)
+        verdict = why if why.startswith(self.state) else "; ".join(filter(None, (self.state, why)))
+        return "; ".join(filter(None, (f"{self.name} ({self.text('target')}) is {verdict}", seen)))
+
+    def search_words(self) -> list[str]:
+        return [
+            self.name,
+            self.state,
+            self.text("kind"),
+            self.text("target"),
+            *(host.node for host in self.hosts),
+        ]
+
+
+def with_line_row(found: Listing) -> Listing:
+    """Adds one row for all hosts whose line is down, so that alerts and `qd status` report that as they do a check."""
+    try:
+        line = msgspec.convert(found.more.get(LINE_DOWN), LineDown)
+    except msgspec.ValidationError:
+        return found
+    hosts = some_names((host.node for host in line.hosts), 3)
+    reason = (
+        f"all checks of public addresses fail on {hosts} ({line.detail}), so the line is probably down. "
+        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
+    )
+    row = {"id": LINE, "kind": LINE, "name": f"line of {hosts}", "mesh": line.mesh, "state": DOWN}
+    found.rows = [*found.rows, {**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
+    return found
+
+
+def took_text(ms: float | None) -> str:
+    """Returns the time of a probe, or of a job that may run for hours."""
+    return formatting.age(ms) if ms is not None and ms >= 100_000 else formatting.rtt(ms)
+
+
+def uptime_text(share: float | None) -> str:
+    """Returns `99.93%`, rounded down, so that `100%` means no failure at all."""
+    if share is None:
+        return formatting.UNKNOWN
+    return "100%" if share >= 1 else f"{int(max(0.0, share) * 10_000) / 100:.2f}%"
+
+
+def state_bar(letters: str, glyphs: Glyphs, cells_each: int = 1) -> Line:
+    """Returns a bar for letters as in the field `recent`."""
+    line: Line = []
+    for letter, same in groupby(letters):
+        level, role = _LETTERS.get(letter, (None, "track"))
+        sign = glyphs.separator if level is None and glyphs.name != "ascii" else glyphs.spark[level or 0]
+        line.append((sign * cells_each * len(list(same)), role))
+    return line
+
+
+def _recent(row: CheckRow, context: CellContext, cells: int) -> Line:
+    return state_bar(row.text("recent")[-cells:], context.glyphs)
+
+
+def _certificate(row: CheckRow, context: CellContext, cells: int) -> Line:
+    if (left_ms := row.figure("cert_left_ms")) is None:
+        return []
+    return [(formatting.age(left_ms) if left_ms > 0 else "over", "hot" if row.is_expiring else "text")]
+
+
+def _rank(row: CheckRow) -> int:
+    return STATE_WORDS.index(row.state) if row.state in STATE_WORDS else 0
+
+
+def _facts(rows: list[CheckRow], me: str) -> frozenset[str]:
+    found = {
+        "certificates": any(row.figure("cert_left_ms") is not None for row in rows),
+        "meshes": len({row.mesh for row in rows}) > 1,
+    }
+    return frozenset(fact for fact, holds in found.items() if holds)
+
+
+field = Fields(CHECKS)
+VIEW = list_view(
+    CHECKS,
+    field("name", "", (8, 40), 0, role="name"),
+    field.mesh(),
+    field("state", "", (7,), 0, cell=STATES.cell, weight=_rank),
+    field("since_ms", "FOR", (4,), 1),
+    field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.figure("took_ms")), "text")]),
+    field("recent", "LAST HOURS", (12, 24), 1, cell=_recent, ideal=None, grows=(5,)),
+    field("uptime", "", (6,), 3, cell=lambda row, c, n: [(uptime_text(row.figure("uptime")), "text")]),
+    field("cert_left_ms", "CERT", (4,), 4, cell=_certificate, needs="certificates"),
+    field("target", "", (14, 80), 2, cut=shorten, grows=(3,)),
+    hidden=(hidden("node", "text", "the host that it belongs to", lambda row, now: row.node or None),),
+    model=lambda: FleetAnswers(CheckRow),
+    order=lambda row: (_rank(row), not row.is_expiring, row.mesh, row.name),
+    detail=CheckRow.detail,
+    facts=_facts,
+    lead=STATES.lead,
+    summary=STATES.summary,
+    every_s=2,
+    none="no checks; put a `[[check]]` into a file, as in examples/homelab.toml, and run `qd apply FILE`",
+    empty=("no checks", "a `[[check]]` in the spec watches a web site, a port or a nightly job"),
+)  # fmt: skip

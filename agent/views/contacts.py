@@ -1,0 +1,27 @@
+"""Lists the contacts of a mesh by name."""
+
+from __future__ import annotations
+
+from agent.core.lists.contacts import CONTACTS
+from agent.views.list_view import Fields, list_view, or_blank
+from agent.views.safe_text import shorten_reason
+
+field = Fields(CONTACTS)
+COLUMNS = (
+    field("name", priority=0, role="name"),
+    field("service", priority=0),
+    field("builtin", priority=1),
+    or_blank(field("ping_ms", priority=1)),
+    field("by", priority=4),
+    field("at_ms", "ADDED", priority=5),
+    field("last_sent_at_ms", priority=2),
+    or_blank(field("last_error", "", (10, 400), 0, role="dead", cut=shorten_reason)),
+)
+
+VIEW = list_view(
+    CONTACTS,
+    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    printed=COLUMNS,
+    order=lambda row: row.name,
+    empty=("no contacts", "`qd contacts add phone ntfys://ntfy.sh/TOPIC` sends alerts to your phone"),
+)

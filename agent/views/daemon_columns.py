@@ -1,0 +1,135 @@
+"""Defines the daemons view and its columns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.core.lists.daemons import DAEMONS, HEALTHS
+from agent.core.lists.services import KINDS, SERVICES
+from agent.core.quantities import size_text
+from agent.views import formatting
+from agent.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
+from agent.views.fleet_columns import load_role
+from agent.views.glyphs import Glyphs
+from agent.views.list_view import Fields, list_view
+from agent.views.safe_text import elide, shorten_reason
+from agent.views.spans import Line
+from agent.views.table import CellContext, Column, hidden, text_column
+
+
+def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
+    """Sign before a daemon, which shows its state without colour too."""
+    if daemon.is_unhealthy:
+        return [(glyphs.state("degraded") if daemon.health == "degraded" else "!", daemon.role)]
+    if daemon.last_error:
+        return [(glyphs.state("degraded"), daemon.role)]
+    return [("!" if daemon.wanted is not None else glyphs.daemon(daemon.state), daemon.role)]
+
+
+def _state(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    return [(elide(daemon.word, cells, context.glyphs.ellipsis), STATE_ROLES.get(daemon.state, daemon.role))]
+
+
+def _health(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    if not daemon.health:
+        return [(formatting.UNKNOWN, "soft")]
+    return [
+        (elide(daemon.health, cells, context.glyphs.ellipsis), daemon.role if daemon.is_unhealthy else "text")
+    ]
+
+
+def _next(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    left = daemon.left_ms(context.now)
+    return [] if left is None else [(formatting.countdown(left) if left > 0 else "now", "hot")]
+
+
+def _restarts(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    value = daemon.figure("restarts")
+    return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
+
+
+def _errors(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    value = daemon.figure("errors_per_min")
+    role = "soft" if value is None else "hot" if daemon.last_error else "text"
+    return [(formatting.UNKNOWN if value is None else f"{value:.0f}", role)]
+
+
+def _full(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    value = saturation(daemon)
+    return [(formatting.share(value), load_role(value))]
+
+
+def _cpu(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    value = daemon.figure("cpu")
+    return [(formatting.share(value), load_role(value))]
+
+
+def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+    value = daemon.figure("mem_bytes")
+    return [(formatting.UNKNOWN if value is None else size_text(int(value)), "text")]
+
+
+def _note(daemon: DaemonRow) -> str:
+    return daemon.status or ("" if daemon.detail(daemon.received) else daemon.reason)
+
+
+def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
+    """Returns the optional columns that have content."""
+    facts = {"meshes"} if len({daemon.mesh for daemon in rows}) > 1 else set()
+    tests: dict[str, Callable[[DaemonRow], object]] = {
+        "next": lambda daemon: daemon.left_ms(daemon.received) is not None,
+        "saturation": lambda daemon: saturation(daemon) is not None,
+        "health": lambda daemon: daemon.health,
+        "status": _note,
+        "errors": lambda daemon: daemon.figure("errors_per_min"),
+        "usage": lambda daemon: daemon.figure("cpu") is not None,
+    }
+    return frozenset(facts | {fact for fact, test in tests.items() if any(map(test, rows))})
+
+
+def _text_columns(rows: list[DaemonRow], me: str) -> list[Column[DaemonRow]]:
+    """Returns the columns of `qd view`. HEALTH is always among them, because scripts count them."""
+    facts = _facts(rows, me) | {"health"}
+    return [column for column in VIEW.columns if not column.needs or column.needs in facts]
+
+
+field, of_service = Fields(DAEMONS), Fields(SERVICES)
+VIEW = list_view(
+    DAEMONS,
+    of_service("name", "SERVICE", (10, 24, 32), 0, role="name", grows=(1, 3)),
+    field(
+        "state", "", (13,), 0, cell=_state, weight=lambda d: d.rank,
+        about="running, starting, stopping, stopped, backing_off, crash_looping; units and containers also failed, "
+        "restarting; `0 of 1` if no node can run it; sorts the worst first",
+    ),
+    field("age_ms", "FOR", priority=3),
+    field("health", "", (9,), cell=_health, needs="health"),
+    field("until_ms", "RETRY IN", (8,), 1, key="next", cell=_next, value=DaemonRow.left_ms, needs="next", right=False),
+    field("restarts", priority=4, cell=_restarts),
+    field("errors_per_min", "ERR/MIN", priority=3, key="errors", cell=_errors, needs="errors"),
+    of_service("cpu", cell=_cpu, needs="usage"),
+    of_service("mem_bytes", "", (5,), 3, cell=_memory, needs="usage"),
+    field("saturation", "LOAD", priority=4, cell=_full, value=lambda d, now: saturation(d), needs="saturation"),
+    field("node", "", (8, 16, 40), 1, grows=(1, 3)),
+    field.mesh(),
+    field("pid", priority=7),
+    text_column(
+        "status", "STATUS", (12, 200), 5, _note, "its last status message, or the reason for its state",
+        cut=shorten_reason, needs="status",
+    ),
+    hidden=(
+        of_service.hidden("name", "daemon"),
+        hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
+        hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.has_trouble),
+        hidden("failing", "flag", "whether the alert `service failed` is about it", lambda d, now: d.is_failing),
+    ),
+    values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
+    model=Daemons,
+    order=daemon_key,
+    facts=_facts,
+    text_columns=_text_columns,
+    detail=DaemonRow.detail,
+    lead=lambda daemon, context: daemon_lead(daemon, context.glyphs),
+    noun=("service", "services"),
+    every_s=1,
+)  # fmt: skip

@@ -1,0 +1,343 @@
+"""Lists daemons, systemd units and containers of the fleet, trouble first."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from agent.core.noisy_units import NOISY_UNITS, matches_any
+from agent.core.quantities import cores_text, size_text
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.formatting import number
+from agent.views.safe_text import clean
+
+STATES = (
+    "crash_looping",
+    "failed",
+    "backing_off",
+    "restarting",
+    "stopping",
+    "starting",
+    "stopped",
+    "running",
+)
+"""States of daemons, units and containers, trouble first."""
+WAITING_STATES = frozenset({"backing_off", "crash_looping"})
+"""States that end by themselves, at `until_ms`."""
+EXPLAINED_STATES = frozenset({"failed", "restarting"})
+"""States of units and containers that are shown with their reason."""
+STATE_ROLES = {
+    "crash_looping": "dead",
+    "failed": "dead",
+    "backing_off": "degraded",
+    "restarting": "degraded",
+    "stopping": "draining",
+    "starting": "joining",
+    "stopped": "leaving",
+    "running": "alive",
+}
+"""Colour role of each state: the node state with the same meaning."""
+NO_INTENT_TEXTS = {
+    "daemon": "not in a spec",
+    "unit": "a systemd service",
+    "container": "a container",
+}
+"""Text for a service that no spec mentions, by kind."""
+RESOURCE_MAX = 2**62
+"""Limit for cores and bytes. Larger figures are invalid."""
+SERVICES_STALE_S = 60.0
+"""Seconds after which units and containers are old. They are fetched less often than daemons."""
+FORECAST_FRESH_S = 15.0
+"""Seconds for which a forecast names a node's daemons. After that it only counts them."""
+
+
+class DaemonRow(ReportedRow):
+    """Shows one daemon, unit or container on one node."""
+
+    __slots__ = ("health", "held_back", "kind", "last_state", "name", "rank", "state", "wanted")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.name = clean(data.get("name"))
+        self.kind = clean(data.get("kind")) or "daemon"
+        self.state = clean(data.get("state"))
+        self.health = clean(data.get("health"))
+        self.held_back = clean(data.get("held_back"))
+        self.last_state = clean(data.get("last_state"))
+        self.wanted = number(data.get("wanted"))
+        """Number of nodes that should run it, if fewer do and so no node lists it."""
+        self.id = f"{self.node_id or self.node or self.mesh}/{self.op_name}"
+        self.rank = self._rank()
+
+    def _rank(self) -> int:
+        """Returns the sort rank: trouble first. A daemon that is stopped on purpose is no trouble."""
+        if self.state in ("crash_looping", "failed") or self.wanted is not None:
+            return 0
+        if self.is_lost:
+            return 4
+        if self.is_unhealthy and self.health == "unhealthy":
+            return 1
+        if self.state in ("backing_off", "restarting"):
+            return 2
+        if self.is_unhealthy or self.is_waiting or self.last_error:
+            return 3
+        return {"stopping": 4, "starting": 5, "running": 6, "stopped": 7}.get(self.state, 3)
+
+    @property
+    def op_name(self) -> str:
+        """Name in ops and log requests: `web`, or with its kind `unit:nginx.service`."""
+        return self.name if self.kind == "daemon" else f"{self.kind}:{self.name}"
+
+    @property
+    def is_lost(self) -> bool:
+        """True if its node is dead. Only the last reported state is known then."""
+        return not self.state and bool(self.last_state)
+
+    @property
+    def missing_nodes(self) -> tuple[str, ...]:
+        """Ids of the nodes whose absence may be the reason why it doesn't run."""
+        if self.is_lost:
+            return (self.node_id,)
+        return self._ids("absent_nodes")
+
+    @property
+    def barred_nodes(self) -> tuple[str, ...]:
+        """Ids of the nodes that can't run it now, if it runs nowhere."""
+        return self._ids("barred_nodes")
+
+    def _ids(self, key: str) -> tuple[str, ...]:
+        given = self.data.get(key)
+        return tuple(clean(node) for node in given) if isinstance(given, list) else ()
+
+    @property
+    def is_starting(self) -> bool:
+        """True if it is being started or stopped, and nothing has failed yet."""
+        if self.state == "stopped":
+            return self.intent == "run" and not self.reason and not self.held_back
+        return self.state in ("starting", "stopping")
+
+    @property
+    def has_trouble(self) -> bool:
+        return self.rank <= 3
+
+    @property
+    def is_unhealthy(self) -> bool:
+        """True if it runs but reports that it is degraded or unhealthy."""
+        return self.state == "running" and self.health in ("degraded", "unhealthy")
+
+    @property
+    def is_failing(self) -> bool:
+        """True if it has failed, is unhealthy, crashes again and again, or runs nowhere, and isn't ignored."""
+        judged = self.data.get("failing")
+        is_ill = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
+        if self.kind == "daemon":
+            return judged is True or is_ill or self.runs_nowhere
+        # up to 0.3.0 a host doesn't judge its services
+        return is_ill and not matches_any(self.name, NOISY_UNITS) if judged is None else judged is True
+
+    @property
+    def held_for(self) -> str:
+        """`drain`, `start`, `daemon` or `done` if it doesn't run for a reason that is no failure; else empty."""
+        return clean(self.data.get("held_for"))
+
+    @property
+    def runs_nowhere(self) -> bool:
+        """True if it should run and no node runs it, although that isn't planned."""
+        unplaced = self.wanted is not None and not self.figure("placed")
+        return (unplaced or (self.is_waiting and self.data.get("nowhere") is True)) and not self.held_for
+
+    @property
+    def last_error(self) -> str:
+        """The newest error in its log if it logs more errors than anything else; else empty."""
+        return clean(self.data.get("last_error")) if self.state == "running" else ""
+
+    @property
+    def is_waiting(self) -> bool:
+        """True if it should run, doesn't, and nothing is being done about it."""
+        return self.state == "stopped" and (bool(self.held_back) or self.intent == "run")
+
+    @property
+    def intent(self) -> str:
+        """`run`, `stop`, or empty."""
+        return clean(self.data.get("intent"))
+
+    @property
+    def word(self) -> str:
+        if self.wanted is not None:
+            return f"{self.figure('placed') or 0:.0f} of {self.wanted:.0f}"
+        if self.is_lost:
+            return f"was {self.last_state.replace('_', ' ')}"
+        return self.state.replace("_", " ") or "unknown"
+
+    @property
+    def role(self) -> str:
+        """Colour role of its state, or of its health or its log if that is worse."""
+        if self.is_unhealthy:
+            return "dead" if self.health == "unhealthy" else "degraded"
+        if self.last_error:
+            return "degraded"
+        return (
+            "dead"
+            if self.wanted is not None
+            else "dim"
+            if self.is_lost
+            else STATE_ROLES.get(self.state, "text")
+        )
+
+    @property
+    def status(self) -> str:
+        """Last status line that the daemon itself has reported."""
+        return clean(self.data.get("status"))
+
+    @property
+    def resources(self) -> str:
+        """Resources reserved for it, in words; empty if none are."""
+        return resources_text(self.data.get("resources"))
+
+    def left_ms(self, now: float) -> float | None:
+        """Milliseconds until it is started again after a crash, at least 0; None if it isn't waiting."""
+        if self.state not in WAITING_STATES:
+            return None
+        left = self.figure("until_in_ms")
+        left = self.figure("until_ms") if left is None else left
+        return None if left is None else max(0.0, left - (now - self.received) * 1000)
+
+    def restart_text(self, now: float) -> str:
+        """Returns `in 4:20` until the next start; empty if none is waited for."""
+        left = self.left_ms(now)
+        return "" if left is None else f"in {formatting.countdown(left)}" if left > 0 else "now"
+
+    def detail(self, now: float) -> str:
+        """Returns the line below a daemon that needs an explanation; empty for others."""
+        parts = []
+        if (
+            self.state in WAITING_STATES
+            or self.is_unhealthy
+            or self.state in EXPLAINED_STATES
+            or self.state not in STATES
+        ):
+            parts.append(self.reason)
+        if self.last_error:
+            parts.append(f"logs {self.errors_text()}: {self.last_error}")
+        if self.state in WAITING_STATES and (wait := self.restart_text(now)):
+            parts.append(f"started again {wait}")
+        if self.held_back and self.state != "running":
+            parts.append(f"held back: {self.held_back}")
+        elif self.is_waiting:
+            parts.append(self.reason or "should run but doesn't; its node reports no reason")
+        return ", ".join(part for part in parts if part)
+
+    def errors_text(self) -> str:
+        """Returns `12 errors a minute`; empty if nobody has counted them."""
+        count = self.figure("errors_per_min")
+        return "" if count is None else f"{count:.0f} error{'s' * (count != 1)} a minute"
+
+    def paragraph(self, now: float) -> str:
+        """Returns everything about the daemon as one paragraph."""
+        age = self.age_ms(now)
+        pid = self.figure("pid")
+        health = "" if not self.health else f"{self.health}: {self.reason}" if self.reason else self.health
+        parts = [
+            f"{self.name} on {self.node}" if self.node else self.name,
+            self.word + (f" for {formatting.age(age)}" if age is not None else ""),
+            f"started again {self.restart_text(now)}" if self.restart_text(now) else "",
+            health or self.reason,
+            f"held back: {self.held_back}" if self.held_back else "",
+            f"status: {self.status}" if self.status else "",
+            f"{self.errors_text()} in its log" + (f": {self.last_error}" if self.last_error else "")
+            if self.figure("errors_per_min")
+            else "",
+            f"needs {self.resources}" if self.resources and not self.held_back else "",
+            f"should {self.intent}" if self.intent else NO_INTENT_TEXTS.get(self.kind, ""),
+            f"pid {pid:.0f}" if pid is not None else "",
+            self._snapshot_text(),
+        ]
+        return "; ".join(part for part in parts if part)
+
+    def _snapshot_text(self) -> str:
+        """Returns the snapshot of another host from which it was started; empty if there was none."""
+        host, age_ms = clean(self.data.get("snapshot_from")), self.figure("snapshot_age_ms")
+        return f"started from the snapshot of {host}, {formatting.age(age_ms)} old" if host else ""
+
+    def search_words(self) -> list[str]:
+        kind = self.kind if self.kind != "daemon" else ""
+        return [self.name, self.word, self.state, self.health, self.held_back, self.status, self.intent, kind]
+
+
+def resources_text(given: object) -> str:
+    """Returns `0.5 cores, 512M memory` for `{"cpu": cores, "memory": bytes}`; empty if neither is known."""
+    if not isinstance(given, Mapping):
+        return ""
+    cpu, memory = number(given.get("cpu")), number(given.get("memory"))
+    amounts = []
+    if cpu is not None and 0 <= cpu < RESOURCE_MAX:
+        amounts.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")
+    if memory is not None and 0 <= memory < RESOURCE_MAX:
+        amounts.append(f"{size_text(int(memory))} memory")
+    return ", ".join(amounts)
+
+
+def read_daemon(data: Mapping[str, Any], now: float) -> DaemonRow | None:
+    """Returns a row from a document; None if it has no name."""
+    return DaemonRow(data, now) if isinstance(data.get("name"), str) and clean(data["name"]) else None
+
+
+def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
+    """Sort key of the default order: trouble first, then by name and node."""
+    return daemon.rank, daemon.name, daemon.node, daemon.node_id
+
+
+class Daemons(FleetAnswers[DaemonRow]):
+    """Holds the daemons of the last answer, and those of single nodes from their own pages."""
+
+    def __init__(self) -> None:
+        super().__init__(read_daemon)
+        self._pages: dict[str, tuple[float, tuple[str, ...]]] = {}
+
+    def add_page(self, node_id: str, documents: object, now: float) -> None:
+        """Takes the daemons of one node from its own page."""
+        if isinstance(documents, list):
+            self._pages = {n: page for n, page in self._pages.items() if now - page[0] <= FORECAST_FRESH_S}
+            self._pages[node_id] = now, tuple(_running(Daemons.read(documents, now)))
+
+    def is_stale(self, row: DaemonRow, now: float) -> bool:
+        if row.kind != "daemon":
+            return now - row.received > SERVICES_STALE_S
+        return row.is_lost or super().is_stale(row, now)
+
+    def running_names(self, now: float) -> dict[str, tuple[str, ...]]:
+        """Names of running daemons by node id, if they are fresh enough for a forecast."""
+        found: dict[str, list[DaemonRow]] = {}
+        for daemon in self.rows.values():
+            if daemon.state and daemon.kind == "daemon" and now - daemon.received <= FORECAST_FRESH_S:
+                found.setdefault(daemon.node_id, []).append(daemon)
+        names_by_node = {node: tuple(_running(rows)) for node, rows in found.items()}
+        return {
+            n: names for n, (at, names) in self._pages.items() if now - at <= FORECAST_FRESH_S
+        } | names_by_node
+
+
+def by_state(daemons: Iterable[DaemonRow]) -> list[list[DaemonRow]]:
+    """Groups daemons by state and health, healthy ones first."""
+    found: dict[tuple[str, str, bool], list[DaemonRow]] = {}
+    for daemon in daemons:
+        found.setdefault((daemon.state, daemon.health, daemon.wanted is None), []).append(daemon)
+    return sorted(found.values(), key=lambda group: _standing(group[0]))
+
+
+def _standing(daemon: DaemonRow) -> tuple[int, bool, bool]:
+    """Sort key of a state: running first, crash loops last, and unhealthy daemons after healthy ones."""
+    place = -STATES.index(daemon.state) if daemon.state in STATES else 1
+    return place, daemon.is_unhealthy, daemon.health == "unhealthy"
+
+
+def _running(rows: Iterable[DaemonRow]) -> list[str]:
+    return sorted(daemon.name for daemon in rows if daemon.state in ("running", "starting", "stopping"))
+
+
+def saturation(daemon: DaemonRow) -> float | None:
+    """Returns how full the daemon says it is, 0 to 1; None if it doesn't say or the figure is invalid."""
+    value = daemon.figure("saturation")
+    return None if value is None or math.isnan(value) else max(0.0, min(1.0, value))

@@ -1,0 +1,88 @@
+"""Lists the file systems of all hosts, trouble first and then the fullest."""
+
+from __future__ import annotations
+
+from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES
+from agent.views import formatting
+from agent.views.du import folder_locator
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.fleet_columns import load_role
+from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
+from agent.views.locator import Locator
+from agent.views.safe_text import shorten_reason
+from agent.views.table import Column
+
+SIGNS = States(
+    {HANGING: "dead", READ_ONLY: "dead", FULL: "dead", FILLING: "degraded", OK: "alive"}, counted=STATES[:-1]
+)
+
+
+class DiskRow(ListRow):
+    """Shows one file system."""
+
+    __slots__ = ()
+
+    @property
+    def state(self) -> str:
+        return self.text("state")
+
+    @property
+    def is_mounted(self) -> bool:
+        """False for a pool of ZFS without a folder."""
+        return self.text("mount").startswith("/")
+
+    @property
+    def level(self) -> float:
+        """The used share of what runs out first."""
+        return max(self.figure("used") or 0.0, self.figure("inodes_used") or 0.0)
+
+    @property
+    def sentence(self) -> str:
+        """Returns `/srv on web-1 is full: 95% used, 4.9G of 98.0G free`."""
+        size, free = (formatting.size(self.figure(key)) for key in ("size_bytes", "free_bytes"))
+        why = self.reason or f"{formatting.fill(self.figure('used'))} used, {free} of {size} free"
+        what = ", ".join(filter(None, dict.fromkeys((self.text("fstype"), self.text("device")))))
+        words = "" if self.state == OK else f" {STATE_WORDS.get(self.state, f'is {self.state}')}"
+        return f"{self.name} on {self.node} ({what}){words}: {why}"
+
+    def paragraph(self, now: float) -> str:
+        return self.sentence
+
+    def opens(self) -> Locator | None:
+        return folder_locator(self.node, self.text("mount")) if self.is_mounted else None
+
+
+def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
+    """Sort key: trouble first, then the fullest by whole percent, so that rows don't jump."""
+    return STATES.index(row.state) if row.state in STATES else 0, -round(row.level, 2), row.node, row.name
+
+
+def _share(name: str, title: str, priority: int) -> Column[ReportedRow]:
+    return field(
+        name, title, priority=priority,
+        cell=lambda row, context, cells: [(formatting.fill(row.figure(name)), load_role(row.figure(name)))],
+    )  # fmt: skip
+
+
+field = Fields(DISKS)
+VIEW = list_view(
+    DISKS,
+    field("node", "", (8, 20, 40), 0, role="name", grows=(1, 3)),
+    field.mesh(),
+    field("mount", "", (12, 24, 60), 0, grows=(2, 4)),
+    field("state", "", (9,), 0, cell=SIGNS.cell, weight=lambda row: disk_key(row)[0]),
+    _share("used", "USED", 0),
+    field("free_bytes", priority=1),
+    field("size_bytes", priority=3),
+    _share("inodes_used", "INODES", 3),
+    or_blank(field("full_in_ms", priority=2, needs="forecast")),
+    field("fstype", "TYPE", (5, 16), 5),
+    field("device", "", (8, 40), 6),
+    or_blank(field("reason", "", (16, 400), 4, cut=shorten_reason, needs="reason")),
+    model=lambda: FleetAnswers(lambda data, now: DiskRow(DISKS, data, now)),
+    order=disk_key,
+    lead=SIGNS.lead,
+    summary=SIGNS.summary,
+    noun=("file system", "file systems"),
+    none="no file systems",
+)

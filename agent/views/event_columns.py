@@ -1,0 +1,76 @@
+"""Defines the columns of the events view."""
+
+from __future__ import annotations
+
+from agent.views.events import EventRow
+from agent.views.glyphs import Glyphs
+from agent.views.locator import Kind, Value
+from agent.views.safe_text import elide, shorten_reason, width
+from agent.views.spans import Line
+from agent.views.table import CellContext, Column, hidden, time_column
+
+
+def event_sign(event: EventRow, glyphs: Glyphs) -> str:
+    """Returns the sign before an event, which shows its gravity without colour too."""
+    return {"text": glyphs.bullet, "hot": "!"}.get(event.role) or glyphs.state(event.role)
+
+
+def event_lead(event: EventRow, context: CellContext) -> Line:
+    return [(event_sign(event, context.glyphs), event.role)]
+
+
+def _event_node(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(elide(event.node, cells, context.glyphs.ellipsis), "name")] if event.node else []
+
+
+def _event_mesh(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(elide(event.mesh, cells, context.glyphs.ellipsis), "text")] if event.mesh else []
+
+
+def _event_cell(event: EventRow, context: CellContext, cells: int) -> Line:
+    return [(shorten_reason(event.sentence, cells, context.glyphs.ellipsis), event.role)]
+
+
+def _kind(event: EventRow, context: CellContext, cells: int) -> Line:
+    role = event.role if event.role == "hot" else "text"
+    return [(elide(event.kind, cells, context.glyphs.ellipsis), role)]
+
+
+EVENTS: tuple[Column[EventRow], ...] = (
+    time_column(lambda e: e.at_ms, 2, "when, by the reporting node's clock"),
+    Column(
+        "node", "NODE", "text", (8, 20, 32), 1, _event_node, lambda e, now: e.node or None, "the node",
+        ideal=lambda e, s: width(e.node), grows=(1, 3),
+    ),
+    Column(
+        "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _event_cell, lambda e, now: e.sentence or None,
+        "what happened, why, and who did it",
+        ideal=lambda e, s: width(e.sentence), grows=(2, 3),
+    ),
+    Column(
+        "mesh", "MESH", "word", (5, 16), 6, _event_mesh, lambda e, now: e.mesh or None, "the mesh",
+        ideal=lambda e, s: width(e.mesh), needs="meshes",
+    ),
+    Column(
+        "kind", "EVENT", "text", (16, 20), 7, _kind, lambda e, now: e.kind, "the kind of event, as scripts see it",
+        ideal=lambda e, s: width(e.kind), needs="scripts",
+    ),
+)  # fmt: skip
+
+
+def _event_hidden(key: str, kind: Kind, about: str) -> Column[EventRow]:
+    def value(event: EventRow, now: float) -> Value:
+        return event.text(key) or None
+
+    return hidden(key, kind, about, value)
+
+
+EVENTS_HIDDEN: tuple[Column[EventRow], ...] = (
+    _event_hidden("id", "word", "the node's id"),
+    _event_hidden("from", "word", "the previous state"),
+    hidden("to", "word", "the new state", lambda e, now: e.text("to") or None),
+    _event_hidden("source", "word", "evidence: left, exited, silent"),
+    _event_hidden("reason", "text", "why"),
+    _event_hidden("op_id", "word", "the id of the command"),
+    _event_hidden("by", "text", "who did it"),
+)

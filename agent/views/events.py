@@ -1,0 +1,239 @@
+"""Holds the latest events of the fleet in order of time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from agent.views.command_outcome import failure_text
+from agent.views.event_dedup import SeenEvents
+from agent.views.event_text import event_sentence
+from agent.views.formatting import number
+from agent.views.glyphs import RANK
+from agent.views.safe_text import clean
+from discovery.lifecycle import THERE_BEFORE
+
+EVENTS_MAX = 4096
+_KEYS = (
+    *("at_ms", "kind", "node", "id", "mesh", "from", "to", "source", "reason", "op_id", "by", "daemon"),
+    *("op", "target", "result"),
+)
+
+
+ROUTINE_SOURCES = frozenset({"gossip", "directory", "supervisor", "self", "heard", "claimed"})
+"""Ways in which nodes learn of events; not worth showing."""
+
+
+class EventRow:
+    """Shows one event. `key` numbers events as they arrive; `order` sorts them by time."""
+
+    __slots__ = ("_search", "at_ms", "data", "id", "key", "kind", "mesh", "node", "node_id", "order")
+
+    def __init__(self, data: Mapping[str, Any], key: int) -> None:
+        self.data = data
+        self.key = key
+        self.id = str(key)
+        self.at_ms = number(data.get("at_ms"))
+        self.order = (self.at_ms or 0.0, key)
+        self.kind = clean(data.get("kind"))
+        self.node = clean(data.get("node"))
+        self.node_id = clean(data.get("id"))
+        self.mesh = clean(data.get("mesh"))
+        self._search: str | None = None
+
+    def text(self, key: str) -> str:
+        value = self.data.get(key)
+        if isinstance(value, (list, tuple)):
+            return ", ".join(clean(part) for part in value)
+        return clean(value)
+
+    @property
+    def to_state(self) -> str:
+        """New state of the node; empty if the event is no state change. A lease, for example, moves to a node."""
+        to = self.text("to")
+        return to if to in RANK else ""
+
+    @property
+    def spec_id(self) -> str:
+        """Id of the spec that the event is about; empty if it is about none, or about one that was refused."""
+        applied = self.text("op") == "apply" and self.text("result") in ("done", "accepted")
+        return self.text("op_id") if applied or self.kind.startswith("spec.") else ""
+
+    @property
+    def state_change(self) -> tuple[str, str]:
+        """Old and new state of the node; both empty if the event is no state change."""
+        return (self.text("from"), self.to_state) if self.to_state else ("", "")
+
+    @property
+    def details(self) -> str:
+        """Source, reason, operator and extra fields, without kind and node."""
+        to = self.text("to")
+        holder = to.removeprefix(f"{self.mesh}.") if self.kind == "lease.changed" else to
+        op = " ".join(
+            filter(None, (self.text("op").replace("_", " "), self.text("target"), self.text("result")))
+        )
+        parts = [op, self.text("daemon"), f"to {holder}" if to and not self.to_state else ""]
+        source = self.text("source")
+        parts += ["" if source in ROUTINE_SOURCES else source, self.text("reason")]
+        by = self.text("by")
+        if by:
+            parts.append(f"by {by}")
+        return ", ".join(part for part in [*parts, *self.extras] if part)
+
+    @property
+    def extras(self) -> list[str]:
+        """Fields that only this kind of event has, as `key=value`."""
+        return [
+            f"{clean(key)}={clean(value)}"
+            for key, value in self.data.items()
+            if key not in _KEYS and value not in (None, "", [], {}) and not isinstance(value, (Mapping, list))
+        ]
+
+    @property
+    def sentence(self) -> str:
+        """The event in words that follow the node's name."""
+        return event_sentence(self)
+
+    @property
+    def role(self) -> str:
+        """Colour role: the new state, else by gravity: `dead`, `hot` or `text`."""
+        if self.to_state:
+            return self.to_state
+        if self.kind == "node.evicted":
+            return "leaving" if self.text("source") == "left" else "dead"
+        word = self.kind.rpartition(".")[2]
+        if self.kind in _GRAVE_KINDS or word in _GRAVE_WORDS:
+            return "dead"
+        return "hot" if self.kind in _LOUD_KINDS or word in _LOUD_WORDS or self.is_failed_op else "text"
+
+    @property
+    def is_routine(self) -> bool:
+        """True for the mesh's own housekeeping, and for consoles that come and go."""
+        if self.kind.startswith("node.") and ".console." in self.node:
+            return True
+        if self.text("reason") == THERE_BEFORE:
+            return self.to_state == "alive"
+        if self.kind in (
+            "node.changed",
+            "node.state_changed",
+        ):  # `node.joined` and `node.ready` tell of a start
+            return self.state_change in (("", "joining"), ("joining", "alive"))
+        return self.role == "text" and self.kind.startswith(_ROUTINE_KINDS)
+
+    @property
+    def is_failed_op(self) -> bool:
+        """True if the event is an op that had no effect, or a command that failed."""
+        result = self.text("result")
+        return result not in ("", "done", "accepted") or bool(failure_text(self.data))
+
+    @property
+    def search(self) -> str:
+        if self._search is None:
+            parts = [
+                self.kind,
+                self.node,
+                self.node_id,
+                self.mesh,
+                *self.state_change,
+                self.sentence,
+                self.details,
+                self.text("op_id"),
+            ]
+            self._search = " ".join(part for part in parts if part).lower()
+        return self._search
+
+
+_ROUTINE_KINDS = (
+    *(
+        "admission.",
+        "backbone.",
+        "control.sent",
+        "daemons.adopted",
+        "keys.rotated",
+        "lease.",
+        "metrics.ready",
+    ),
+    *("placement.", "reach.", "ssh.opened", "visitor."),
+)
+"""Beginnings of the kinds of events that Events folds away while they tell of no trouble."""
+_GRAVE_WORDS = frozenset({"crashed", "damaged", "defect"})
+_GRAVE_KINDS = frozenset({"alert.firing", "journal.refused"})
+"""Kinds of events, and last words of kinds, that are as grave as a dead node."""
+_LOUD_WORDS = frozenset(
+    {
+        "bad_chunk",
+        "close_failed",
+        "expired",
+        "failed",
+        "impostor",
+        "incompatible",
+        "killed",
+        "lost",
+        "problem",
+        "refused",
+    }
+    | {"stale", "twins", "unreadable"}
+)
+_LOUD_KINDS = frozenset({"roster.differs", "spec.kept", "spec.superseded", "spec.void"})
+"""Kinds of events, and last words of kinds, that need attention."""
+
+
+class RecentEvents:
+    """Holds the latest events, each once, sorted by time. `next_key` numbers the next event."""
+
+    def __init__(self, kept: int = EVENTS_MAX) -> None:
+        self.items: deque[EventRow] = deque(maxlen=kept)
+        self.next_key = 0
+        self._seen = SeenEvents()
+
+    def extend(self, events: Iterable[Mapping[str, Any]]) -> int:
+        """Adds events of a stream. Returns the number of new ones."""
+        before = self.next_key
+        for data in events:
+            if self._seen.add(data):
+                self._put(EventRow(data, self.next_key))
+                self.next_key += 1
+        return self.next_key - before
+
+    def replace(self, events: list[Mapping[str, Any]]) -> int:
+        """Adds the first events of a new stream, which may repeat events of an earlier one. Returns the
+        number of new ones."""
+        self._seen.next_stream()
+        return self.extend(events)
+
+    def _put(self, event: EventRow) -> None:
+        """Inserts an event at its place, which is nearly always the end."""
+        items = self.items
+        if not items or items[-1].order <= event.order:
+            items.append(event)
+            return
+        if len(items) == items.maxlen:
+            if event.order < items[0].order:
+                return
+            items.popleft()
+        at = len(items)
+        while at and items[at - 1].order > event.order:
+            at -= 1
+        items.insert(at, event)
+
+    def backfill(self, events: list[Mapping[str, Any]]) -> int:
+        """Adds older events, as far as there is room. Returns the number of new ones.
+
+        Adds none if there is a gap between them and those held.
+        """
+        if self.items and (not events or (number(events[-1].get("at_ms")) or 0.0) < self.items[0].order[0]):
+            return 0  # there is a gap between them and those held
+        before = len(self.items)
+        self.replace(events)
+        return len(self.items) - before
+
+    def of_node(self, node_id: str, limit: int = 20) -> list[EventRow]:
+        """Latest events of one node, oldest first."""
+        found: list[EventRow] = []
+        for event in reversed(self.items):
+            if event.node_id == node_id:
+                found.append(event)
+                if len(found) == limit:
+                    break
+        return found[::-1]

@@ -1,0 +1,148 @@
+"""Lists the failures of all nodes, newest first."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from agent.core.lists.failures import EVENT_SOURCES, FAILURES
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.formatting import number
+from agent.views.list_view import Fields, list_view
+from agent.views.safe_text import clean, shorten_reason
+from agent.views.spans import Line
+from agent.views.table import CellContext, Column, text_column, time_column
+
+
+class FailureRow(ReportedRow):
+    """Shows one failure. Its age is measured by its node's clock, and then by the viewer's."""
+
+    __slots__ = ("action", "at_ms", "changed", "from_replica", "is_superseded", "key", "source", "target")
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.at_ms = number(data.get("at_ms"))
+        self.source = clean(data.get("source"))
+        self.action = clean(data.get("action"))
+        self.target = clean(data.get("target"))
+        self.from_replica = clean(data.get("from_replica"))
+        self.changed = clean(data.get("changed"))
+        """The nearest change of the host before it, as a hint."""
+        self.id = f"{self.node_id or self.node}/{self.at_ms}/{self.action}/{self.target}"
+        self.key = (-(self.at_ms or 0.0), self.node, self.action, self.target)
+        self.is_superseded = False
+        """True if a newer failure of the same daemon sets the time of the next start."""
+
+    @property
+    def is_event(self) -> bool:
+        """True if it happened once, and has no end."""
+        return self.source in EVENT_SOURCES
+
+    def left_ms(self, now: float) -> float | None:
+        """Milliseconds until the next attempt; None if there is none, negative once it is past."""
+        until = self.figure("until_ms")
+        if until is not None:
+            return None if self.is_superseded else until - (now - self.received) * 1000
+        after, age = self.figure("retry_after_ms"), self.age_ms(now)
+        return None if after is None or age is None else after - age
+
+    def retry_text(self, now: float) -> str:
+        """Returns `rests 4:20` or `retry 0:03`; empty if no attempt is waited for."""
+        left = self.left_ms(now)
+        if left is None or left <= 0:
+            return ""
+        return f"{'retry' if self.figure('until_ms') is None else 'rests'} {formatting.countdown(left)}"
+
+    @property
+    def reason_text(self) -> str:
+        """Reason, and the node whose replica it was read from if its own node is dead."""
+        mark = f"from the copy on {self.from_replica}" if self.from_replica else ""
+        return ", ".join(part for part in (self.reason, mark) if part)
+
+    def paragraph(self, now: float) -> str:
+        """Returns everything about the failure as one paragraph."""
+        age = self.age_ms(now)
+        parts = [
+            f"{self.action} {self.target}".strip() or "failure",
+            f"on {self.node}",
+            f"reported by {self.source}" if self.source else "",
+            self.reason_text or "no reason given",
+            self.retry_text(now),
+            "" if age is None else f"{formatting.age(age)} ago",
+            f"possible cause: {self.changed}" if self.changed else "",
+        ]
+        return "; ".join(part for part in parts if part)
+
+    def search_words(self) -> list[str]:
+        return [self.source, self.action, self.target, self.from_replica]
+
+
+class Failures(FleetAnswers[FailureRow]):
+    """Holds the failures of the last answer."""
+
+    def __init__(self) -> None:
+        super().__init__(FailureRow)
+
+    def fold(self, answer: object, now: float) -> None:
+        """Applies an answer."""
+        super().fold(answer, now)
+        drop_old_rests(sorted(self.rows.values(), key=lambda f: f.at_ms or 0.0))
+
+
+def drop_old_rests(failures: Iterable[FailureRow]) -> None:
+    """Marks all but the newest failure of each daemon as superseded, so that one countdown is shown. The
+    oldest comes first."""
+    resting = [f for f in failures if f.source == "daemon" or f.figure("until_ms") is not None]
+    newest = {(f.node_id, f.node, f.target): f for f in resting}
+    for failure in resting:
+        failure.is_superseded = newest[failure.node_id, failure.node, failure.target] is not failure
+
+
+def _then(failure: FailureRow, context: CellContext, cells: int) -> Line:
+    return [(failure.retry_text(context.now), "hot")] if failure.retry_text(context.now) else []
+
+
+def failure_lead(failure: FailureRow, context: CellContext) -> Line:
+    """Sign before a failure: an attempt is due, its node is dead, or neither."""
+    if failure.retry_text(context.now):
+        return [("!", "hot")]
+    return (
+        [(context.glyphs.state("dead"), "dead")]
+        if failure.from_replica
+        else [(context.glyphs.bullet, "text")]
+    )
+
+
+def _possible_causes(failures: list[FailureRow]) -> list[str]:
+    """Returns what changed before the newest failure of each service."""
+    newest = {
+        (failure.target or failure.source, failure.node): failure.changed for failure in reversed(failures)
+    }
+    return [f"possible cause of {target} on {node}: {why}" for (target, node), why in newest.items() if why]
+
+
+field = Fields(FAILURES)
+VIEW = list_view(
+    FAILURES,
+    time_column(lambda f: f.at_ms, 4, FAILURES.fields["at_ms"].about),
+    field("age_ms", priority=1),
+    field("node", "", (14, 40), 1, role="name", grows=(3,)),
+    field.mesh(),
+    field("source", "", (8, 16), 5, grows=()),
+    field("action", "", (10, 30), 3, needs="action"),
+    field("target", "", (8, 32), 1),
+    Column(
+        "next", "NEXT", "duration", (10,), 1, _then, FailureRow.left_ms, "time until the next attempt", needs="next",
+    ),
+    text_column(
+        "reason", "REASON", (14, 40, 400), 0, lambda f: f.reason_text,
+        "the reason, and the node whose copy reported it", cut=shorten_reason, grows=(2, 3),
+    ),
+    hidden=(field.hidden("retry_after_ms", "retry"),),
+    model=Failures,
+    order=lambda f: f.key,
+    lead=failure_lead,
+    footnotes=_possible_causes,
+    every_s=1,
+)  # fmt: skip

@@ -1,0 +1,615 @@
+"""Holds the fleet as one agent sees it: rows built from frames, which age by the viewer's own clock.
+
+Each row keeps the time at which it arrived. Its age on screen includes the time since then, so it never looks
+fresher than it is, even if the connection is lost.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from agent.core.lists.contacts import GAP, AlertGap
+from agent.views.events import EventRow, RecentEvents
+from agent.views.formatting import age, countdown, list_of, mappings, minute, number
+from agent.views.glyphs import RANK, UNICODE, UNSEEN
+from agent.views.meshes import Meshes, MeshRow
+from agent.views.node_causes import causes_of, only_busy
+from agent.views.node_kinds import is_host as is_host
+from agent.views.safe_text import clean
+from discovery.lifecycle import CauseCode
+
+Doc = Mapping[str, Any]
+HISTORY_SAMPLES = 60
+STALE_PERIODS = 3
+DEFAULT_PERIOD_MS = 5_000.0
+COUNTED_DOWN_MS = 10 * 3_600_000
+"""A shorter time left is shown to the second."""
+PRESENT_STATES = frozenset({"joining", "alive", "degraded", "updating", "draining"})
+_SELDOM_NEW = (
+    "name",
+    "mesh",
+    "kind",
+    "state",
+    "reason",
+    "causes",
+    "maintenance",
+    "expired",
+    "away",
+    "overdue",
+    "period_ms",
+    "workstation",
+)
+
+
+class NodeRow:
+    """Shows one node. `data` is the row as received; fields that screens read often are copied from it."""
+
+    __slots__ = (
+        "_search",
+        "_seldom_changed",
+        "away",
+        "began",
+        "causes",
+        "data",
+        "expired",
+        "history",
+        "id",
+        "is_host",
+        "kind",
+        "maintenance",
+        "mesh",
+        "name",
+        "period_ms",
+        "rank",
+        "received",
+        "sampled",
+        "state",
+        "version",
+    )
+
+    def __init__(self, data: Doc, now: float) -> None:
+        self.id = clean(data.get("id"))
+        self.version = 0
+        self.history: list[int | None] = []
+        self.sampled = now
+        self.began: float | None = None
+        """Start of its state by the viewer's clock, if a node that saw the change has reported it."""
+        self.state = ""
+        self._seldom_changed: tuple[object, ...] = ()
+        self._read(data, now)
+        given = data.get("history")
+        if not isinstance(given, list):
+            self._sample(now)
+
+    def _read(self, data: Doc, now: float) -> None:
+        self.data = data
+        self.received = now
+        self._search: str | None = None
+        self.version += 1
+        fixed_values = tuple(map(data.get, _SELDOM_NEW))
+        if fixed_values != self._seldom_changed:
+            self._seldom_changed = fixed_values
+            self._read_seldom_changed(data)
+        given = data.get("history")
+        if isinstance(given, list):
+            self.history = [v if type(v) is int else _sample_of(v) for v in given[-HISTORY_SAMPLES:]]
+            self.sampled = now
+
+    def _read_seldom_changed(self, data: Doc) -> None:
+        """Reads fields that seldom change: most rows of a frame only have newer figures."""
+        self.name = clean(data.get("name")) or self.id
+        self.mesh = clean(data.get("mesh"))
+        self.kind = clean(data.get("kind"))
+        self.is_host = is_host(data)
+        self.expired = data.get("expired") is True
+        self.away = data.get("away") is True
+        """True if the node is gone but not forgotten. It then has only this row."""
+        maintenance = clean(data.get("maintenance"))
+        self.maintenance = "" if maintenance == "active" else maintenance
+        """Maintenance state; empty if active or unknown."""
+        self.period_ms = number(data.get("period_ms")) or DEFAULT_PERIOD_MS
+        """Milliseconds after which a newer row is expected."""
+        self.causes = causes_of(data) if data.get("reason") else ()
+        state = UNSEEN if self.expired else clean(data.get("state")) or UNSEEN
+        if state != self.state:
+            self.state, self.began = state, None
+        self.rank: float = RANK.get(self.state, 0)
+        if not self.is_host:  # it stands last, and is no trouble
+            self.rank = len(RANK)
+        elif (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
+            self.rank = min(self.rank, RANK["degraded"])
+        elif self.state == "degraded" and only_busy(self.causes):
+            self.rank += 0.5
+        elif self.away:
+            self.rank = RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
+
+    def update(self, data: Doc, now: float) -> None:
+        """Takes a newer row of the same node, and adds a sample to its history."""
+        self._read(data, now)
+        if not isinstance(data.get("history"), list):
+            self._sample(now)
+
+    def _sample(self, now: float) -> None:
+        cpu = self.figure("cpu")
+        permille = None if cpu is None else round(cpu * 1000)
+        if self.history and now - self.sampled < self.period_ms / 1000 * 0.8:
+            self.history[-1] = permille
+            return
+        self.history.append(permille)
+        del self.history[:-HISTORY_SAMPLES]
+        self.sampled = now
+
+    def figure(self, key: str) -> float | None:
+        """Returns a number of the row; None if it is unknown or invalid."""
+        return number(self.data.get(key))
+
+    def text(self, key: str) -> str:
+        """Returns a field as clean text; empty if it is unknown."""
+        return clean(self.data.get(key))
+
+    def flag(self, key: str) -> bool:
+        return self.data.get(key) is True
+
+    def age_ms(self, now: float) -> float | None:
+        """Milliseconds since the answering node last had news of this one."""
+        seen = self.figure("last_seen_ms")
+        return None if seen is None else seen + (now - self.received) * 1000
+
+    def since_ms(self, now: float) -> float | None:
+        """Milliseconds for which the node has been in this state, as far as any node has seen it."""
+        since = self.figure("since_ms")
+        seen = None if since is None else since + (now - self.received) * 1000
+        return seen if self.began is None else max(seen or 0.0, (now - self.began) * 1000)
+
+    def is_stale(self, now: float) -> bool:
+        """Returns True if its figures are older than three periods. A dead node's figures always are, so they
+        don't count."""
+        age = self.age_ms(now)
+        if self.away:
+            return True
+        return self.state != "dead" and age is not None and age > STALE_PERIODS * self.period_ms
+
+    def left_ms(self, now: float) -> float | None:
+        """Milliseconds until the deadline of its drain or maintenance; None without one, negative once it is past."""
+        for key in ("deadline_ms", "maintenance_until_ms"):
+            until = self.figure(key)
+            if until is not None:
+                return until - (now - self.received) * 1000
+        return None
+
+    @property
+    def word(self) -> str:
+        """State as people read it: `drained` for a draining node that has nothing left to stop."""
+        if self.away and self.state == "leaving":
+            return "left"
+        if self.state != "draining":
+            return self.state
+        return (
+            "drained"
+            if self.maintenance == "maintenance" or self.has_cause(CauseCode.DRAINED)
+            else self.state
+        )
+
+    def has_cause(self, code: CauseCode) -> bool:
+        return any(cause.code == code for cause in self.causes)
+
+    @property
+    def is_remote(self) -> bool:
+        """True if only the publisher of its mesh reports it. No round trip to it is measured then."""
+        return self.data.get("source") == "directory"
+
+    @property
+    def host(self) -> str:
+        """Hostname of its machine; empty if its build doesn't report it."""
+        return self.text("host") if "away" in self.data else ""
+
+    def planned_text(self, now: float) -> str:
+        """Returns who has put the node out of service, when, why and until when: `by ops, 2h ago: new disk`; empty if
+        unknown."""
+        planned = self.data.get("planned")
+        if not isinstance(planned, Mapping):
+            return ""
+        then_ms = (number(planned.get("age_ms")) or 0.0) + (now - self.received) * 1000
+        reason = clean(planned.get("reason"))
+        ends_ms = number(planned.get("ends_in_ms"))
+        end = ""
+        if ends_ms is not None:
+            left_ms = ends_ms - (now - self.received) * 1000
+            left = countdown(left_ms) if left_ms < COUNTED_DOWN_MS else age(left_ms)
+            end = f", {left} left" if left_ms > 0 else f", {age(-left_ms)} past its planned end"
+        return f"by {clean(planned.get('by'))}, {age(then_ms)} ago{end}" + (f": {reason}" if reason else "")
+
+    @property
+    def orders_text(self) -> str:
+        """Returns the commands that wait until the node is back: `when it is back: drain by ops, until 12-31 15:20`; empty
+        without one."""
+        orders = mappings(self.data.get("orders"))
+        phrases = [
+            f"{clean(order.get('op')).replace('_', ' ')} by {clean(order.get('by'))}, until "
+            f"{minute(number(order.get('until_ms')))}"
+            for order in orders
+        ]
+        return f"when it is back: {'; '.join(phrases)}" if phrases else ""
+
+    def cordon_text(self, now: float) -> str:
+        """Returns that the node is cordoned, and by whom; empty if it isn't."""
+        if not self.flag("cordoned"):
+            return ""
+        return " ".join(filter(None, ("cordoned", self.planned_text(now)))) + (
+            "" if self.data.get("planned") else ": takes no new work"
+        )
+
+    @property
+    def clock_trouble(self) -> str:
+        """Returns `clock 1h ahead of the others` if its clock is wrong; empty if not."""
+        if not self.causes or not self.present:
+            return ""
+        return next((cause.detail for cause in self.causes if cause.code == CauseCode.CLOCK), "")
+
+    @property
+    def runs_old_code(self) -> bool:
+        """True if the node says that the code on its disk is newer than the code it runs."""
+        return self.data.get("fresh") is False and self.present
+
+    @property
+    def present(self) -> bool:
+        return self.state in PRESENT_STATES
+
+    @property
+    def daemons(self) -> tuple[int, int] | None:
+        """Number of running daemons and of all; None if unknown."""
+        given = self.data.get("daemons")
+        if not isinstance(given, Mapping):
+            return None
+        running, total = number(given.get("running")), number(given.get("total"))
+        return None if running is None or total is None else (int(running), int(total))
+
+    @property
+    def tags(self) -> dict[str, str]:
+        given = self.data.get("tags")
+        return {clean(k): clean(v) for k, v in given.items()} if isinstance(given, Mapping) else {}
+
+    @property
+    def evidence(self) -> tuple[str, tuple[str, ...], str]:
+        """Evidence of a dead node's end as (kind, witnesses, sentence); empty if there is none."""
+        given = self.data.get("evidence")
+        if not isinstance(given, Mapping):
+            return "", (), ""
+        by = given.get("by")
+        names = tuple(clean(name) for name in by) if isinstance(by, (list, tuple)) else ()
+        return clean(given.get("kind")), names, clean(given.get("text"))
+
+    @property
+    def reason(self) -> str:
+        """Reason of its state: the evidence for a dead node, else the node's own words."""
+        if self.state == "dead":
+            kind, by, text = self.evidence
+            names = ", ".join(name.removeprefix(f"{self.mesh}.") for name in by)
+            if names and kind == "exited":
+                return f"process has exited: connection refused to {names} (or blocked by a firewall)"
+            if names and kind == "silent":
+                return f"no answer to {names}: host down, frozen or disconnected"
+            description = text or kind
+            return f"{description}: by {names}" if description and names else description or names
+        return self.evidence[2] if self.away else self.text("reason")
+
+    @property
+    def search(self) -> str:
+        """All texts of the row in lower case, for bare words and regular expressions."""
+        if self._search is None:
+            parts = [
+                self.name,
+                self.id,
+                self.kind,
+                self.mesh,
+                self.state,
+                self.text("build"),
+                self.text("addr"),
+                self.host,
+                "away" if self.away else "",
+            ]
+            parts += [f"{key}={value}" for key, value in self.tags.items()]
+            parts += [self.reason, self.text("maintenance")]
+            parts += [mark for mark, _, _ in node_marks(self)]
+            self._search = " ".join(part for part in parts if part).lower()
+        return self._search
+
+
+def _sample_of(value: object) -> int | None:
+    """Reads a sample that is no plain integer. Nearly all are, and a full frame of a large fleet has 300,000."""
+    known = number(value)
+    return None if known is None else int(known)
+
+
+_MARKING = frozenset({"incompatible", "suspect", "cordoned", "workstation"})
+
+
+def node_marks(
+    row: NodeRow, me: str = "", holders: Collection[str] = (), lease: str = UNICODE.lease
+) -> list[tuple[str, str, str]]:
+    """Returns (word, role, advice) for everything about a node that needs attention, the worst first.
+
+    `holders`: ids of the nodes that hold a mesh's lease.
+    """
+    found: list[tuple[str, str, str]] = []
+    data = row.data
+    holds = row.id in holders
+    if row.id != me and not holds and data.get("fresh") is not False and not (_MARKING & data.keys()):
+        return found
+    if row.flag("incompatible"):
+        theirs = row.figure("wire")
+        found.append(("INCOMPATIBLE", "hot", f"uses protocol {theirs or '?'}: update the older one"))
+    if row.clock_trouble:
+        found.append(("CLOCK", "hot", "check time synchronisation there"))
+    if row.runs_old_code:
+        found.append(
+            ("STALE", "hot", "runs an older version than the one installed on its host: update restarts it")
+        )
+    if row.flag("suspect"):
+        found.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't answer"))
+    if row.flag("cordoned") and row.state != "draining":
+        found.append(("cordoned", "text", "takes no new work"))
+    if row.flag("workstation"):
+        found.append(("workstation", "text", "an operator's own machine: only its name selects it"))
+    if (max_role := row.text("max_role")) not in ("", "admin"):
+        found.append(
+            (f"max_role {max_role}", "text", "refuses what needs a higher role; the spec leaves it out")
+        )
+    if row.flag("behind_nat"):
+        found.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))
+    if holds:
+        found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
+    if me and row.id == me:
+        word = row.text("connection") or "you"
+        found.append((word, "accent", "the node that this console is connected to"))
+    return found
+
+
+class FleetChange(msgspec.Struct):
+    """Describes what a frame changed: `rows` new or changed, `gone`, and the number of new events."""
+
+    rows: set[str] = msgspec.field(default_factory=set)
+    gone: set[str] = msgspec.field(default_factory=set)
+    events: int = 0
+    full: bool = False
+    meshes: bool = False
+    """True if the frame listed the meshes."""
+    has_news: bool = False
+    """True if a node came, left or changed its state, or if a mesh did. False if only figures changed."""
+
+    def merge(self, other: FleetChange) -> None:
+        self.rows |= other.rows
+        self.gone = (self.gone - other.rows) | other.gone
+        self.events += other.events
+        self.full |= other.full
+        self.meshes |= other.meshes
+        self.has_news |= other.has_news
+
+
+def acked_text(alert: Doc) -> str:
+    """Returns `ops takes care of host down: web-2: new disk is coming`."""
+    sentence = (
+        f"{clean(alert.get('by'))} takes care of {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
+    )
+    return ": ".join(filter(None, (sentence, clean(alert.get("reason")))))
+
+
+def silence_text(silence: Doc) -> str:
+    """Returns `ops silenced daemons name:noisy until 12-24 15:20: known trouble`."""
+    until = minute(number(silence.get("until_ms")))
+    sentence = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
+    return ": ".join(filter(None, (sentence, clean(silence.get("reason")))))
+
+
+class Fleet:
+    """Builds the fleet from one `watch` stream after another.
+
+    When a stream breaks, the rows stay and age. The next full frame replaces them.
+    """
+
+    def __init__(self) -> None:
+        self.rows: dict[str, NodeRow] = {}
+        """Nodes in view."""
+        self.away: dict[str, NodeRow] = {}
+        """Nodes that are gone but not forgotten."""
+        self.events = RecentEvents()
+        self.directory = Meshes()
+        self.me: dict[str, Any] = {}
+        self.counters: dict[str, int] = {}
+        self.counted_at: float | None = None
+        """Time at which a counter last grew."""
+        self.counts: Counter[tuple[str, str]] = Counter()
+        """Number of hosts by (mesh, state). Other nodes count with an empty state."""
+        self._counted = 0
+        self.firing = 0
+        """Number of alerts in the attached node's mesh that fire and are neither acked nor silenced."""
+        self.alert_gap: AlertGap | None = None
+        """Why trouble may reach nobody, if that is so."""
+        self.acked: list[str] = []
+        """A sentence for each alert there that fires and is acked: the operator, the alert, and the reason."""
+        self.silences: list[str] = []
+        """A sentence for each silence there: the operator, what it is about, its end, and the reason."""
+        self.unconfirmed: list[dict[str, Any]] = []
+        """Changes that are undone unless somebody confirms them; `ends_at` by the viewer's clock."""
+        self.received: float | None = None
+        """Time of the last frame; None before the first."""
+        self.unheard_ms: float | None = None
+        """Age of all rows in that frame, if its sender is a console or workstation that no host answers."""
+        self.version = 0
+
+    @property
+    def my_id(self) -> str:
+        return clean(self.me.get("id"))
+
+    @property
+    def mesh(self) -> str:
+        """Mesh of the attached node."""
+        return clean(self.me.get("mesh"))
+
+    @property
+    def publishers(self) -> Collection[str]:
+        """Ids of the nodes that publish a mesh; none while there is no other mesh to publish to."""
+        return self.directory.holders if len(self.directory.rows) > 1 else ()
+
+    def learn_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
+        """Takes from events, oldest first, since when nodes are in their state. Returns the ids of changed
+        rows.
+
+        A node that has just joined saw none of these states begin. `wall_ms`: the time now by the clock that
+        dated the events.
+        """
+        last = {event.node_id: event for event in events if event.to_state and event.at_ms is not None}
+        learnt = set()
+        for node, event in last.items():
+            row = self.rows.get(node)
+            if row is not None and row.state == event.to_state and event.at_ms is not None:
+                row.began = now - max(0.0, wall_ms - event.at_ms) / 1000
+                learnt.add(node)
+        return learnt
+
+    def mesh_of(self, row: NodeRow) -> MeshRow | None:
+        """Returns the mesh of a node, if the agent lists it."""
+        return self.directory.rows.get(row.mesh)
+
+    def fold(self, frame: Doc, now: float) -> FleetChange:
+        """Applies one frame of `watch`. Invalid parts are skipped and never raise, so that the screen goes on."""
+        change = FleetChange(full=frame.get("full") is True)
+        self.received, self.unheard_ms = now, number(frame.get("unheard_ms"))
+        self.version += 1
+        me = frame.get("me")
+        if isinstance(me, Mapping):
+            self.me = dict(me)
+        if change.full or "alerts" in frame:
+            self.firing = int(number(frame.get("alerts")) or 0)
+            self.alert_gap = AlertGap.read(frame.get(GAP))
+            self.acked = [
+                acked_text(alert) for alert in list_of(frame.get("acked")) if isinstance(alert, Mapping)
+            ]
+            self.silences = [
+                silence_text(each) for each in list_of(frame.get("silences")) if isinstance(each, Mapping)
+            ]
+        rows: list[Doc] = []
+        away: list[Doc] = []
+        for row in list_of(frame.get("rows")):
+            if isinstance(row, Mapping) and row.get("id"):
+                (away if row.get("away") is True else rows).append(row)
+        self._fold_away(change, away, list_of(frame.get("gone")), now)
+        if change.full:
+            fresh = {clean(row["id"]) for row in rows}
+            change.gone |= set(self.rows) - fresh
+        if gone := [*list_of(frame.get("gone")), *(row["id"] for row in away)]:
+            change.gone |= {clean(node) for node in gone} & self.rows.keys()
+        for node in change.gone & self.rows.keys():
+            self._count(self.rows.pop(node), -1)
+        counted = self._counted
+        for data in rows:
+            node = self._put(data, now)
+            change.rows.add(node)
+            self.away.pop(node, None)
+        change.has_news |= bool(change.gone) or self._counted != counted
+        change.gone -= change.rows
+        events = [event for event in list_of(frame.get("events")) if isinstance(event, Mapping)]
+        change.events = self.events.replace(events) if change.full else self.events.extend(events)
+        if change.full and not isinstance(frame.get("meshes"), list):
+            self.directory.clear()
+        elif "meshes" in frame:
+            change.meshes = True
+            change.has_news |= self.directory.fold(frame["meshes"], now)
+        counters = frame.get("counters")
+        if isinstance(counters, Mapping):
+            before = dict(self.counters)
+            if change.full:
+                self.counters = {}
+            for code, count in counters.items():
+                if (figure := number(count)) is not None:
+                    self.counters[clean(code)] = int(figure)
+            if self.counters != before:
+                self.counted_at = now
+        return change
+
+    def _fold_away(self, change: FleetChange, rows: list[Doc], gone: list[Any], now: float) -> None:
+        """Updates the nodes that are gone but not forgotten."""
+        fresh = {clean(row["id"]) for row in rows}
+        left = self.away.keys() - fresh if change.full else {clean(node) for node in gone} & self.away.keys()
+        for node in left - fresh:
+            del self.away[node]
+            change.gone.add(node)
+        for data in rows:
+            self.away[clean(data["id"])] = NodeRow(data, now)
+        change.rows |= fresh
+        change.has_news |= bool(left or fresh)
+
+    def find(self, node: str) -> NodeRow | None:
+        """Returns the row of a node, in view or away."""
+        return self.rows.get(node) or self.away.get(node)
+
+    def add_spawned(self, data: Doc, now: float) -> FleetChange:
+        """Shows a node that this console has started, until its mesh reports it."""
+        if clean(data.get("id")) in self.rows:
+            return FleetChange()
+        blank = dict.fromkeys(("cpu", "mem", "disk", "rtt_ms", "build", "fresh", "last_seen_ms", "evidence"))
+        row = {**blank, "state": "joining", "source": "spawned", "since_ms": 0, **data}
+        return FleetChange({self._put(row, now)}, has_news=True)
+
+    def remove_spawned(self, node: str) -> FleetChange:
+        """Removes a node that this console started and that ended before its mesh reported it."""
+        row = self.rows.get(node)
+        if row is None or row.data.get("source") != "spawned":
+            return FleetChange()
+        self._count(self.rows.pop(node), -1)
+        return FleetChange(gone={node}, has_news=True)
+
+    def _put(self, data: Doc, now: float) -> str:
+        node = clean(data["id"])
+        row = self.rows.get(node)
+        if row is None:
+            row = self.rows[node] = NodeRow(data, now)
+            self._count(row, 1)
+            return node
+        before = _counted_as(row)
+        row.update(data, now)
+        if before != _counted_as(row):
+            self.counts[before] -= 1
+            self._count(row, 1)
+        return node
+
+    def _count(self, row: NodeRow, by: int) -> None:
+        self.counts[_counted_as(row)] += by
+        self._counted += 1
+
+    def by_state(self, mesh: str | None = None) -> Counter[str]:
+        """Number of hosts by state, of one mesh or of all."""
+        found: Counter[str] = Counter()
+        for (of, state), count in self.counts.items():
+            if count > 0 and state and mesh in (None, of):
+                found[state] += count
+        return found
+
+    def meshes(self) -> dict[str, int]:
+        """Number of hosts by mesh, the dead included because they are shown. A mesh that lists no nodes has
+        its own count."""
+        found: Counter[str] = Counter()
+        for (mesh, state), count in self.counts.items():
+            if count > 0:
+                found[mesh] += count if state else 0
+        for mesh, row in self.directory.rows.items():
+            if mesh not in found:
+                found[mesh] = int(row.total or 0)
+        return dict(sorted(found.items()))
+
+    def silence_ms(self, now: float) -> float | None:
+        """Milliseconds since the last news of the mesh; None before the first frame."""
+        return None if self.received is None else (now - self.received) * 1000 + (self.unheard_ms or 0.0)
+
+
+def _counted_as(row: NodeRow) -> tuple[str, str]:
+    return row.mesh, row.state if row.is_host else ""
+
+
+def node_rows(documents: Iterable[Doc], now: float = 0.0) -> list[NodeRow]:
+    """Returns rows from documents that are read once, such as those of `qd nodes`."""
+    return [NodeRow(data, now) for data in documents if isinstance(data, Mapping) and data.get("id")]

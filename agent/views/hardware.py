@@ -1,0 +1,72 @@
+"""Lists drives, RAID arrays, pools and sensors of all hosts, trouble first."""
+
+from __future__ import annotations
+
+import re
+
+from agent.core.lists.hardware import HARDWARE, KINDS, STATES
+from agent.views.fleet_answers import FleetAnswers
+from agent.views.glyphs import UNSEEN
+from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
+from agent.views.safe_text import shorten_reason
+from agent.views.table import text_cell
+
+VERDICTS = States(
+    {"failing": "dead", "warning": "degraded", "unknown": UNSEEN, "ok": "alive"}, ("failing", "warning")
+)
+_NOUNS = {"raid": "RAID array"}
+
+
+class HardwareRow(ListRow):
+    """Shows one drive, array, pool or sensor."""
+
+    __slots__ = ()
+
+    @property
+    def subject(self) -> str:
+        """`drive /dev/sda`, `RAID array md0`."""
+        return f"{_NOUNS.get(self.text('kind'), self.text('kind'))} {self.name}"
+
+    @property
+    def degrees(self) -> str:
+        celsius = self.figure("temperature")
+        return "" if celsius is None else f"{celsius:.0f} °C"
+
+    def paragraph(self, now: float) -> str:
+        state = self.text("state")
+        verdict = {"warning": "has a warning", "unknown": "can't be judged"}.get(state, f"is {state}")
+        which = ", serial ".join(filter(None, (self.text("model"), self.text("serial"))))
+        return (
+            f"{self.subject} on {self.node} {verdict}"
+            + f": {self.reason}" * bool(self.reason)
+            + f" ({which})" * bool(which)
+        )
+
+
+def hardware_key(row: HardwareRow) -> tuple[object, ...]:
+    """Sort key: by state, then node, kind and name; `md2` stands before `md10`."""
+    state, kind = row.text("state"), row.text("kind")
+    name = re.sub(r"\d+", lambda number: number[0].zfill(8), row.name)
+    return STATES.index(state) if state in STATES else 0, row.node, (*KINDS, kind).index(kind), name
+
+
+field = Fields(HARDWARE)
+VIEW = list_view(
+    HARDWARE,
+    field("node", "", (6, 40), 0, role="name", grows=(3,)),
+    field.mesh(),
+    field("kind", "", (6,), 4),
+    field("name", "", (10, 40), 0, grows=(2,)),
+    field("state", "", (7,), 0, cell=VERDICTS.cell),
+    field("temperature", "TEMP", (6,), 2, cell=text_cell(lambda row: row.degrees), needs="temperature"),
+    field("age_ms", priority=3),
+    or_blank(field("model", "", (8, 32), 5, needs="model")),
+    or_blank(field("reason", "", (20, 60, 400), 0, cut=shorten_reason, grows=(1, 6))),
+    model=lambda: FleetAnswers(lambda data, now: HardwareRow(HARDWARE, data, now)),
+    order=hardware_key,
+    lead=VERDICTS.lead,
+    summary=VERDICTS.summary,
+    noun=("device", "devices"),
+    none="no drives, arrays, pools or sensors",
+    empty=("no drives, arrays, pools or sensors", "virtual machines have none; `:disks` lists file systems"),
+)

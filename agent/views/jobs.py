@@ -1,0 +1,205 @@
+"""Lists the jobs of a mesh, newest first, with what each of their hosts does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from agent.core.lists.jobs import JOBS
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.formatting import mappings, number
+from agent.views.list_view import Fields, States, list_view, or_blank
+from agent.views.locator import Locator, Term
+from agent.views.safe_text import clean, shorten, width
+from agent.views.spans import Line
+from agent.views.table import CellContext, hidden, text_cell, text_column
+
+Row = Mapping[str, Any]
+STATES = States(
+    {"running": "updating", "paused": "degraded", "failed": "dead", "done": "alive", "cancelled": "leaving"},
+    counted=("running", "paused", "failed"),
+)
+STAGES = {
+    "begin": "begins",
+    "drain": "draining",
+    "run": "running the command",
+    "reboot": "rebooting",
+    "check": "waiting for its services",
+    "done": "done",
+    "failed": "failed",
+}
+
+
+def hosts_of(job: Row) -> list[Row]:
+    """Returns the rows of a job's hosts."""
+    return mappings(job.get("hosts"))
+
+
+def stage_text(host: Row) -> str:
+    """Describes what a host does in a job."""
+    stage = clean(host.get("stage"))
+    return STAGES.get(stage, stage) or "waits for its turn"
+
+
+def output_lines(host: Row) -> list[str]:
+    """Returns the last lines of a host's command; none below the role admin, and from agents of 0.3.0."""
+    output = host.get("output")
+    return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
+
+
+def host_outcome(host: Row) -> str:
+    """Returns what a host has installed, and its remarks."""
+    return "; ".join(filter(None, (clean(host.get("packages")), clean(host.get("reason")))))
+
+
+def is_busy(host: Row) -> bool:
+    """Returns True for a host that is at work."""
+    return host.get("stage") not in (None, "done", "failed")
+
+
+class JobRow(ReportedRow):
+    """Shows one job."""
+
+    __slots__ = ("by", "command", "hosts", "state")
+
+    def __init__(self, data: Row, now: float) -> None:
+        super().__init__(data, now)
+        self.id = clean(data.get("id"))
+        self.state = clean(data.get("state"))
+        self.by = clean(data.get("by"))
+        self.command = clean(data.get("command")) or clean(data.get("op"))
+        if window := clean(data.get("window")):
+            self.command += f" (window {window})"
+        self.hosts = hosts_of(data)
+
+    @property
+    def name(self) -> str:
+        """Returns what an alert about the job calls it."""
+        return self.command
+
+    @property
+    def has_trouble(self) -> bool:
+        """True if it has failed, or waits because too few nodes can be reached."""
+        return self.state == "failed" or self.data.get("no_majority") is True
+
+    @property
+    def is_report(self) -> bool:
+        """True for a window that has ended well, and has changed a host."""
+        is_news = any(host.get("upgraded") or host.get("rebooted") for host in self.hosts)
+        return bool(self.text("window")) and self.state == "done" and not self.figure("failed") and is_news
+
+    @property
+    def at_ms(self) -> float | None:
+        """Returns when it was done."""
+        return self.figure("ended_at_ms")
+
+    @property
+    def progress(self) -> str:
+        return f"{self.data.get('done')}/{self.data.get('total')}"
+
+    @property
+    def at_work(self) -> str:
+        """Returns what the hosts at work do, as `web-2 rebooting`, and what they wait for."""
+        return ", ".join(
+            ": ".join(
+                filter(None, (f"{clean(host.get('node'))} {stage_text(host)}", clean(host.get("reason"))))
+            )
+            for host in self.hosts
+            if is_busy(host)
+        )
+
+    @property
+    def note(self) -> str:
+        """Returns why the job does not go on, else what is being done."""
+        return self.reason or self.at_work
+
+    def opens(self) -> Locator:
+        """Returns a locator for the fleet view that shows the hosts of the job."""
+        names = (clean(host.get("node")) for host in self.hosts)
+        return Locator("fleet", (Term("compare", "\0".join(names), "name"),))
+
+    @property
+    def failed_output(self) -> list[tuple[str, list[str]]]:
+        """Returns the hosts that failed and have printed something, each with its last lines."""
+        failed = (host for host in self.hosts if host.get("failed"))
+        return [(clean(host.get("node")), lines) for host in failed if (lines := output_lines(host))]
+
+    def paragraph(self, now: float, *, last_line: bool = True) -> str:
+        """Returns the whole job as one paragraph. `last_line` is False for readers who may not be admins."""
+        left = [clean(host.get("node")) for host in self.hosts if host.get("stage") is None]
+        parts = [
+            f"{self.command}: {self.state}, {self.progress} hosts done",
+            self.reason,
+            self.at_work,
+            *(f"last line on {node}: {lines[-1]}" for node, lines in self.failed_output if last_line),
+            f"not started: {', '.join(left)}" if left else "",
+            f"started by {self.by} at {formatting.date(self.figure('started_at_ms'))}",
+            f"job {self.id}",
+        ]
+        return "; ".join(part for part in parts if part)
+
+    def search_words(self) -> list[str]:
+        nodes = [clean(host.get("node")) for host in self.hosts]
+        return [self.id, self.state, self.by, self.command, *nodes]
+
+
+def _started(job: JobRow, context: CellContext, cells: int) -> Line:
+    return [(formatting.date(job.figure("started_at_ms"), year=False), "text")]
+
+
+def _failed(job: JobRow, context: CellContext, cells: int) -> Line:
+    failed = job.figure("failed")
+    return [(f"{failed:.0f}", "dead")] if failed else []
+
+
+field = Fields(JOBS)
+VIEW = list_view(
+    JOBS,
+    field("state", "", (9,), 0, cell=STATES.cell),
+    field("done", "", (5, 9), 0, cell=text_cell(lambda j: j.progress), ideal=lambda j, s: width(j.progress)),
+    field("failed", "", (6,), 1, cell=_failed, needs="failed"),
+    field("started_at_ms", "", (14,), cell=_started),
+    field("by", "", (8, 32), 3, grows=()),
+    text_column(
+        "command", "COMMAND", (10, 60), 1, lambda j: j.command, "the command that each host runs, or reboot",
+        role="name", cut=shorten, grows=(1,),
+    ),
+    field("id", "", (26,), 4),
+    or_blank(text_column(
+        "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
+        cut=shorten, grows=(2,),
+    )),
+    hidden=(
+        hidden("trouble", "flag", "whether it has failed, or waits for a majority", lambda j, now: j.has_trouble),
+        hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
+    ),
+    model=lambda: FleetAnswers(JobRow),
+    order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),
+    lead=STATES.lead,
+    summary=STATES.summary,
+    every_s=1,
+    empty=(
+        "no job was started in this mesh",
+        "`qd patch`, `qd reboot` and `qd run --rolling` take one host after the other",
+    ),
+)  # fmt: skip
+
+
+def hosts_lines(job: Row) -> list[list[str]]:
+    """Returns the titles, then a list of texts for each host of a job."""
+    lines = [["NODE", "BATCH>", "STATE", "STATUS>", "REBOOTED", "TOOK>", "WHY"]]
+    for host in hosts_of(job):
+        status = number(host.get("status"))
+        lines.append(
+            [
+                clean(host.get("node")),
+                f"{host.get('batch')}",
+                stage_text(host),
+                formatting.UNKNOWN if status is None else f"{status:.0f}",
+                "yes" if host.get("rebooted") else "",
+                formatting.age(number(host.get("took_ms"))),
+                clean(host.get("reason") if host.get("failed") else host_outcome(host)),
+            ]
+        )
+    return lines

@@ -1,0 +1,220 @@
+"""Makes the rows, the columns and the view of a list from its declaration."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from agent.core.lists.list_spec import FieldKind, ListField, ListSpec
+from agent.views import formatting
+from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.locator import Kind, Value
+from agent.views.safe_text import clean, elide
+from agent.views.spans import Line
+from agent.views.table import CellContext, Column, hidden, text_column
+from agent.views.view_spec import PolledView
+
+FIGURES: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
+    "number": ("number", 7, lambda value: formatting.UNKNOWN if value is None else f"{value:.15g}"),
+    "share": ("share", 4, formatting.share),
+    "size": ("number", 10, formatting.size),
+    "duration": ("duration", 4, formatting.age),
+    "time": ("number", 19, formatting.date),
+}
+"""For each kind of figure: its kind in filters, its width, and its text."""
+AGES = ("age_ms", "since_ms")
+"""Fields that count on by the viewer's clock."""
+NAMES = ("name", "subject", "comment", "id")
+"""Fields that name a row; the first that it has is used."""
+IDS = ("node_id", "boot", "machine")
+"""Fields that mean nothing to a reader."""
+
+
+class ListRow(ReportedRow):
+    """Shows a row by its declared fields."""
+
+    __slots__ = ("at_ms", "name", "spec")
+
+    def __init__(self, spec: ListSpec[Any], data: Mapping[str, Any], now: float) -> None:
+        super().__init__(data, now)
+        self.spec = spec
+        self.id = clean(spec.id_of(data))
+        self.name = next(filter(None, map(self.text, (*NAMES, *spec.identity[-1:]))), "")
+        self.at_ms = self.figure("at_ms")
+
+    def paragraph(self, now: float) -> str:
+        """Returns all fields that are known, as one paragraph."""
+        fields = (
+            field for field in self.spec.fields.values() if field.kind != "nested" and field.key not in IDS
+        )
+        known = (field for field in fields if value_of(field, self, now) not in (None, False))
+        return "; ".join(
+            f"{column_key(field).replace('_', ' ')} {text_of(field, self, now)}" for field in known
+        )
+
+    def search_words(self) -> list[str]:
+        return [self.text(key) for key, field in self.spec.fields.items() if field.kind in ("text", "word")]
+
+
+def column_key(field: ListField) -> str:
+    """Returns the name of a field in filters: without its unit."""
+    return (
+        "time"
+        if field.key == "at_ms"
+        else field.key.removesuffix("_ms").removesuffix("_bytes").removesuffix("_at")
+    )
+
+
+def value_of(field: ListField, row: ReportedRow, now: float) -> Value:
+    """Returns a field as filters and sorting use it."""
+    if field.kind == "flag":
+        return row.data.get(field.key) is True
+    if field.kind not in FIGURES:
+        return row.text(field.key) or None
+    value = row.figure(field.key)
+    return value + (now - row.received) * 1000 if value is not None and field.key in AGES else value
+
+
+def text_of(field: ListField, row: ReportedRow, now: float) -> str:
+    value = value_of(field, row, now)
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return (
+        FIGURES[field.kind][2](value)
+        if field.kind in FIGURES and not isinstance(value, str)
+        else str(value or "")
+    )
+
+
+@dataclass(frozen=True)
+class Fields:
+    """Makes the columns for the fields of one list."""
+
+    spec: ListSpec[Any]
+
+    def __call__(
+        self,
+        name: str,
+        title: str = "",
+        widths: tuple[int, ...] = (),
+        priority: int = 2,
+        *,
+        role: str = "text",
+        cut: Callable[[str, int, str], str] = elide,
+        **more: Any,
+    ) -> Column[Any]:
+        """Returns the column of the field `name`. `more` are fields of `Column`."""
+        field = self.spec.fields[name]
+        key, about, value = column_key(field), field.described(), partial(value_of, field)
+        title = title or key.upper().replace("_", " ")
+        if field.kind not in FIGURES and field.kind != "flag":
+            widths = widths or (max(len(title), 8), 60)
+            made: Column[Any] = text_column(
+                key, title, widths, priority, lambda row: row.text(name), about, role=role, cut=cut
+            )
+            return replace(made, **{"kind": field.kind, "grows": (priority,), **more})
+
+        def cell(row: ReportedRow, context: CellContext, cells: int) -> Line:
+            return [(text_of(field, row, context.now), "soft" if value(row, context.now) is None else role)]
+
+        kind, cells = FIGURES[field.kind][:2] if field.kind in FIGURES else ("flag", 3)
+        widths = widths or (max(len(title), cells),)
+        return replace(
+            Column(key, title, kind, widths, priority, cell, value, about, field.kind != "time"), **more
+        )
+
+    def mesh(self, priority: int = 6) -> Column[Any]:
+        """Returns the column MESH, which is shown if there are several."""
+        return self("mesh", "", (5, 16), priority, needs="meshes", grows=())
+
+    def hidden(self, name: str, key: str = "") -> Column[Any]:
+        column = self(name)
+        return hidden(key or column.key, column.kind, column.about, column.value)
+
+
+def or_blank(column: Column[Any]) -> Column[Any]:
+    """Returns a column that shows nothing, and no dash, where it has no value."""
+    return replace(
+        column,
+        cell=lambda row, context, cells: (
+            column.cell(row, context, cells) if column.value(row, context.now) else []
+        ),
+    )
+
+
+@dataclass(frozen=True)
+class States:
+    """Shows the field `state` of rows by colour and sign."""
+
+    roles: Mapping[str, str]
+    """For each state, the state of a node that has the same meaning."""
+    counted: tuple[str, ...]
+    """States whose rows the title counts."""
+
+    def lead(self, row: ReportedRow, context: CellContext) -> Line:
+        role = self.roles.get(row.text("state"))
+        return [(context.glyphs.state(role or "leaving"), role or "text")]
+
+    def cell(self, row: ReportedRow, context: CellContext, cells: int) -> Line:
+        state = row.text("state")
+        return [(elide(state, cells) or formatting.UNKNOWN, self.roles.get(state, "text"))]
+
+    def summary(self, rows: Sequence[ReportedRow]) -> Line:
+        """Returns `3 firing  1 acked`, in colour."""
+        found, out = Counter(row.text("state") for row in rows), Line()
+        for state in filter(found.get, self.counted):
+            out += [(f"{found[state]} {state}", self.roles[state]), ("  ", "text")]
+        return out[:-1]
+
+
+def list_view(
+    spec: ListSpec[Any],
+    *columns: Column[Any],
+    hidden: tuple[Column[Any], ...] = (),
+    model: Callable[[], FleetAnswers[Any]] | None = None,
+    **more: Any,
+) -> PolledView:
+    """Returns the view of a list. Without `columns` it shows each field. Fields that have no column become hidden ones.
+    `more` are fields of `PolledView`."""
+    field = Fields(spec)
+    plain = [name for name, each in spec.fields.items() if each.kind != "nested" and name != "node_id"]
+    columns = columns or tuple(
+        field.mesh() if name == "mesh" else field(name, priority=at) for at, name in enumerate(plain)
+    )
+    given = {column.key for column in (*columns, *hidden)}
+    hidden += tuple(each for each in map(field.hidden, plain) if each.key not in given)
+    if "node_id" in spec.fields and "id" not in given | spec.fields.keys():
+        hidden += (field.hidden("node_id", "id"),)
+    new_model = model or (lambda: FleetAnswers(partial(ListRow, spec)))
+
+    def facts(rows: list[Any], me: str) -> frozenset[str]:
+        found = {c.needs for c in columns if c.needs and any(_has_content(c, row) for row in rows)} - {
+            "meshes"
+        }
+        return frozenset(found | ({"meshes"} if len({row.mesh for row in rows}) > 1 else set()))
+
+    view = PolledView(
+        name=spec.name,
+        about=spec.about,
+        of=spec,
+        columns=columns,
+        hidden=hidden,
+        values={column_key(each): each.words for each in spec.fields.values() if each.words},
+        model=new_model,
+        items=lambda documents, now: new_model().read_once(documents, now),
+        order=lambda row: (row.node, row.name),
+        facts=facts,
+        none=f"no {spec.name}",
+        noun=(spec.name.removesuffix("s"), spec.name),
+    )
+    if (detail := more.get("detail")) is not None:
+        more["height"] = lambda row: 2 if detail(row, row.received) else 1
+    return replace(view, **more)
+
+
+def _has_content(column: Column[Any], row: ReportedRow) -> bool:
+    value = column.value(row, row.received)
+    return bool(value) and (isinstance(value, str) or (value or 0) > 0)

@@ -1,0 +1,53 @@
+"""Reads the causes behind the reason of a node from its row."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from agent.views.safe_text import clean
+from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
+
+DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
+MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
+"""Causes that leave the state of a node as it is."""
+CAUSES_MAX = 16
+
+
+def causes_of(row: Mapping[str, object]) -> tuple[Cause, ...]:
+    """Returns the causes in the row of a node. Codes of later versions are kept as they are."""
+    given, reason = row.get("causes"), row.get("reason")
+    if isinstance(given, list):
+        found = (each for each in given[:CAUSES_MAX] if isinstance(each, Mapping))
+        return tuple(Cause(clean(each.get("code")), clean(each.get("detail"))) for each in found)
+    phrases = clean(reason).replace("; ", ", ").split(", ") if reason else ()
+    return tuple(map(_released_cause, phrases))
+
+
+def _released_cause(phrase: str) -> Cause:
+    """Returns the cause of a phrase of 0.1.0 to 0.3.0, which send no causes, and whose wording can't change any more."""
+    match phrase.split():
+        case ["daemon", name, "crash-looping"]:
+            return Cause(CauseCode.DAEMON_DOWN, name)
+        case ["daemon", name, "unhealthy"]:
+            return Cause(CauseCode.DAEMON_UNHEALTHY, name)
+        case ["clock", *_]:
+            return Cause(CauseCode.CLOCK, phrase)
+        case ["drained"]:
+            return Cause(CauseCode.DRAINED)
+        case ["stopping" | "stopping:", *_]:
+            return Cause(CauseCode.STOPPING)
+        case ["cpu" | "loop" | "disk" | "memory" as code, *_]:
+            return Cause(code)
+        case [_, "failed"] | ["container", _, "failed"] | [*_, "more", "failed"]:
+            return Cause(CauseCode.SERVICE)
+    return Cause(CauseCode.OTHER)
+
+
+def ailments(causes: Collection[Cause]) -> list[Cause]:
+    """Returns the causes that make a node degraded."""
+    return [cause for cause in causes if cause.code not in MARK_CODES]
+
+
+def only_busy(causes: Collection[Cause]) -> bool:
+    """Returns True if a node has no other trouble than much to do."""
+    return bool(causes) and all(cause.code in BUSY_CODES for cause in causes)

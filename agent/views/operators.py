@@ -1,0 +1,55 @@
+"""Lists the keys that may command a mesh, then those that were revoked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from agent.core.lists.operators import OPERATORS
+from agent.views.formatting import date, number
+from agent.views.list_view import Fields, ListRow, list_view
+from agent.views.safe_text import clean, elide
+from agent.views.table import Column, text_cell, text_column
+
+
+def _last_change(row: ListRow) -> Mapping[str, Any]:
+    """Returns the fields that say who granted or revoked the key, and when."""
+    revoked = row.data.get("revoked")
+    return revoked if isinstance(revoked, Mapping) else row.data
+
+
+def _limits(row: ListRow, wall_ms: float | None = None) -> str:
+    until_ms, sources = row.figure("expires_at_ms"), row.text("from").replace(" ", "")
+    ends = (
+        "" if until_ms is None else f"{'expired' if until_ms <= (wall_ms or 0) else 'until'} {date(until_ms)}"
+    )
+    return ", ".join(filter(None, (ends, sources and f"from {sources}")))
+
+
+field = Fields(OPERATORS)
+COLUMNS: tuple[Column[ListRow], ...] = (
+    field("comment", "WHO", priority=0, role="name"),
+    text_column(
+        "role", "ROLE", (7,), 0, lambda row: "revoked" if row.data.get("revoked") else row.text("role"),
+        "its role, or `revoked`", kind="word",
+    ),
+    field("fingerprint", "KEY", (20, 50), 3),
+    text_column(
+        "by", "BY", (8, 32), 2, lambda row: clean(_last_change(row).get("by")) or "qd init", "who granted or revoked it",
+    ),
+    field("at_ms", "SINCE", cell=text_cell(lambda row: date(number(_last_change(row).get("at_ms"))))),
+    text_column(
+        "only", "ONLY", (8, 200), 1, _limits, "until when and from where it counts", needs="only",
+        cell=lambda row, context, cells: [(elide(_limits(row, context.wall_ms), cells), "text")],
+    ),
+)  # fmt: skip
+
+VIEW = list_view(
+    OPERATORS,
+    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    printed=COLUMNS,
+    values={},
+    order=lambda row: (bool(row.data.get("revoked")), row.name, row.id),
+    none="no keys",
+    noun=("key", "keys"),
+)

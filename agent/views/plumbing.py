@@ -1,0 +1,100 @@
+"""Tells the system's own units from the services that somebody set up."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from agent.core.noisy_units import NOISY_UNITS, matches_any
+from agent.views.daemons import DaemonRow
+
+SYSTEM_UNITS = (
+    *NOISY_UNITS,
+    # systemd and the base system
+    "systemd-*",
+    "dbus*",
+    "*getty*",
+    "user-runtime-dir@*",
+    "modprobe@*",
+    "kmod*",
+    "polkit*",
+    "udisks2",
+    "upower",
+    # network
+    "ifup*",
+    "networking",
+    "networkd-dispatcher",
+    "NetworkManager*",
+    "ModemManager",
+    "wpa_supplicant",
+    "resolvconf",
+    # security, logs and timers
+    "apparmor",
+    "apport",
+    "auditd",
+    "selinux-*",
+    "rsyslog",
+    "cron",
+    "crond",
+    "atd",
+    "anacron",
+    "irqbalance",
+    # boot and console
+    "console-setup",
+    "keyboard-setup",
+    "setvtrgb",
+    "plymouth*",
+    "finalrd",
+    "grub-*",
+    "dracut-*",
+    "kdump*",
+    "ldconfig",
+    # storage
+    "lvm2-*",
+    "blk-availability",
+    "multipathd",
+    "open-iscsi",
+    "e2scrub*",
+    "fstrim",
+    "mdmonitor*",
+    "zfs-*",
+    "rpc-*",
+    # cloud and packages
+    "cloud-*",
+    "snapd*",
+    "unattended-upgrades",
+    "packagekit",
+    "ua-*",
+    "ubuntu-advantage",
+    "pollinate",
+    "secureboot-db",
+    # hardware and virtual machines
+    "qemu-guest-agent",
+    "open-vm-tools",
+    "vgauth",
+    "thermald",
+    "fwupd",
+    "lm-sensors",
+    "binfmt-support",
+    "rc-local",
+    # containers, and the agent
+    "containerd",
+    "podman",
+    "podman-restart",
+    "podman-auto-update",
+    "podman-clean-transient",
+    "quarterdeck",
+)
+"""Units that Debian, Ubuntu and RHEL bring along, as patterns for `matches_any`."""
+WELL = ("starting", "running", "stopping", "stopped")
+
+
+def is_plumbing(service: DaemonRow) -> bool:
+    """Returns True for a unit without trouble that belongs to the system, or that neither runs nor starts with its host."""
+    if service.kind != "unit" or service.state not in WELL or service.is_unhealthy:
+        return False
+    return _is_system_unit(service.name) or (service.state == "stopped" and not service.data.get("enabled"))
+
+
+@lru_cache(4096)
+def _is_system_unit(name: str) -> bool:
+    return matches_any(name, SYSTEM_UNITS)

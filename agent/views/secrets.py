@@ -1,0 +1,17 @@
+"""Lists the secrets of a mesh by name."""
+
+from __future__ import annotations
+
+from agent.core.lists.secrets import SECRETS
+from agent.views.list_view import Fields, list_view
+
+field = Fields(SECRETS)
+COLUMNS = (field("name", priority=0, role="name"), field("by", priority=1), field("at_ms", "SET", priority=1))
+
+VIEW = list_view(
+    SECRETS,
+    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    printed=COLUMNS,
+    order=lambda row: row.name,
+    empty=("no secrets", "`qd secrets set NAME` stores one for your programs"),
+)

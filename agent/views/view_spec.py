@@ -1,0 +1,143 @@
+"""Describes a view: its rows, its columns, and a table that works without a screen."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from agent.core.lists.list_spec import ListSpec
+from agent.views.fleet_answers import FleetAnswers
+from agent.views.locator import Locator, Schema, check_columns
+from agent.views.spans import Line, line_text
+from agent.views.table import CellContext, Column, Table
+from agent.views.tabs import TABS
+
+Docs = Iterable[Mapping[str, Any]]
+EXPLANATION = "REASON"
+"""Title of the column for the line that the console shows below a row."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ViewSpec:
+    """The console, `qd view`, the commands that list, and alerts all use the same one."""
+
+    name: str
+    about: str
+    columns: tuple[Column[Any], ...]
+    hidden: tuple[Column[Any], ...] = ()
+    values: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """All values that some columns can have."""
+    items: Callable[[Docs, float], list[Any]]
+    """Returns the rows for these documents. Each has `id`, `data` and `search`."""
+    order: Callable[[Any], Any]
+    facts: Callable[[list[Any], str], frozenset[str]]
+    """Returns the optional columns that have content, for the rows and the id of the attached node."""
+    tags: Callable[[Any], Mapping[str, str]] = lambda item: {}
+    detail: Callable[[Any, float], str] | None = None
+    """Returns the line below a row, which explains its state."""
+    height: Callable[[Any], int] = lambda item: 1
+    text_columns: Callable[[list[Any], str], list[Column[Any]]] | None = None
+    """Returns the columns for scripts and files, where these aren't those of the console."""
+
+    @property
+    def key(self) -> str:
+        """Its key in the console; empty if it has none."""
+        return TABS[self.name][0] if self.name in TABS else ""
+
+    @property
+    def title(self) -> str:
+        return TABS[self.name][1] if self.name in TABS else self.name.capitalize()
+
+    @property
+    def schema(self) -> Schema:
+        """Columns, as filters use them."""
+        return {column.key: column.schema for column in (*self.columns, *self.hidden)}
+
+    def new_table(self) -> Table[Any]:
+        """Returns an empty table of this view."""
+        return Table(
+            (*self.columns, *self.hidden), lambda item: item.search, self.tags, self.order, self.height
+        )
+
+    def select_rows(self, documents: Docs, locator: Locator, now: float = 0.0) -> list[Any]:
+        """Returns the rows that the locator selects, in its order. Raises LocatorError if it doesn't fit this
+        view."""
+        table = self.new_table()
+        check_columns(locator, table.schema)
+        table.items = {item.id: item for item in self.items(documents, now)}
+        table.set_locator(locator, now)
+        return [table.items[node] for node in table.order]
+
+    def shown_columns(self, items: Sequence[Any], me: str = "") -> list[Column[Any]]:
+        """Returns the columns that have content."""
+        if self.text_columns is not None:
+            return self.text_columns(list(items), me)
+        facts = self.facts(list(items), me)
+        return [column for column in self.columns if not column.needs or column.needs in facts]
+
+    def row_texts(
+        self,
+        items: Sequence[Any],
+        now: float = 0.0,
+        me: str = "",
+        *,
+        columns: Sequence[Column[Any]] = (),
+        explained: bool = False,
+        zoned: bool = False,
+        wall_ms: float | None = None,
+    ) -> tuple[list[str], list[list[str]]]:
+        """Returns the titles, and a list of texts for each row; nothing is cut. `columns`: by default those that have
+        content. `explained`: the last column is the line that the console shows below a row. `zoned`: times have
+        their zone. `wall_ms`: the time now, without which every time has its date."""
+        context = CellContext(now, me, None, facts=self.facts(list(items), me), zoned=zoned, wall_ms=wall_ms)
+        shown = columns or self.shown_columns(items, me)
+        titles = [column.title or column.key.upper() for column in shown]
+        rows = [[_cell(column, item, context) for column in shown] for item in items]
+        details = [self.detail(item, now) for item in items] if explained and self.detail else []
+        if any(details):
+            titles.append(EXPLANATION)
+            rows = [[*row, detail] for row, detail in zip(rows, details, strict=True)]
+        return titles, rows
+
+    def text_table(
+        self, documents: Docs, locator: Locator, now: float = 0.0, me: str = ""
+    ) -> list[list[str]]:
+        """Returns the table as texts: the titles first, then a list for each row."""
+        titles, rows = self.row_texts(self.select_rows(documents, locator, now), now, me, explained=True)
+        return [titles, *rows]
+
+    def select_documents(
+        self, documents: Docs, locator: Locator, now: float = 0.0
+    ) -> list[Mapping[str, Any]]:
+        """Returns the documents that the locator selects, in its order."""
+        return [item.data for item in self.select_rows(documents, locator, now)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PolledView(ViewSpec):
+    """A view whose rows the console asks for while it is shown. `list_view` makes one for a list."""
+
+    of: ListSpec[Any] | None = None
+    """None for the audit, which is read page by page."""
+    model: Callable[[], FleetAnswers[Any]]
+    noun: tuple[str, str]
+    """One row, and several."""
+    every_s: int = 5
+    lead: Callable[[Any, CellContext], Line] = lambda item, context: [(context.glyphs.bullet, "text")]
+    """Returns the sign in front of a row."""
+    summary: Callable[[list[Any]], Line] = lambda items: []
+    """Returns what the title says of all rows."""
+    empty: tuple[str, ...] = ()
+    """Lines for a view without rows. Commands stand in backticks."""
+    printed: tuple[Column[Any], ...] = ()
+    """Columns of its command, which then keeps the order of the answer. By default it prints the view."""
+    footnotes: Callable[[list[Any]], list[str]] = lambda items: []
+    """Returns lines that its command prints below the table."""
+    none: str = ""
+    """The line that its command prints if there are no rows."""
+
+
+def _cell(column: Column[Any], item: Any, context: CellContext) -> str:
+    cells = column.widths[0] if column.key == "cpu" else 4096 if column.ideal else column.widths[-1]
+    return " ".join(line_text(column.cell(item, context, cells)).split())

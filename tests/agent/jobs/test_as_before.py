@@ -1,0 +1,47 @@
+"""Tests what a host lacks after its turn in a job."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agent.jobs.as_before import Lack, SeenService, find_lacks, lacks_text
+
+SETTLE_MS, TURN_MS = 20_000, 5_000
+OPEN = frozenset({80})
+
+
+def judge(kind: str, settle_ms: int = SETTLE_MS, turn_ms: int | None = TURN_MS, **now: Any) -> str:
+    seen = SeenService(kind, "app", **{"since_ms": 60_000, "open_ports": OPEN, **now})
+    return lacks_text(find_lacks([seen.key], {seen.key: [80]}, [seen], settle_ms, turn_ms))
+
+
+@pytest.mark.parametrize(
+    ("now", "lacking", "without_settle"),
+    [
+        ({}, "", ""),
+        ({"since_ms": 1_000}, "app not yet up for 20 s in a row", ""),
+        ({"since_ms": 6_000}, "", ""),
+        ({"since_ms": 6_000, "turn_ms": None}, "app not yet up for 20 s in a row", ""),
+        ({"since_ms": 20_000, "turn_ms": None}, "", ""),
+        ({"open_ports": frozenset({81})}, "app not listening on port 80", ""),
+        ({"state": "failed", "reason": "exit 1"}, "app not running (exit 1)", "app not running (exit 1)"),
+        ({"state": "stopped"}, "app not running", "app not running"),
+    ],
+)
+def test_unit_has_to_run_listen_and_settle(now: dict[str, Any], lacking: str, without_settle: str) -> None:
+    assert judge("unit", **now) == lacking
+    assert judge("unit", 0, **now) == without_settle
+
+
+def test_daemon_is_judged_only_where_it_is_placed() -> None:
+    assert judge("daemon", state="stopped") == ""
+    assert judge("daemon", state="restarting") == "app not running"
+    assert judge("daemon", health="unhealthy") == "app unhealthy"
+    assert find_lacks(["daemon:web", "unit:db"], {}, [], SETTLE_MS, None) == [Lack("db", "not running")]
+
+
+def test_text_groups_names_and_leaves_out_what_only_settles() -> None:
+    lacks = [Lack("a", "not running"), Lack("b", "not up", settling=True), Lack("c", "not running")]
+    assert lacks_text(lacks) == "a, c not running"

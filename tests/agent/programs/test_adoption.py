@@ -1,0 +1,595 @@
+"""systemd services over a real D-Bus with a fake manager: list, start, stop, refusals and adoption."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.daemon_health import DaemonHealth
+from agent.host.services import manager_watch, service_managers, systemd_dbus, systemd_services
+from agent.host.services.adoption_rules import AdoptionNote
+from agent.host.services.systemd_services import SystemdServices
+from agent.jobs.host_reboot import with_cause
+from agent.process.event_log import wall_ms
+from agent.programs.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption, ServiceManagers
+from agent.programs.reconciler.actions import DispatchError
+from agent.programs.reconciler.inputs import DaemonLifecycle
+from agent.spec.spec_file import DaemonSpec
+from discovery.errors import Refused
+from tests.agent.host.services.fake_systemd import FakeSystemd, systemd
+from tests.needs import needs
+
+pytestmark = needs("dbus-daemon")
+NGINX = "nginx.service"
+
+
+def run_scenario(
+    place: Path, monkeypatch: pytest.MonkeyPatch, scenario: Callable[[FakeSystemd], Awaitable[None]]
+) -> None:
+    async def inside() -> None:
+        async with systemd(place) as (stand_in, address):
+            monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
+            monkeypatch.setattr("os.geteuid", lambda: 0)
+            async with asyncio.timeout(60):
+                await scenario(stand_in)
+            watching = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in watching:
+                task.cancel()  # before the bus goes
+            await asyncio.gather(*watching, return_exceptions=True)
+
+    asyncio.run(inside())
+
+
+def test_short_list_shows_failed_units_and_full_list_shows_all(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        there.add("pg.service", "failed", Result="exit-code", ExecMainStatus=2, ExecMainCode=1)
+        there.add("off.service", "inactive", UnitFileState="disabled")
+        units = SystemdServices(lambda: {NGINX: "web"})
+        rows, notes = await units.rows(False)
+        assert notes == [] and {row.name: row.state for row in rows} == {
+            "pg.service": "failed",
+            NGINX: "running",
+        }
+        assert next(row.reason for row in rows if row.name == "pg.service") == "exit status 2"
+        rows, _ = await units.rows(True)
+        found = {row.name: row for row in rows}
+        assert found[NGINX].wanted_as == "web" and found[NGINX].pid == 4242 and found[NGINX].enabled
+        assert found["off.service"].state == "stopped" and found["off.service"].enabled is False
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_stops_and_starts_and_failed_start_is_refused_with_reason(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        units = SystemdServices(dict)
+        assert (await units.control("start", NGINX, None, "n1"))[:2] == ("done", "running")
+        assert (await units.control("stop", NGINX, None, "n1"))[:2] == ("done", "stopped")
+        assert (await units.control("restart", NGINX, None, "n1"))[:2] == ("done", "running")
+        assert there.asked == [("stop", NGINX), ("restart", NGINX)]
+        there.fails.add(NGINX)
+        with pytest.raises(Refused, match=r"nginx.service did not restart: exit status 7"):
+            await units.control("restart", NGINX, None, "n1")
+        there.units[NGINX]["LoadState"] = "masked"
+        with pytest.raises(Refused, match="systemctl unmask"):
+            await units.control("start", NGINX, None, "n1")
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_that_was_killed_long_after_its_stop_is_no_failure(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(systemd_services, "JOB_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(systemd_services, "STOP_CHECK_S", 0.01)
+
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        there.hang.add(NGINX)
+        units = SystemdServices(dict)
+        assert (await units.control("stop", NGINX, None, "n1"))[:2] == ("accepted", "stopping")
+        there.becomes(NGINX, "failed", "failed", Result="timeout")
+        await until(lambda: there.units[NGINX]["ActiveState"] == "inactive")
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_alias_of_shell_unit_and_own_unit_are_refused(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add("innocent.service", Names=["innocent.service", "debug-shell.service"])
+        there.add("mine.service", Names=["mine.service", "other.service"])
+        units = SystemdServices(dict)
+        for name in ("innocent.service", "mine.service"):
+            with pytest.raises(Refused) as why:
+                await units.control("stop", name, "other.service", "n1")
+            assert why.value.code == "off_limits"
+        assert there.asked == []
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+class EngineEvents:
+    """Collects the events that adoption sends to the engine."""
+
+    def __init__(self, place: Path) -> None:
+        self.reported: list[tuple[str, str]] = []
+        self.running_ms = -1
+        """Time for which the last service that started had run."""
+        self.problems: list[str] | None = None
+        """Reported problems; None in a test that expects none."""
+        self.place = place
+        self.adopting = self.again()
+
+    def again(self) -> ServiceAdoption:
+        """Starts adoption as in the next agent process."""
+        self.adopting = ServiceAdoption(
+            self.place,
+            manager=ServiceManagers("n1").get,
+            send_event=self._tell,
+            report_problem=self._trouble,
+            on_change=lambda: None,
+        )
+        return self.adopting
+
+    def _tell(self, event: DaemonLifecycle) -> None:
+        if event.signal not in ("health", "saturation"):
+            self.reported.append((event.signal, event.reason))
+            self.running_ms = event.running_ms
+
+    def _trouble(self, daemon: str, reason: str) -> None:
+        if self.problems is None:
+            raise AssertionError(reason)
+        self.problems.append(f"{daemon}: {reason}")
+
+    async def hears(self, signal: str) -> str:
+        """Waits for such a signal and returns its reason."""
+        while not self.reported or self.reported[-1][0] != signal:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return self.reported.pop()[1]
+
+
+SPEC = DaemonSpec(name="web", unit=NGINX, all=True)
+
+
+async def until(holds: Callable[[], Any]) -> None:
+    while not holds():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+
+def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        for end in (engine.adopting.release, lambda: engine.adopting.set_specs({})):
+            engine.adopting.set_specs({"web": SPEC})
+            await engine.hears("started")
+            assert engine.adopting.present == engine.adopting.running == {"web"}
+            end()
+            assert "left as it is" in await engine.hears("released")
+        assert there.asked == [] and there.units[NGINX]["ActiveState"] == "active"
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_managers, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(manager_watch, "RETRY_S", (0.05, 0.05))
+
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX, MainPID=0)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        assert await with_cause("failed") == "failed"
+        os.kill(there.bus_pid, signal.SIGSTOP)
+        with monkeypatch.context() as short:
+            short.setattr(systemd_dbus, "CALL_TIMEOUT_S", 0.1)
+            short.setattr(systemd_dbus, "CONNECT_TIMEOUT_S", 0.1)
+            await until(lambda: "systemd doesn't answer" in adopted.condition[1])
+            assert (await with_cause("failed")).startswith("failed; systemd doesn't answer")
+        os.kill(there.bus_pid, signal.SIGCONT)
+        await until(lambda: not adopted.unknown_reason and not adopted.condition[1])
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_adopted_unit_survives_drain_of_leaving_host_and_is_watched_again_if_host_stays(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path / "daemons")
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        (tmp_path / LEAVING_FILE).touch()
+        adopted.stop(5.0)
+        assert "left as it is" in await engine.hears("released")
+        assert there.asked == [] and not engine.adopting.running
+        (tmp_path / LEAVING_FILE).unlink()
+        while not engine.adopting.running:  # the engine, too, tries again until its connection is back
+            await asyncio.sleep(0.01)
+            with contextlib.suppress(DispatchError):
+                await adopted.start()
+        adopted.stop(5.0)
+        await until(lambda: there.asked and there.asked[-1] == ("stop", NGINX))
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_adopted_unit_that_is_killed_after_stop_on_host_stays_stopped(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        there.becomes(NGINX, "deactivating", "stop-sigterm")
+        await until(lambda: engine.adopting.all()[0].observed.state == "stopping")
+        there.becomes(NGINX, "failed", "failed", Result="timeout", ExecMainStatus=9, ExecMainCode=2)
+        assert "stopped on its host" in await engine.hears("released")
+        assert engine.adopting.hold_reasons
+        engine.adopting.release()
+        engine.again().set_specs({"web": SPEC})
+        await until(lambda: engine.adopting.all()[0].observed)
+        assert engine.adopting.hold_reasons
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_systemd(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        there.becomes(
+            NGINX, "activating", "auto-restart", Result="exit-code", ExecMainStatus=1, ExecMainCode=1
+        )
+        assert await engine.hears("crashed") == "exit status 1"
+        assert adopted.status == f"unit {NGINX}: it ended, and will be restarted: exit status 1"
+        await adopted.start()
+        assert there.asked == []  # systemd is at it
+        there.becomes(NGINX, "active", "running", Result="success", NRestarts=1)
+        await engine.hears("started")
+        there.becomes(NGINX, "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2)
+        assert await engine.hears("crashed") == "killed by SIGKILL"
+        await adopted.start()
+        await engine.hears("started")
+        assert there.asked == [("start", NGINX)]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        mariadb = "mariadb.service"
+        there.add(mariadb, Names=[mariadb, "mysql.service"])
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"db": DaemonSpec(name="db", unit="mysql.service", all=True)})
+        await engine.hears("started")
+        assert engine.adopting.daemon_names() == {("unit", mariadb): "db"}
+        rows, _ = await SystemdServices(lambda: {mariadb: "db"}).rows(False)
+        assert [(row.name, row.wanted_as) for row in rows] == [(mariadb, "db")]
+        there.becomes(mariadb, "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2)
+        assert await engine.hears("crashed") == "killed by SIGKILL"
+        adopted = engine.adopting.of("db")
+        assert adopted is not None
+        await adopted.start()
+        await engine.hears("started")
+        there.units[mariadb]["Names"] = [mariadb]
+        there.add(
+            "percona.service", Names=["percona.service", "mysql.service"]
+        )  # another package has the alias now
+        there._signal(
+            "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
+        )
+        await until(lambda: engine.adopting.daemon_names() == {("unit", "percona.service"): "db"})
+        there.becomes(
+            "percona.service", "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2
+        )
+        assert await engine.hears("crashed") == "killed by SIGKILL"
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_stopped_on_its_host_stays_stopped_after_agent_restart_until_operator_starts_it(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        there.becomes(NGINX, "inactive", "dead")
+        assert "stopped on its host" in await engine.hears("released")
+        assert "web" in engine.adopting.hold_reasons
+        engine.adopting.release()
+        engine.again().set_specs({"web": SPEC})
+        await until(lambda: engine.adopting.hold_reasons)
+        engine.adopting.allow_start("web")
+        assert not engine.adopting.hold_reasons
+        there.becomes(NGINX, "active", "running")  # or on the host
+        await engine.hears("started")
+        engine.adopting.release()
+        await engine.hears("released")
+        there.becomes(NGINX, "inactive", "dead")  # while no agent runs
+        engine.again().set_specs({"web": SPEC})
+        await until(lambda: engine.adopting.hold_reasons)
+        assert there.asked == []
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_that_ran_before_the_agent_has_its_true_age(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        began_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000 - 78_000_000
+        there.add(NGINX, StateChangeTimestampMonotonic=began_us)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        assert (await engine.hears("started")).startswith("taken over, it had run for 1m")
+        assert 78_000 <= engine.running_ms < 120_000
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_start_right_after_agent_start_finds_the_unit_running(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        await adopted.start()  # before there is a connection to systemd
+        assert adopted.up and there.asked == []
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unit_stopped_by_node_is_not_held_back_and_missing_unit_is_not_present(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC, "db": DaemonSpec(name="db", unit="pg.service", all=True)})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None and engine.adopting.present == {"web"}
+        adopted.stop(float("inf"))
+        await engine.hears("exited_cleanly")
+        assert there.asked == [("stop", NGINX)] and not engine.adopting.hold_reasons
+        there.add("pg.service")  # installed meanwhile
+        there._signal(
+            "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
+        )
+        await until(lambda: engine.adopting.present == {"web", "db"})
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_masked_unit_is_held_back_with_reason_and_not_counted(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        for name in (NGINX, "pg.service"):
+            there.add(name, "inactive", LoadState="masked")
+        engine = EngineEvents(tmp_path)
+        one = DaemonSpec(name="one", unit="pg.service", count=1)
+        engine.adopting.set_specs({"web": SPEC, "one": one})
+        await until(lambda: engine.adopting.hold_reasons.keys() == {"web", "one"})
+        assert engine.adopting.present == {"web"}
+        assert "`systemctl unmask nginx.service`" in engine.adopting.hold_reasons["web"]
+        with pytest.raises(Refused, match=r"web: nginx.service is masked on its host"):
+            engine.adopting.allow_start("web")
+        for unit in there.units.values():
+            unit["LoadState"] = "loaded"
+        there._signal(
+            "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
+        )
+        await until(lambda: not engine.adopting.hold_reasons)
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        due_us = (wall_ms() + 7_250_000) * 1000
+        there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
+        there.add(
+            "backup.timer", TimersCalendar=[["OnCalendar", "daily", due_us]], TimersMonotonic=[],
+            NextElapseUSecRealtime=due_us, NextElapseUSecMonotonic=0, LastTriggerUSec=0,
+        )  # fmt: skip
+        engine = EngineEvents(tmp_path)
+        problems = engine.problems = []
+        engine.adopting.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
+        await engine.hears("started")
+        adopted = engine.adopting.of("backup")
+        assert adopted is not None and adopted.status == "unit backup.service: did not run yet, due in 2h"
+        there.becomes(
+            "backup.service", "failed", "failed", Result="exit-code", ExecMainStatus=3, ExecMainCode=1
+        )
+        await until(lambda: problems)
+        assert problems == ["backup: its last run failed: exit status 3"] and adopted.up
+        assert adopted.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
+        there.becomes(
+            "backup.service",
+            "activating",
+            "start",
+            Result="success",
+            MainPID=9,
+            ExecMainStartTimestamp=due_us,
+        )
+        await until(lambda: "runs for" in adopted.status)
+        assert adopted.condition[0] is DaemonHealth.UNHEALTHY
+        there.becomes("backup.service", "inactive", "dead", MainPID=0, ExecMainStatus=0)
+        await until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY)
+        adopted.stop(float("inf"))
+        await engine.hears("exited_cleanly")
+        await adopted.start()
+        await engine.hears("started")
+        assert there.asked == [
+            ("stop", "backup.timer"),
+            ("stop", "backup.service"),
+            ("start", "backup.timer"),
+        ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_failed_run_and_disabled_timer_are_trouble_after_a_reboot(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        due_us = (wall_ms() + 7_250_000) * 1000
+        there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
+        there.add("prune.service", "inactive", Type="oneshot", MainPID=0)
+        there.add(
+            "backup.timer", TimersCalendar=[["OnCalendar", "daily", due_us]], TimersMonotonic=[],
+            NextElapseUSecRealtime=due_us, NextElapseUSecMonotonic=0, LastTriggerUSec=0,
+        )  # fmt: skip
+        specs = {}
+        for name, failure in (("backup", "exit status 3"), ("prune", "")):
+            unit, timers = f"{name}.service", (f"{name}.timer",)
+            note = AdoptionNote(f"unit:{unit}", "another boot", "running", timers=timers, failure=failure)
+            (tmp_path / name).mkdir()
+            (tmp_path / name / NOTE_FILE).write_bytes(msgspec.json.encode(note))
+            specs[name] = DaemonSpec(name=name, unit=unit, all=True)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs(specs)
+        await engine.hears("started")
+        backup, prune = engine.adopting.all()
+        assert backup.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
+        await until(lambda: prune.timer_trouble)
+        assert "`systemctl enable --now prune.timer`" in prune.hold_reason and not backup.timer_trouble
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_run_that_was_missed_while_the_host_was_off_is_trouble(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        hour_us = 3_600_000_000
+        now_us = wall_ms() * 1000
+        there.add("backup.service", "inactive", Type="oneshot", TriggeredBy=["backup.timer"], MainPID=0)
+        there.add(
+            "backup.timer", TimersCalendar=[["OnCalendar", "daily", 0]], TimersMonotonic=[],
+            NextElapseUSecRealtime=now_us + 14 * hour_us, NextElapseUSecMonotonic=0, LastTriggerUSec=0,
+        )  # fmt: skip
+        note = AdoptionNote(
+            "unit:backup.service", "another boot", "running", due_ms=wall_ms() - 10 * 3_600_000
+        )
+        (tmp_path / "backup").mkdir()
+        (tmp_path / "backup" / NOTE_FILE).write_bytes(msgspec.json.encode(note))
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
+        await engine.hears("started")
+        adopted = engine.adopting.of("backup")
+        assert adopted is not None
+        assert adopted.condition == (DaemonHealth.UNHEALTHY, "overdue: did not run yet, was due 10h ago")
+        there.becomes("backup.service", "inactive", "dead", ExecMainStartTimestamp=now_us)
+        await until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY)
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_socket_is_stopped_with_its_adopted_unit_and_started_again_also_by_the_next_agent(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add(NGINX, TriggeredBy=["nginx.socket", "nginx.path"])
+        there.add("nginx.socket")
+        there.add("nginx.path", "inactive")
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await engine.hears("started")
+        adopted = engine.adopting.of("web")
+        assert adopted is not None
+        adopted.stop(float("inf"))
+        await engine.hears("exited_cleanly")
+        await adopted.start()
+        await engine.hears("started")
+        adopted.stop(float("inf"))
+        await engine.hears("exited_cleanly")
+        engine.adopting.release()
+        engine.again().set_specs({"web": SPEC})
+        again = engine.adopting.of("web")
+        assert again is not None
+        await again.start()
+        await engine.hears("started")
+        stopped, started = (
+            [("stop", "nginx.socket"), ("stop", NGINX)],
+            [("start", "nginx.socket"), ("start", NGINX)],
+        )
+        assert there.asked == (stopped + started) * 2
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_unmet_condition_holds_the_unit_back_by_its_name(
+    tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        unmet = ["ConditionPathExists", False, False, "/etc/web.conf", -1]
+        there.add(NGINX, "inactive", ConditionTimestampMonotonic=0)
+        engine = EngineEvents(tmp_path)
+        engine.adopting.set_specs({"web": SPEC})
+        await until(lambda: engine.adopting.present)
+        there.units[NGINX] |= {
+            "ConditionTimestampMonotonic": 1,
+            "ConditionResult": False,
+            "Conditions": [unmet],
+        }
+        adopted = engine.adopting.of("web")
+        assert adopted is not None and not engine.adopting.hold_reasons
+        await adopted.start()
+        assert (
+            await engine.hears("released") == "ConditionPathExists=/etc/web.conf does not hold on this host"
+        )
+        assert "/etc/web.conf does not hold on this host; `qd start`" in engine.adopting.hold_reasons["web"]
+        rows, _ = await SystemdServices(lambda: {NGINX: "web"}).rows(False)
+        assert [row.reason for row in rows] == ["ConditionPathExists=/etc/web.conf does not hold"]
+        engine.adopting.release()
+        there.units[NGINX] |= {"ConditionTimestampMonotonic": 0}  # systemd forgets it
+        engine.again().set_specs({"web": SPEC})
+        await until(lambda: engine.adopting.hold_reasons)
+        assert "/etc/web.conf does not hold" in engine.adopting.hold_reasons["web"]
+
+    run_scenario(socket_folder, monkeypatch, scenario)

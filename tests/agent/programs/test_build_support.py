@@ -1,0 +1,122 @@
+"""A spec that some live node's build can't read is refused, and the nodes are named."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from agent.programs.build_support import BuildSupport, reads_spec
+from agent.spec.compat import unsupported_keys
+from discovery.errors import Refused, Unreachable
+from discovery.sshkey import blob_of
+from discovery.sshsig import SignerKey
+from tests.agent.mesh.federation.fanouts import FanoutOver
+from tests.needs import need
+
+PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zone=a"\n[[chain]]\nname = "c"\n'
+
+
+@pytest.mark.parametrize(
+    ("text", "what"),
+    [
+        (PLAIN, None),
+        ("daemon = []", None),
+        (PLAIN + '[[alert]]\nname = "down"\nwhen = "fleet"\n', "[[alert]]"),
+        ('[[daemon]]\nname = "web"\nunit = "nginx.service"\n', "`unit` of a daemon"),
+        ('[[daemon]]\nname = "web"\nhealth = { udp = "1" }\n', "`health.udp` of a daemon"),
+        ('[[daemon]]\nname = "web"\ncommand = ["sh", "-c", ""]\n', "an empty argument"),
+        ('[[daemon]]\nname = "web"\ncommand = ["a"]\non = "node=a,b"\n', "several values"),
+        (PLAIN + 'keep_for = "7d"\n', None),
+        (PLAIN + "keep_for = 600\n", "`keep_for`"),
+        ("\ufeff" + PLAIN, "byte-order mark"),
+    ],
+)
+def test_spec_keys_that_version_0_1_0_cannot_read_are_named(text: str, what: str | None) -> None:
+    found = unsupported_keys(text)
+    assert found is None if what is None else found is not None and what in found
+
+
+def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -> None:
+    def member(name: str) -> Any:
+        return SimpleNamespace(present=True, record=SimpleNamespace(name=name))
+
+    members = {name: member(name) for name in ("new", "released", "older", "silent")}
+
+    async def call(target: Any, method: str, params: Any) -> Any:
+        match target.record.name:
+            case "released":
+                raise Refused("unknown_method", "no such method")
+            case "silent":
+                raise Unreachable("no answer")
+            case name:
+                return {"why": "no key" if name == "older" else None}
+
+    old_builds = BuildSupport(cast(Any, None), FanoutOver(list(members.values()), call), cast(Any, None))
+    asyncio.run(old_builds.refuse_unread(PLAIN.encode()))
+    with pytest.raises(Refused, match="older, released run an older version") as refused:
+        asyncio.run(old_builds.refuse_unread((PLAIN + '[[alert]]\nname = "down"\n').encode()))
+    assert refused.value.code == "old_build"
+
+
+def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_1_0(tmp_path: Path) -> None:
+    """Version 0.1.0 checks each record for an address, and would treat records as void that count elsewhere."""
+    need("ssh-keygen")
+
+    def run(*words: str) -> None:
+        subprocess.run(["ssh-keygen", "-q", *words], cwd=tmp_path, check=True)
+
+    def signer(*options: str) -> SignerKey:
+        run("-s", "ca", "-I", "ops1", "-n", "op", *options, "key.pub")
+        blob = blob_of((tmp_path / "key-cert.pub").read_text())
+        return SignerKey("", blob, b"", "", None)
+
+    for name in ("ca", "key"):
+        run("-t", "ed25519", "-N", "", "-f", name)
+    bound, free = signer("-O", "source-address=10.0.0.0/8"), signer()
+
+    members = [
+        SimpleNamespace(record=SimpleNamespace(name=name, level=level, back_within_s=None, fresh=None))
+        for name, level in (("released", 0), ("new", 4))
+    ]
+    old_builds = BuildSupport(cast(Any, None), FanoutOver(members, cast(Any, None)), cast(Any, None))
+    old_builds.refuse_bound(free)
+    with pytest.raises(Refused, match="released runs an older version") as refused:
+        old_builds.refuse_bound(bound)
+    assert refused.value.code == "old_build"
+    del members[0]
+    old_builds.refuse_bound(bound)
+
+
+def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:
+    def record(node: int, name: str, back_within_s: int | None, kind: str = "compute") -> Any:
+        return SimpleNamespace(
+            id=node, name=name, back_within_s=back_within_s, kind=kind, level=0, fresh=True
+        )
+
+    here = {1: record(1, "web-1", 180), 2: record(2, "ops", None, "console")}
+    away = {3: record(3, "web-3", 180), 4: record(4, "web-4", None)}
+    entries = {node: SimpleNamespace(record=found) for node, found in away.items()}
+    members = {node: SimpleNamespace(present=True, record=found) for node, found in here.items()}
+    inventory = SimpleNamespace(entry=entries.get, away=lambda: list(entries.values()))
+    support = BuildSupport(cast(Any, SimpleNamespace(members=members)), cast(Any, None), cast(Any, inventory))
+    for node in (3, 5):
+        support.refuse_old_host(node)
+    support.refuse_role_append(instead=False)
+    for refuse in (lambda: support.refuse_old_host(4), lambda: support.refuse_role_append(instead=True)):
+        with pytest.raises(Refused, match=r"^web-4\b") as refused:
+            refuse()
+        assert refused.value.code == "old_build"
+    members[6] = SimpleNamespace(present=True, record=record(6, "web-6", None))
+    with pytest.raises(Refused, match=r"^web-6 runs "):
+        support.refuse_role_append(instead=False)
+
+
+def test_reads_spec_answers_with_the_reason_or_none() -> None:
+    link: Any = None
+    assert asyncio.run(reads_spec(link, {"content": PLAIN.encode()})) == {"why": None}
+    assert asyncio.run(reads_spec(link, {"content": b'[[nonsense]]\nname = "x"\n'}))["why"]

@@ -1,0 +1,79 @@
+"""Tests which values a node keeps on its disk, and for how long."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.chain.admin.secrets import Secret
+from agent.secrets.envelope import digest_of, seal
+from agent.secrets.secret_store import EARLY_S, SecretStore
+from discovery.errors import Refused
+from discovery.identity import Identity
+
+ME = Identity.from_seed(bytes(32))
+
+
+def stored(store: SecretStore, value: bytes) -> dict[str, Secret]:
+    """Puts a value into the store, and returns the secrets of a mesh in which it is `db`."""
+    store.put(envelope := seal(value, ME.pub))
+    return {"db": Secret(digest_of(envelope), "ops", 1, ())}
+
+
+def files(folder: Path) -> list[str]:
+    return [path.name for path in folder.iterdir()]
+
+
+def test_value_outlasts_a_restart_until_it_is_replaced_or_removed(tmp_path: Path) -> None:
+    first = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
+    store = SecretStore(tmp_path, ME, holder=True)
+    store.follow(first, {})
+    assert store.secret("db") == b"hunter2"
+    (path,) = tmp_path.iterdir()
+    assert b"hunter2" not in path.read_bytes() and path.stat().st_mode & 0o777 == 0o600
+    store.follow(second := stored(store, b"new"), {})
+    assert (store.secret("db"), files(tmp_path)) == (b"new", [second["db"].sha256])
+    store.follow({}, {})
+    assert files(tmp_path) == [] and "qd secrets set db" in store.why_missing("db")
+
+
+def test_value_whose_record_never_comes_is_deleted(tmp_path: Path) -> None:
+    now_s = 0.0
+    store = SecretStore(tmp_path, ME, holder=True, now_s=lambda: now_s)
+    stored(store, b"hunter2")
+    store.follow({}, {})
+    assert len(files(tmp_path)) == 1
+    now_s = EARLY_S
+    store.follow({}, {})
+    assert files(tmp_path) == []
+
+
+def test_damaged_file_is_deleted_and_its_value_is_lacking(tmp_path: Path) -> None:
+    secrets = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
+    (tmp_path / secrets["db"].sha256).write_bytes(b"\0" * 100)
+    store = SecretStore(tmp_path, ME, holder=True)
+    store.follow(secrets, {})
+    assert (store.lacking(), files(tmp_path)) == ({secrets["db"].sha256}, [])
+    assert "on this host" in store.why_missing("db")
+
+
+def test_host_that_became_limited_deletes_all_and_takes_none(tmp_path: Path) -> None:
+    secrets = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
+    store = SecretStore(tmp_path, ME, holder=False)
+    store.follow(secrets, {})
+    with pytest.raises(Refused):
+        stored(store, b"new")
+    assert (store.secret("db"), store.lacking(), files(tmp_path)) == (None, set(), [])
+
+
+def test_value_that_the_disk_refuses_is_usable_and_written_later(tmp_path: Path) -> None:
+    store, envelope = SecretStore(tmp_path / "gone" / "secrets", ME, holder=True), seal(b"hunter2", ME.pub)
+    secrets = {"db": Secret(digest_of(envelope), "ops", 1, ())}
+    store.follow(secrets, {})
+    with pytest.raises(OSError):
+        store.put(envelope)
+    assert store.secret("db") == b"hunter2"
+    (tmp_path / "gone").mkdir()
+    store.follow(secrets, {})
+    assert files(tmp_path / "gone" / "secrets") == [digest_of(envelope)]

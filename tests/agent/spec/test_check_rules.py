@@ -1,0 +1,97 @@
+"""`[[check]]` in a spec: its defaults, its refusals with their lines, and its warnings."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.checks.probers import Host
+from agent.spec.check_rules import check_warnings, every_ms, grace_ms, period_ms, timeout_ms
+from agent.spec.compat import unsupported_keys
+from agent.spec.parser import read_spec
+from discovery.errors import LocalError
+
+FIRST = '[[check]]\nname = "first"\nurl = "tcp://db:5432"\n\n'
+URL = 'url = "https://shop.example/"\n'
+
+
+def second(keys: str) -> str:
+    """Returns a spec whose second check begins in line 5, and has these keys from line 7 on."""
+    return f'{FIRST}[[check]]\nname = "shop"\n{keys}\n'
+
+
+@pytest.mark.parametrize(
+    ("keys", "every", "timeout"),
+    [("", 60_000, 10_000), ('every = "2s"', 2_000, 2_000), ('every = 90\ntimeout = "30s"', 90_000, 30_000)],
+)
+def test_times_of_a_url_have_defaults(keys: str, every: int, timeout: int) -> None:
+    check = read_spec(second(URL + keys)).check[1]
+    assert (every_ms(check), timeout_ms(check)) == (every, timeout)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "period"), [("0 3 * * *", None), ("@daily", None), ("5s", 5_000), ("1d", 86_400_000)]
+)
+def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) -> None:
+    check = read_spec(second(f'heartbeat = "{schedule}"')).check[1]
+    assert (period_ms(check), grace_ms(check)) == (period, 3_600_000)
+
+
+@pytest.mark.parametrize(
+    ("keys", "line", "words"),
+    [
+        ("", 5, "`url`: missing"),
+        (URL + 'heartbeat = "1d"', 7, "exactly one of url and heartbeat"),
+        ('url = "shop.example"', 7, "not a URL"),
+        ('url = "ftp://shop.example"', 7, "or ping://HOST"),
+        ('url = "tcp://db"', 7, "no port"),
+        ('url = "https://me:hunter2@shop.example/"', 7, "leave out user and password"),
+        (URL + 'every = "1s"', 8, "2s at least"),
+        (URL + 'timeout = "soon"', 8, "not a duration"),
+        (URL + 'interval = "1m"', 8, "did you mean `every`"),
+        (URL + "status = 200", 8, "status = [200, 401]"),
+        (URL + "count = 0", 8, "`count`"),
+        (URL + 'on = "site"', 8, "`on`"),
+        (URL + 'grace = "1h"', 8, "only for a check with `heartbeat`"),
+        (URL + 'secrets = { Host = "name" }', 8, "sets the header Host by itself"),
+        (URL + 'secrets = { Authorization = "Bearer hunter2" }', 8, "not the names of secrets"),
+        ('url = "tcp://db:1"\ncontains = "ok"', 8, "means nothing for tcp://"),
+        ('url = "dns://shop.example"\ncontains = "ok"', 8, "no address"),
+        ('heartbeat = "0 25 * * *"', 7, "as in a crontab"),
+        ('heartbeat = "@reboot"', 7, "@reboot names no time"),
+        (URL + 'on = "web-1 web-2"', 8, "node=web-1,web-2"),
+        ('heartbeat = "4s"', 7, "5s at least"),
+        ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
+        ('heartbeat = "1d"\nevery = "1m"', 8, "only for a check with a `url`"),
+    ],
+)
+def test_wrong_check_is_refused_with_its_line(keys: str, line: int, words: str) -> None:
+    with pytest.raises(LocalError) as refusal:
+        read_spec(second(keys))
+    text = str(refusal.value)
+    assert text.startswith(f"line {line}: check shop: ") and words in text and "hunter2" not in text
+
+
+def test_second_use_of_a_name_and_check_number_1001_are_refused_with_their_lines() -> None:
+    with pytest.raises(LocalError, match=r"^line 6: check first: `name` appears twice"):
+        read_spec(FIRST * 2)
+    with pytest.raises(LocalError, match=r"^line 4001: check: 1001 of them; 1000 at most"):
+        read_spec(FIRST * 1001)
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [(URL, ""), ('url = "http://shop.example/"', "unencrypted"), (URL + "verify = false", "verify")],
+)
+def test_secrets_that_others_could_read_give_a_warning(keys: str, words: str) -> None:
+    spec = read_spec(second(keys + '\nsecrets = { Authorization = "token" }'))
+    assert [words in line for line in check_warnings(spec.check)] == [True] * bool(words)
+
+
+@pytest.mark.parametrize(("on", "count"), [("node=web-9", 1), ("node=web-*", 0)])
+def test_on_that_matches_no_host_gives_a_warning(on: str, count: int) -> None:
+    spec = read_spec(second(f'heartbeat = "1d"\non = "{on}"'))
+    assert len(list(check_warnings(spec.check, [Host(id=1, name="web-1")]))) == count
+
+
+def test_older_versions_are_asked_about_a_spec_with_checks() -> None:
+    assert unsupported_keys('[[alert]]\nname = "a"\nwhen = "fleet"\n' + FIRST) == "[[check]]"

@@ -1,0 +1,44 @@
+"""Tests of how a recorded command ended."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.exec.remote_command import Ending
+from agent.exec.running_commands import describe
+from agent.views.audit import AuditRow
+from agent.views.command_outcome import exit_status, failure_text
+from tui.cli.audit import audit_table
+
+
+@pytest.mark.parametrize(
+    ("ending", "status", "failure"),
+    [
+        (Ending(0, False, 0), 0, ""),
+        (Ending(100, False, 0), 100, "exit 100"),
+        (Ending(143, True, 0), None, "timed out"),
+        (Ending(None, False, 0), None, ""),
+    ],
+)
+def test_outcome_is_read_from_the_record_of_the_target(
+    ending: Ending, status: int | None, failure: str
+) -> None:
+    _, reason, code = describe(ending, abandoned=False)
+    new = {"reason": "other words: exit 7", "code": code, "status": None if code else ending.status}
+    for record in (new, {"reason": reason}, {"reason": f"sh -c 'echo : exit 7': {reason}"}):
+        run, copy = {**record, "op": "run"}, {**record, "op": "copy"}
+        assert (exit_status(run), failure_text(run)) == (status, failure)
+        assert (exit_status(copy), failure_text(copy)) == (None, "")
+
+
+def test_words_of_a_running_command_are_no_outcome() -> None:
+    assert exit_status({"op": "run", "reason": "sh -c 'exit 7'"}) is None
+
+
+def test_failed_command_is_trouble_in_the_audit() -> None:
+    row = AuditRow({"op": "run", "result": "done", "reason": "false: exit 1", "verified": True}, 0.0)
+    assert (row.outcome, row.result, row.needs_attention, row.role) == ("exit 1", "done", True, "hot")
+    assert "exit 1 " in audit_table([row.data]).replace("  ", " ")
+    fine = AuditRow({"op": "run", "result": "done", "reason": "true: exit 0", "verified": True}, 0.0)
+    assert (fine.outcome, fine.needs_attention) == ("done", False)
+    assert row.weight < fine.weight
