@@ -28,10 +28,11 @@ with StartupInterrupt():
     import click
 
     from agent.process.signals import EXIT_SIGNALS, install_handlers
-    from tui.cli.common import document, is_terminal, json_line, out, say
+    from tui.cli.common import document, is_terminal, json_line, out
     from tui.cli.program import INTERRUPTED, run_command
     from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
+    from tui.ops.scope import say
 
 if TYPE_CHECKING:
     from tui.demo.demo_fleet import Fleet
@@ -212,11 +213,11 @@ COLOURS = {"pass": "green", "fail": "red"}
 
 async def _console(fleet: Fleet, ended: Ending, for_s: float | None, lively: bool) -> int:
     """The console on the fleet; with `lively` there is something to see, and three things to try."""
-    from tui.cli.common import Scope
     from tui.cli.console import run_app
     from tui.client.attach import attach
     from tui.client.connect import attach_entry
     from tui.client.console_node import ConsoleNode
+    from tui.ops.scope import Scope
 
     os.environ |= {"QD_BIND": "127.0.0.1", "QD_NO_MDNS": "1"}  # what is started from here is of the demo, too
     scope = Scope(fleet.home, None, None, None, False, {"attach": None, "read_only": False})

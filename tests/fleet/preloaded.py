@@ -35,7 +35,7 @@ LAZY_MODULES = {
     "encodings.ascii",
     "encodings.idna",
     "tui.cli.text_table",
-    "tui.cli.deploy_mesh",
+    "tui.deploy.membership",
 }
 """Modules that the programs import only when they need them."""
 START_VARIABLES = ("LD_", "PYTHON", "LC_", "LANG", "FAKETIME")

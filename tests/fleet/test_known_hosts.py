@@ -26,13 +26,13 @@ from agent.process.home import Home, make_identity
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.sshd import Sshd, ssh_with_settings
 from tests.free_port import free_port
-from tui.cli.common import Scope
-from tui.cli.deploy_mesh import MeshMembership
 from tui.client.all_nodes import watch
 from tui.client.attach import attach
 from tui.client.ssh_carrier import INSIDE
+from tui.deploy.membership import MeshMembership
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
+from tui.ops.scope import Scope
 
 pytestmark = pytest.mark.fleet
 

@@ -21,12 +21,12 @@ from agent.process.home import Home
 from discovery.errors import LinkClosed
 from discovery.member import Addr
 from tests.fleet.harness import Fleet, wait_for
-from tui.cli.common import Scope
 from tui.cli.lists import collect
 from tui.client import any_host
 from tui.client.attach import attach
 from tui.client.client import Client
 from tui.keys.known_hosts import KnownHost, KnownHosts
+from tui.ops.scope import Scope
 
 pytestmark = pytest.mark.fleet
 

@@ -17,10 +17,10 @@ from agent.process.home import Home
 from agent.process.home.hanging import Hanging
 from agent.process.home.spawn import SpawnRegistry, free_slot, numbered_slot, numbered_slots, shared_options
 from tests.fleet.harness import Fleet, wait_for
-from tui.cli.common import Scope
-from tui.cli.deploy_mesh import MeshMembership
-from tui.cli.workstation_offer import mark_own_node
 from tui.client.console_node import ConsoleNode
+from tui.deploy.membership import MeshMembership
+from tui.deploy.procedure import mark_own_node
+from tui.ops.scope import Scope
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 

@@ -13,9 +13,10 @@ import msgspec
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.wording import counted, some_names, span_text, with_advice
-from tui.cli.common import STDIN, Scope, document, out, read_text, run, say, scoped
+from tui.cli.common import STDIN, document, out, read_text, run, scoped
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.mesh.admission.bootstrap import JoinPlan
@@ -55,7 +56,7 @@ def invite(scope: Scope) -> None:
 
 async def _invite(scope: Scope) -> None:
     from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
-    from tui.cli.mesh_keys import ask_token
+    from tui.ops.mesh_keys import ask_token
 
     ttl_ms = int(scope.more["ttl"])
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
@@ -363,7 +364,7 @@ async def _rotate(scope: Scope) -> int:
 
 async def _take_new_key(scope: Scope, client: Client) -> None:
     """Gets the new key for this machine, unless a node here has got it."""
-    from tui.cli.mesh_keys import bundle_of_agent, update_own_keys
+    from tui.ops.mesh_keys import bundle_of_agent, update_own_keys
 
     if client.entry is None and client.mesh in scope.home.meshes():
         try:

@@ -14,11 +14,12 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
-from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list
 from tui.cli.send_op import reason_field, report, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator

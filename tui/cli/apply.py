@@ -9,7 +9,7 @@ import click
 
 from discovery.errors import LocalError
 from discovery.wording import counted
-from tui.cli.common import Scope, document, out, read_text, run, say, scoped
+from tui.cli.common import document, out, read_text, run, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.mesh_client import connect_to_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
@@ -31,6 +31,7 @@ from tui.ops.apply_spec import (
     spec_warnings,
 )
 from tui.ops.condition import Condition, new_condition
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.spec.diff import SpecDiff

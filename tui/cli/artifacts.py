@@ -16,10 +16,11 @@ import click
 
 from agent.views.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
+from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
 from tui.client.reconnect import ask_after_updates
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.programs.copies.upload import UploadSource

@@ -20,11 +20,12 @@ from agent.core.unanswered import Unanswered
 from discovery import levels
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.wording import counted
-from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -9,9 +9,10 @@ import click
 
 from agent.core.lists.checks import CHECKS
 from discovery.errors import Refused
-from tui.cli.common import Scope, document, out, run, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.exit_codes import USAGE, Fail, nearest
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator

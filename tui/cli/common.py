@@ -9,7 +9,6 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
@@ -22,11 +21,10 @@ from agent.process.home import Home
 from agent.process.host_text import with_host_text
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
-    from tui.keys.signers import Signer
-    from tui.ops.sender import TargetResolver
+    pass
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -37,43 +35,6 @@ REACH = ("home", "via", "mesh", "operator_key", "json")
 
 UNASKED = "tui.cli.unasked"
 """Set in the context of a command that would have asked, but had no terminal."""
-
-
-@dataclass(frozen=True)
-class Scope:
-    """The options that every command takes: home, agent to ask, and output format."""
-
-    home: Home
-    via: str | None
-    mesh: str | None
-    operator_key: Path | None
-    json: bool
-    more: dict[str, Any]
-    """Further shared options of this command, by name."""
-    _signers: list[Signer] = field(default_factory=list)
-
-    @property
-    def timeout_s(self) -> float:
-        return int(self.more.get("timeout") or 30_000) / 1000
-
-    async def signer(self) -> Signer:
-        """Returns the operator's key. It is loaded once, because that may ask for a passphrase."""
-        from tui.keys.signers import find_signer
-
-        if not self._signers:
-            self._signers.append(await find_signer(self.home, self.operator_key))
-        return self._signers[0]
-
-    def resolver(self) -> TargetResolver:
-        from tui.ops.sender import TargetResolver
-
-        return TargetResolver(self.home, self.via, self.mesh, self.operator_key, say)
-
-    async def attach(self) -> Client:
-        """Returns a client of the agent that answers this command."""
-        from tui.client.attach import attach
-
-        return await attach(self.home, self.via, self.mesh, self.operator_key, tell=say)
 
 
 def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable[[F], Any]:
@@ -193,13 +154,6 @@ def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
         return decode_text(data)
     except ValueError as why:
         raise Fail(USAGE, f"{path}: {why}") from why
-
-
-def say(line: str) -> None:
-    """Prints one line for people, always on stderr."""
-    from agent.views.safe_text import clean
-
-    click.echo(clean(line), err=True)
 
 
 def out(text: str) -> None:

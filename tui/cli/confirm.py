@@ -15,11 +15,12 @@ from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names, span_text
-from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
+from tui.cli.common import document, must_confirm, out, run, scoped
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.ops.sender import Target

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tui.cli.common import Scope, is_terminal, say, scoped
+from tui.cli.common import is_terminal, scoped
 from tui.cli.first_start import first_start, meshes_to_join
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import OpResult
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.process.home import Home

@@ -17,11 +17,12 @@ from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 from discovery.wording import span_text
-from tui.cli.common import STDIN, Scope, document, out, run, say, scoped
+from tui.cli.common import STDIN, document, out, run, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

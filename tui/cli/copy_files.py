@@ -18,12 +18,13 @@ from agent.process.host_text import host_text, is_text
 from discovery.errors import Refused
 from discovery.identity import NODE_NAME
 from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
-from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.core.ops.answers import Challenge

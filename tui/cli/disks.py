@@ -9,9 +9,10 @@ from agent.core.lists.listing import Listing
 from agent.process.host_text import host_text
 from discovery.errors import Refused
 from discovery.levels import too_old
-from tui.cli.common import Scope, run, scoped
+from tui.cli.common import run, scoped
 from tui.cli.lists import list_command, print_list, read_list
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope
 
 disks = list_command(
     DISKS,

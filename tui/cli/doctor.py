@@ -23,8 +23,9 @@ from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.wording import counted
-from tui.cli.common import Scope, colours, document, is_terminal, out, run, scoped
+from tui.cli.common import colours, document, is_terminal, out, run, scoped
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row

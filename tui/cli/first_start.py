@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tui.cli.common import Scope, say
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.process.home import Home

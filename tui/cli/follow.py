@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.cli.common import Scope, is_terminal, json_line, out
+from tui.cli.common import is_terminal, json_line, out
 from tui.client.all_nodes import is_left, watch
 from tui.client.reconnect import reconnecting
 from tui.console.remote_events import known_others
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import click
 
-from tui.cli.common import Scope, document, out, run, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
 from tui.exit_codes import OK
 from tui.ops.op_result import TAKEN, blank_result
+from tui.ops.scope import Scope
 
 VERB = "forget"
 

@@ -10,9 +10,10 @@ from typing import Any
 import click
 
 from discovery.errors import Refused
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import document, node_names, out, run, scoped
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 DAY = "24h"
 MINUTE_MS = 60_000

@@ -9,8 +9,9 @@ import click
 
 from agent.process.linux import require_linux
 from discovery.errors import LocalError
-from tui.cli.common import Scope, document, must_confirm, out, run, say, scoped
+from tui.cli.common import document, must_confirm, out, run, scoped
 from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.mesh.admission.bootstrap import BootstrapPlan

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from discovery.errors import LocalError
-from tui.cli.common import Scope, document, is_terminal, must_confirm, out, run, say, scoped
+from tui.cli.common import document, is_terminal, must_confirm, out, run, scoped
 from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.incident_file import SignedIncident

@@ -8,11 +8,12 @@ from agent.core.lists.jobs import JOBS
 from discovery.errors import Refused
 from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
-from tui.cli.common import Scope, document, out, run, say, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
+from tui.ops.scope import Scope, say
 
 job_argument = click.argument("job", metavar="ID")
 

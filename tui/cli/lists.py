@@ -19,11 +19,12 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
 from tui.cli.time_options import time_option
 from tui.client.reconnect import optional_answer, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

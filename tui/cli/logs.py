@@ -14,12 +14,13 @@ import click
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
-from tui.cli.common import Scope, is_terminal, json_line, node_names, out, run, say, scoped
+from tui.cli.common import is_terminal, json_line, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.host.log_query import LogQuery

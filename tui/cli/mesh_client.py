@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
-from tui.cli.common import Scope, say
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

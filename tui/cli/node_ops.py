@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tui.cli.common import Scope, node_names, run, say, scoped
+from tui.cli.common import node_names, run, scoped
 from tui.cli.op_forecast import confirm, forecast_of, show_forecast
 from tui.cli.send_op import asks, print_result, reason_field, report, require_yes, send_op, wait_after
 from tui.cli.targets import Selection, require_names, select_targets
 from tui.cli.when_back import GONE_STATES, HINT, leave_orders, split_away, when_back_options
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Row

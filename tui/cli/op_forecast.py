@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.cli.common import Scope, document, out, say
+from tui.cli.common import document, out
 from tui.cli.send_op import Missed, require_yes
 from tui.exit_codes import FAILED, OK, Fail
 from tui.ops.op_result import blank_result
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.model.blast import Forecast

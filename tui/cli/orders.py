@@ -9,11 +9,12 @@ import click
 
 from agent.core.lists.orders import ORDERS
 from discovery.errors import Refused
-from tui.cli.common import Scope, run, scoped
+from tui.cli.common import run, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import report, send_op
 from tui.ops.find_by_id import find_id, ids_like
+from tui.ops.scope import Scope
 
 WITHDRAW = "withdraw_order"
 

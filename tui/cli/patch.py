@@ -12,9 +12,10 @@ import click
 
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.ops.sender import Target

@@ -18,10 +18,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
 from discovery.errors import QuarterdeckError
-from tui.cli.common import Scope, is_terminal, out, say
+from tui.cli.common import is_terminal, out
 from tui.cli.program import COMMANDS, is_locator
 from tui.cli.show import show_view
 from tui.exit_codes import OK, USAGE, error_line, status_of, text_of
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator

@@ -11,9 +11,10 @@ import click
 
 from agent.core.lists.list_spec import Row
 from discovery.wording import some_names
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

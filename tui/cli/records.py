@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import RemoteError
-from tui.cli.common import STDIN, Scope, document, json_line, out, read_input, run, say, scoped
+from tui.cli.common import STDIN, document, json_line, out, read_input, run, scoped
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, printed_row
 from tui.client.reconnect import TRY_EVERY_S, reconnecting, retry_on_lost_link
 from tui.exit_codes import OK, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

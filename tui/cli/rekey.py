@@ -7,8 +7,9 @@ import shlex
 import click
 
 from agent.process.home import Home
-from tui.cli.common import Scope, document, out, scoped
+from tui.cli.common import document, out, scoped
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope
 
 
 @click.command()

@@ -9,8 +9,9 @@ from typing import IO
 
 import click
 
-from tui.cli.common import Scope, scoped
+from tui.cli.common import scoped
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope
 
 
 @click.command()

@@ -17,11 +17,12 @@ from agent.core.rights import ADMIN, require_max_role
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
-from tui.cli.common import Scope, colours, json_out, node_names, run, say, scoped
+from tui.cli.common import colours, json_out, node_names, run, scoped
 from tui.cli.send_op import send_op
 from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.ops.op_result import exit_status
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.core.lists.listing import Listing
-from tui.cli.common import Scope, document, node_names, out, run, say, scoped
+from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.lists import collect, say_missing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

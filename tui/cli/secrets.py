@@ -10,11 +10,12 @@ import click
 
 from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
-from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
+from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.ops.op_result import OpResult

@@ -11,9 +11,10 @@ import click
 
 from discovery.errors import Refused
 from discovery.wording import span_text
-from tui.cli.common import Scope, document, must_confirm, out, say
+from tui.cli.common import document, must_confirm, out
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.op_result import RESULT_KEYS, OpResult, exit_status, failure_line
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.keys.signers import Fields

@@ -15,13 +15,14 @@ import click
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
-from tui.cli.common import Scope, node_names, run, scoped
+from tui.cli.common import node_names, run, scoped
 from tui.cli.node_ops import ACTING, OF_A_DAEMON
 from tui.cli.op_forecast import confirm, show_forecast
 from tui.cli.send_op import asks, report, send_op, wait_after
 from tui.cli.targets import resolve_targets
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import TAKEN
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.model.blast import Forecast

@@ -12,13 +12,14 @@ from agent.core.lists.listing import AWAY, CUT
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
-from tui.cli.common import Scope, node_names, out, run, say, scoped
+from tui.cli.common import node_names, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.targets import is_term
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE as WRONG_USE
 from tui.exit_codes import Fail
+from tui.ops.scope import Scope, say
 
 MINUTE_MS = 60_000
 

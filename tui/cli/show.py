@@ -17,12 +17,13 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
 from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import Scope, document, is_terminal, node_names, out, run, say, scoped
+from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, is_left
 from tui.client.reconnect import optional_answer, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator

@@ -9,10 +9,11 @@ import click
 
 from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
-from tui.cli.common import Scope, document, is_terminal, out, run, say, scoped
+from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import connect_to_mesh
 from tui.client.reconnect import retry_on_lost_link
+from tui.ops.scope import Scope, say
 from tui.ops.spec_history import SpecHistory, read_history
 
 

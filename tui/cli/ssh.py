@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from discovery.errors import LocalError, Refused, Unreachable
-from tui.cli.common import Scope, node_names, run, say, scoped
+from tui.cli.common import node_names, run, scoped
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from discovery.links import Tunnel

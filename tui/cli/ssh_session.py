@@ -27,12 +27,13 @@ with StartupInterrupt():
 
     from agent.core.lists import LISTS
     from discovery.errors import Unreachable
-    from tui.cli.common import Scope, say, scoped
+    from tui.cli.common import scoped
     from tui.cli.program import COMMANDS, SECTIONS, command_first, is_locator, run_command
     from tui.cli.program import main as qd
     from tui.cli.sandbox import confine
     from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import NOT_AUTHORISED, USAGE
+    from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -26,7 +26,7 @@ from agent.views.registry import LIST_VIEWS
 from agent.views.spans import line_text
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import counted
-from tui.cli.common import Scope, document, out, run, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
@@ -36,6 +36,7 @@ from tui.model.list_troubles import WATCHED, dead_hosts
 from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.client.client import Client

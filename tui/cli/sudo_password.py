@@ -15,11 +15,12 @@ import click
 from agent.process.system.textfiles import decode_text
 from agent.views.safe_text import clean
 from discovery.wording import some_names
-from tui.cli.common import STDIN, is_terminal, read_input, say
+from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail
+from tui.ops.scope import say
 
 if TYPE_CHECKING:
-    from tui.cli.host_tasks import HostTask
+    from tui.deploy.host_task import HostTask
 
 FILE_MAX_BYTES = 4096
 TRIES = 3

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
-from discovery.errors import QuarterdeckError
-from tui.cli.common import Scope, node_names, run, scoped
+from tui.cli.common import node_names, run, scoped
 from tui.cli.node_ops import ACTING, act_on_nodes
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
+    pass
 
 FILTER = "tag."
 """Begins a filter such as tag.zone=a, which selects nodes. All other words with `=` are tags."""
@@ -45,19 +45,6 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     add, remove = typed_tags(tags, untag), list(dict.fromkeys(untag))
     remember = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
     return run(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
-
-
-async def tag_node(
-    scope: Scope, client: Client, node: str, add: Mapping[str, str], remove: Collection[str]
-) -> None:
-    """Changes the tags of the node with that id. Raises QuarterdeckError if that fails."""
-    from tui.ops.sender import OpSender
-
-    fields = {"add": dict(add), "remove": list(remove)}
-    result = await OpSender(client, await scope.signer()).act("tag", node, fields)
-    if result["result"] != "done":
-        raise QuarterdeckError(str(result["reason"] or result["result"]))
-    KnownHosts(scope.home).retag(node, add, remove)
 
 
 def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:

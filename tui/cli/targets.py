@@ -12,10 +12,10 @@ import click
 
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names
-from tui.cli.common import Scope
 from tui.cli.send_op import Missed, asks, require_yes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator

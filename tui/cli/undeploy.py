@@ -9,20 +9,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tui.cli.common import Scope, must_confirm, run, say, scoped
-from tui.cli.host_tasks import (
-    HostTask,
-    add_running_hosts,
-    host_tasks,
-    hosts_argument,
-    inspect_hosts,
-    print_results,
-)
+from tui.cli.common import must_confirm, run, scoped
+from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.targets import require_names
+from tui.deploy.host_task import HostTask, add_running_hosts, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
-    from tui.cli.deploy_mesh import MeshMembership
+    from tui.deploy.membership import MeshMembership
 
 DRAIN_MS = 300_000
 
@@ -52,7 +47,7 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
 
 
 async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
-    from tui.cli.deploy_mesh import MeshMembership
+    from tui.deploy.membership import MeshMembership
 
     works = host_tasks(hosts)
     async with AsyncExitStack() as stack:

@@ -11,11 +11,11 @@ import click
 from agent.core.quantities import duration_ms
 from discovery.errors import Refused
 from discovery.levels import too_old
-from tui.cli.common import Scope
 from tui.cli.send_op import send_op
 from tui.cli.targets import is_term
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.keys.signers import Fields

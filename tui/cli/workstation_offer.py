@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import NamedTuple
 
 import click
-import psutil
 
 from agent.core.lists.chains import CHAINS
 from agent.process.home import Home, RunEntry
 from agent.views.chains import ChainRow
 from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
-from tui.cli.common import Scope, say
 from tui.client.connect import attach_entry
 from tui.client.nearby_agents import hosts_of
 from tui.client.workstations import Workstations
-
-ENDS_WITHIN_S = 60.0
-"""Time for an agent to end, with the programs that it runs."""
+from tui.ops.scope import Scope, say
 
 
 class NeedlessNode(NamedTuple):
@@ -69,23 +64,3 @@ async def offer_to_end(scope: Scope, mesh: str, asks: bool) -> None:
         async with await attach_entry(scope.home, node.entry) as client:
             result = await OpSender(client, await scope.signer()).act("kill", client.id)
         say(f"{name}: ends now" if result["result"] in TAKEN else f"{name}: still runs: {result['reason']}")
-
-
-async def mark_own_node(home: Home, mesh: str) -> None:
-    """Starts the node again that `qd deploy` of 0.2.0 started on this machine: as a workstation."""
-    from agent.process.home.spawn import SpawnRegistry
-    from tui.client.spawner import slot_in_home, start, wait_until_ready
-
-    for entry in SpawnRegistry(home).entries():
-        if (entry.mesh, entry.kind, entry.workstation) != (mesh, "gateway", None):
-            continue
-        slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
-        if slot is None or slot.name is not None:  # `qd deploy` gave no name
-            continue
-        process = psutil.Process(entry.pid)
-        process.terminate()
-        await asyncio.to_thread(process.wait, ENDS_WITHIN_S)
-        found = await wait_until_ready(start(home, mesh, "gateway", seat=slot, workstation=True))
-        say(
-            f"{found['name']}: is marked as your own machine now; filters and specs leave it out unless they name it"
-        )

@@ -393,8 +393,9 @@ class Answering:
 
 @pytest.fixture
 def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
-    from tui.cli import audit, common
+    from tui.cli import audit
     from tui.cli.program import run_command
+    from tui.ops.scope import Scope
 
     client = Answering()
 
@@ -408,7 +409,7 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
     async def find_signer(*_: Any) -> Signer:
         return Signer()
 
-    monkeypatch.setattr(common.Scope, "attach", attach)
+    monkeypatch.setattr(Scope, "attach", attach)
     monkeypatch.setattr("tui.keys.signers.find_signer", find_signer)
 
     def run(*words: str) -> tuple[int, str, str]:

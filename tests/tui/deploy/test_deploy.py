@@ -29,18 +29,18 @@ from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import archive_of
-from tui.cli.deploy import _plan, _prepare
-from tui.cli.host_tasks import HostTask
 from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, ran
 from tui.deploy.deploy_host import DeployHost, Settings
 from tui.deploy.host_config import setting, with_setting, with_ssh_port
 from tui.deploy.host_scripts import ssh_port
+from tui.deploy.host_task import HostTask
 from tui.deploy.installation import this_host
 from tui.deploy.node_names import node_name
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
+from tui.deploy.procedure import _prepare, plan_text
 from tui.deploy.python_choice import own_python
 from tui.deploy.replica_check import handed_on, lost
 from tui.deploy.service_choice import Request
@@ -350,7 +350,7 @@ def test_plan_names_the_nodes_that_the_host_has_already(
     host.stand = {"record": None, "version": None, "others": others}
     work = HostTask("ops1@web", host)
     work.settings = Settings("lab", "web-2", "compute")
-    _, _, found = _plan(work).partition(". It will be one more node beside ")
+    _, _, found = plan_text(work).partition(". It will be one more node beside ")
     assert found == beside
 
 

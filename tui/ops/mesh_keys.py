@@ -13,7 +13,7 @@ from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity
 from discovery.errors import RemoteError
 from discovery.identity import Identity, verify
-from tui.cli.common import Scope
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.client.client import Client

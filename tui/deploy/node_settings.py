@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tui.cli.host_tasks import HostTask
+from tui.deploy.host_task import HostTask
 
 if TYPE_CHECKING:
-    from tui.cli.deploy_mesh import MeshMembership
     from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.membership import MeshMembership
     from tui.deploy.node_names import KnownNode
 
 KIND = "compute"

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import click
 
-from tui.cli.common import Scope, say
-from tui.cli.deploy_mesh import MeshMembership
 from tui.deploy.login_key import LoginKey, shown
+from tui.deploy.membership import MeshMembership
 from tui.deploy.ssh_login import Ssh
+from tui.ops.scope import Scope, say
 
 ROLE = "operate"
 

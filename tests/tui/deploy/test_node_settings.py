@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tests.tui.deploy.test_deploy import FACTS
-from tui.cli.deploy_settings import choose_settings
-from tui.cli.host_tasks import HostTask
 from tui.deploy.deploy_host import DeployHost, Settings
+from tui.deploy.host_task import HostTask
+from tui.deploy.node_settings import choose_settings
 from tui.deploy.service_choice import Request
 from tui.keys.known_hosts import KnownHost, SshLogin, updated
 

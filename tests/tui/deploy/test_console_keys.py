@@ -11,7 +11,7 @@ import click
 import pytest
 
 from agent.process.home import Home
-from tui.cli.deploy_console_key import ConsoleKeys
+from tui.deploy.console_keys import ConsoleKeys
 from tui.deploy.login_key import LoginKey
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOt6vdWAKPsx1WP6/VWzyIdRWwAdEj+jUMfkYdWCi06U"

@@ -20,8 +20,6 @@ from agent.process.home import write_private
 from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
-from tui.cli.common import Scope, say
-from tui.cli.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
 from tui.client.all_nodes import all_nodes, resolve_missing
 from tui.client.any_host import NoHostAnswers, attach_any
 from tui.client.attach import reaches_a_host
@@ -34,7 +32,9 @@ from tui.deploy.host_facts import NodeRow
 from tui.deploy.replica_check import able, handed_on, lost
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up, with_settings
+from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
 from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.scope import Scope, say
 
 SEEN_S = 45.0
 """Time for the mesh to see a node that runs."""
