@@ -12,7 +12,7 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -45,7 +45,8 @@ from discovery.identity import node_id
 from discovery.wording import counted
 
 if TYPE_CHECKING:
-    from agent.alerts.alert_loop import AlertLoop
+    from agent.alerts.delivery import Delivery
+    from agent.alerts.evaluator import Evaluator
 
 COMMIT_WAIT_S = 0.5
 """Seconds to wait until another node has the record. The notification is sent even without that."""
@@ -64,6 +65,20 @@ ACKED_SHOWN = 8
 """Number of acked alerts that consoles name in every view."""
 
 
+class Loop(Protocol):
+    """The part of `AlertLoop` that the manager uses. Only a node that evaluates alerts has one."""
+
+    evaluator: Evaluator
+    delivery: Delivery
+
+    def wake(self) -> None: ...
+    def apply_rules(self) -> None: ...
+    def admin_changed(self, state: AdminState) -> None: ...
+    def pending(self) -> list[dict[str, Any]]: ...
+    async def run(self) -> None: ...
+    async def close(self) -> None: ...
+
+
 class AlertManager:
     """Runs the alert loop on the nodes that notify or stand by."""
 
@@ -73,7 +88,7 @@ class AlertManager:
         candidacy: Candidacy,
         engine: Engine,
         chains: NodeChains,
-        make_loop: Callable[[AlertManager], AlertLoop],
+        make_loop: Callable[[AlertManager], Loop],
         daemons_by_spec: Callable[[int], set[str]],
     ) -> None:
         """`daemons_by_spec(node)`: returns the names of the daemons that belong on a dead node by the spec."""
@@ -100,7 +115,7 @@ class AlertManager:
         self._read_ids = BoundedDict[bytes, int]()
         """Id of the last record read, by the node that wrote it."""
         self._acked: Mapping[str, Acked] = {}
-        self._loop: AlertLoop | None = None
+        self._loop: Loop | None = None
         self._tasks = Tasks("alerts")
         self._pings = Pings(self.contacts, self._tasks, self._is_pinging, self._hand_over_pings)
         self._contacts_check: asyncio.Task[None] | None = None

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from discovery.topic import Topic
 
 if TYPE_CHECKING:
     from agent.chain.admin.admin_state import AdminState
-    from agent.programs.copies.holdings import Key
     from agent.spec.spec_file import FleetSpec
     from discovery.errors import Refused
     from discovery.member import Addr
@@ -42,7 +41,7 @@ class NodeTopics:
         """Other secrets or contacts are in force, or a value of one has arrived."""
         self.spec_accepted: Topic[[FleetSpec]] = Topic()
         """Another fleet spec is in force."""
-        self.replica_counts_changed: Topic[[Mapping[Key, int]]] = Topic()
+        self.replica_counts_changed: Topic[[Mapping[tuple[Literal["chain", "artifact"], str], int]]] = Topic()
         """The spec wants another number of copies of artifacts or chains; with the number of each."""
         self.alert_records_changed: Topic[[]] = Topic()
         """The chain of alerts has other records."""

@@ -6,41 +6,13 @@ fetches the lists often for a while (`agent.alerts.poll_schedule`).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
-from math import inf
 from typing import TYPE_CHECKING
 
 from agent.core.lists.disks import OK
 
 if TYPE_CHECKING:
-    from agent.node.parts import Parts
     from agent.node.workload import Workload
-
-APART_S = 60.0
-"""Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
-
-
-class Announcements:
-    """Compares the state of one node with the one that it has announced last."""
-
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._announced: object = None
-        self._announced_s = -inf
-
-    def check(self) -> None:
-        """Announces a change, if there is one and an alert is in force."""
-        parts, now = self._parts, time.monotonic()
-        alerts = parts.api.methods.alerts
-        if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
-            return
-        state = {read: read(parts.workload) for read in set(ANNOUNCED.values())}
-        if state != self._announced:
-            self._announced, self._announced_s = state, now
-            parts.gossip.swim.update_self(now)
-            parts.gossip.pool.flush()
-            alerts.members_changed()
 
 
 def _daemons(workload: Workload) -> object:

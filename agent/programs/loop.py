@@ -41,7 +41,8 @@ from agent.programs.reconciler.inputs import (
 )
 from agent.programs.reconciler.node_lifecycle import NodeLifecycle, Transition
 from agent.programs.reconciler.reconcile import ARMS, run_pass
-from agent.programs.reconciler.snapshot import Snapshot, SnapshotBuilder, document
+from agent.programs.reconciler.snapshot import Snapshot, SnapshotBuilder
+from agent.programs.reconciler.snapshot_json import document
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig
 from agent.programs.recorder import Recorder

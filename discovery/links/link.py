@@ -17,6 +17,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
+import msgspec
+
 from discovery.errors import LinkClosed, LocalError, Refused, Unreachable
 from discovery.links.flow import Inbound, Outbound, StreamEnded
 from discovery.links.frames import (
@@ -32,10 +34,22 @@ from discovery.links.frames import (
     encode_error,
 )
 from discovery.links.limits import Limits, Login
-from discovery.links.tunnel import Tunnel, TunnelMethod
+from discovery.links.tunnel import (
+    Tunnel,
+)
 from discovery.member import Addr, addr_text
 
 _Plain = Callable[["Link", Any], Awaitable[Any] | AsyncIterator[Any]]
+
+
+class TunnelMethod(msgspec.Struct, frozen=True):
+    """A method that serves tunnels. `serve(link, params, tunnel)` refuses by raising, or calls `tunnel.accept()` and
+    carries bytes; the tunnel ends when it returns. It is cancelled when the link is lost, or when the other side gives
+    up before the accept."""
+
+    serve: Callable[[Link, Any, Tunnel], Awaitable[None]]
+
+
 Handler = _Plain | TunnelMethod
 """`async def (link, params) -> result`, an async generator `(link, params)` of a stream's items, or a TunnelMethod.
 Params and results are plain values: dict, list, str, bytes, int, float, bool, None."""

@@ -31,6 +31,7 @@ from discovery.identity import Identity
 from discovery.ip_mapping import unmap_ipv4
 from discovery.links.limits import HandshakeBuckets, Limits, Login, address_key
 from discovery.links.link import Handler, Link, let_sockets_close
+from discovery.links.socket_pair import link_over_socket
 from discovery.links.ssh_channel import (
     ALGORITHMS,
     CHANNEL,
@@ -459,6 +460,23 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         if not running:
             self.set_close_timer(self.listener.limits.login_timeout_s)  # unless the request comes before
         return chan, visit
+
+    async def link_over(self, sock: socket.socket, login: Login) -> Link:
+        listener = self.listener
+        link = await link_over_socket(
+            sock,
+            login,
+            self.addr,
+            methods=listener.methods,
+            limits=listener.limits,
+            counters=listener.counters,
+            dialled=False,
+        )
+        listener.add_link(link)
+        return link
+
+    def count_refused_request(self) -> None:
+        self.listener.counters["refused_request"] += 1
 
     def on_visit_ended(self) -> None:
         """Closes the connection soon if none of its sessions runs any more and the client keeps it open."""

@@ -7,18 +7,14 @@ import os
 import socket
 import tempfile
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import asyncssh
 
 from discovery.errors import Refused
 from discovery.links.limits import Login
 from discovery.links.link import Link
-from discovery.links.socket_pair import link_over_socket
 from discovery.member import Addr
-
-if TYPE_CHECKING:
-    from discovery.links.listener import _LoginConnection
 
 VISITOR = "operator"
 """SSH user name for these sessions."""
@@ -71,12 +67,24 @@ StartVisit = Callable[["StockSession"], VisitHandler]
 session."""
 
 
+class Connection(Protocol):
+    """The ssh connection that a session belongs to."""
+
+    addr: Addr
+
+    def get_agent_path(self) -> str | None: ...
+    def set_close_timer(self, seconds: float | None) -> None: ...
+    def on_visit_ended(self) -> None: ...
+    def count_refused_request(self) -> None: ...
+    async def link_over(self, sock: socket.socket, login: Login) -> Link: ...
+
+
 class StockSession(asyncssh.SSHServerSession[bytes]):
     """The session of one user with a stock ssh client."""
 
     def __init__(
         self,
-        door: _LoginConnection,
+        door: Connection,
         chan: asyncssh.SSHServerChannel[bytes],
         login: Login,
         receive: StartVisit,
@@ -134,23 +142,12 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
     async def link_over(self, sock: socket.socket) -> Link:
         """Returns a link for the user over a socket whose other end belongs to the handler. The link has the user's
         permissions, and ends when they end."""
-        listener = self._door.listener
-        link = await link_over_socket(
-            sock,
-            self.login,
-            self.addr,
-            methods=listener.methods,
-            limits=listener.limits,
-            counters=listener.counters,
-            dialled=False,
-        )
-        listener.add_link(link)
-        return link
+        return await self._door.link_over(sock, self.login)
 
     # --- events of the channel
 
     def _refuse_request(self, *args: Any, **kwargs: Any) -> bool:
-        self._door.listener.counters["refused_request"] += 1
+        self._door.count_refused_request()
         return False
 
     subsystem_requested = _refuse_request

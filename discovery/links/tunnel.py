@@ -11,15 +11,10 @@ import asyncio
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol
-
-import msgspec
+from typing import Any, Protocol
 
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 from discovery.links.frames import BadFrame, Kind, decode_error, encode_error
-
-if TYPE_CHECKING:
-    from discovery.links.link import Link
 
 PIECE_BYTES = 32 * 2**10
 """Most bytes in one frame, so that a call on the same link waits for no more than this."""
@@ -30,14 +25,6 @@ smooth."""
 
 Send = Callable[[Kind, int, Any], None]
 """`(kind, id, body)`: writes one frame of the link."""
-
-
-class TunnelMethod(msgspec.Struct, frozen=True):
-    """A method that serves tunnels. `serve(link, params, tunnel)` refuses by raising, or calls `tunnel.accept()` and
-    carries bytes; the tunnel ends when it returns. It is cancelled when the link is lost, or when the other side gives
-    up before the accept."""
-
-    serve: Callable[[Link, Any, Tunnel], Awaitable[None]]
 
 
 class Stream(Protocol):

@@ -18,7 +18,6 @@ from agent.views.chains import ChainRow, Chains
 from agent.views.fleet import NodeRow
 from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
-from tui.client.mesh_clients import client_for
 from tui.console.alert_ops import (
     SILENCE_FOR,
     ends_silences,
@@ -29,6 +28,7 @@ from tui.console.alert_ops import (
 )
 from tui.console.job_ops import forecast_jobs, selected_jobs
 from tui.console.keymap import OP_VERBS, Action
+from tui.console.mesh_queries import client_for
 from tui.console.widgets.dialogs import Confirm, Pick
 from tui.model.blast import Forecast, forecast
 from tui.model.op_list import OpEntry, SentOps

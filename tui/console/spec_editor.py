@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from agent.process.home.home import write_private
 from agent.views.safe_text import clean
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
-from tui.client.mesh_clients import client_for
 from tui.console.applied_specs import AppliedSpecs
+from tui.console.mesh_queries import client_for
 from tui.console.widgets.dialogs import Choice
 from tui.console.widgets.spec_panels import Key, SpecChange, SpecText
 from tui.model.op_list import OpEntry

@@ -27,8 +27,8 @@ from agent.views.fleet_answers import SILENT_KEPT_S
 from agent.views.logs import LogSource, item_text
 from agent.views.registry import LIST_VIEWS
 from agent.views.services import gaps_of, with_services
-from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll, Poll
+from tui.console.mesh_queries import ask_list
 from tui.model.last_seen import short_text
 from tui.model.list_troubles import WATCHED, WatchedList, dead_hosts
 from tui.model.overview import Trouble

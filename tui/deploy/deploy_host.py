@@ -25,7 +25,7 @@ from tui.deploy.host_facts import (
 from tui.deploy.host_scripts import LOOK, MAY_SUDO, NOTHING, Facts, read_facts, unpack_script
 from tui.deploy.packages import Bundle
 from tui.deploy.platform import Platform
-from tui.deploy.python_choice import HostPython
+from tui.deploy.python_archive import HostPython
 from tui.deploy.service_choice import Request, has_user_agent, means_system
 from tui.deploy.ssh_login import ConnectionLost, HostError, PasswordRefused, Ssh
 

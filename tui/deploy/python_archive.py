@@ -14,12 +14,16 @@ import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING
 
 from agent.process.home import Home
 from agent.process.system.interpreter import BROUGHT_MARK
 from discovery.errors import LocalError
 from tui.deploy.host_facts import LEAST
 from tui.deploy.python_builds import choose_build, download, list_builds, uv_setting
+
+if TYPE_CHECKING:
+    from tui.deploy.host_facts import PythonRecord
 
 TOP = "python"
 LAYOUT = "use `bundled`, `system`, or a folder or .tar.gz that has python/bin/python3, as uv's builds do"
@@ -209,3 +213,34 @@ def _files_of_archive(source: Path) -> Iterator[Entry]:
                 yield name, 0o755, entry.linkname
             elif (file := archive.extractfile(entry) if entry.isreg() or entry.islnk() else None) is not None:
                 yield name, entry.mode, file.read()
+
+
+@dataclass(frozen=True)
+class HostPython:
+    """The Python of one host's agent."""
+
+    number: str
+    """Its version, such as 3.13.9."""
+    path: str
+    """Its program on the host."""
+    bundled: bool
+    archive: PythonArchive | None = None
+    """The archive that the host gets, unless it has this Python."""
+
+    @property
+    def version(self) -> tuple[int, int]:
+        major, minor = self.number.split(".")[:2]
+        return int(major), int(minor)
+
+    @property
+    def name(self) -> str:
+        """Returns the name of its folder, if it was brought; else an empty string."""
+        return PurePosixPath(self.path).parents[1].name if self.bundled else ""
+
+    def record(self) -> PythonRecord:
+        return {
+            "path": self.path,
+            "version": [*self.version],
+            "number": self.number,
+            "bundled": self.bundled,
+        }

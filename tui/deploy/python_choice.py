@@ -4,54 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.process.home import Home
 from discovery.errors import LocalError
-from tui.deploy.python_archive import PythonArchive, bundled_python, python_from
+from tui.deploy.python_archive import HostPython, PythonArchive, bundled_python, python_from
 from tui.deploy.ssh_login import HostError
 
 if TYPE_CHECKING:
     from tui.deploy.deploy_host import DeployHost
-    from tui.deploy.host_facts import PythonRecord
     from tui.deploy.host_scripts import Facts
 
 BUNDLED, SYSTEM = "bundled", "system"
 OLDEST_GLIBC = (2, 28)
 """The C library that the packages of an agent need."""
-
-
-@dataclass(frozen=True)
-class HostPython:
-    """The Python of one host's agent."""
-
-    number: str
-    """Its version, such as 3.13.9."""
-    path: str
-    """Its program on the host."""
-    bundled: bool
-    archive: PythonArchive | None = None
-    """The archive that the host gets, unless it has this Python."""
-
-    @property
-    def version(self) -> tuple[int, int]:
-        major, minor = self.number.split(".")[:2]
-        return int(major), int(minor)
-
-    @property
-    def name(self) -> str:
-        """Returns the name of its folder, if it was brought; else an empty string."""
-        return PurePosixPath(self.path).parents[1].name if self.bundled else ""
-
-    def record(self) -> PythonRecord:
-        return {
-            "path": self.path,
-            "version": [*self.version],
-            "number": self.number,
-            "bundled": self.bundled,
-        }
 
 
 def own_python(facts: Facts) -> HostPython | None:

@@ -14,25 +14,25 @@ import random
 import time
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_frame import Frame, PackedSummary
+from agent.mesh.federation.missing_nodes import MissingNodes
+from agent.mesh.federation.node_backbone import NodeBackbone
+from agent.mesh.federation.publisher_candidates import PublisherCandidates
 from agent.mesh.network.router import Router
 from agent.process.home import RunEntry
 from agent.process.system.addresses import host_fingerprint
 from agent.process.tasks import Tasks
-from discovery.directory import NodeEntry, decode_entries
+from discovery.directory import Directory, NodeEntry, decode_entries
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Link
-from discovery.member import Member, placeholder_member
-from discovery.summary import Summary, unpack_summary
-
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
+from discovery.member import Addr, Member, placeholder_member
+from discovery.summary import SignedSummary, Summary, unpack_summary
 
 RETRY_FIRST_S = 0.3
 RETRY_MAX_S = 10.0
@@ -86,10 +86,30 @@ class Subscription(msgspec.Struct):
     problem: str = ""
 
 
+class Owner(Protocol):
+    """The part of `Federation` that `DirectoryClient` uses."""
+
+    directory: Directory
+    missing_nodes: MissingNodes
+    candidates: PublisherCandidates
+    backbone: NodeBackbone
+
+    def receive_summary(
+        self, signed: SignedSummary, age_s: float, addr: Addr | None, *, of_member: bool
+    ) -> bool: ...
+    def feed(
+        self, mesh: str, entries: list[NodeEntry], gone: dict[int, str], now: float, *, full: bool
+    ) -> None: ...
+    def refresh(self, mesh: str, now: float) -> None: ...
+    def update_last_seen(self, mesh: str, seen: list[tuple[int, int]], now: float) -> None: ...
+    def mark_changed(self) -> None: ...
+    def flush_soon(self) -> None: ...
+
+
 class DirectoryClient:
     """The streams of one node, in `subscriptions` by mesh."""
 
-    def __init__(self, context: NodeContext, tasks: Tasks, router: Router, federation: Federation) -> None:
+    def __init__(self, context: NodeContext, tasks: Tasks, router: Router, federation: Owner) -> None:
         self._context = context
         self._tasks = tasks
         self._router = router
@@ -224,7 +244,7 @@ class DirectoryClient:
 
     async def ready(self) -> None:
         """Waits until the directory is complete, for READY_TIMEOUT_S at most."""
-        if self._federation.candidate:
+        if self._federation.candidates.active:
             return
         self._ensure_source()
         if not self._complete.is_set() and self._federation.candidates.sources():
@@ -234,7 +254,7 @@ class DirectoryClient:
 
     def _ensure_source(self) -> None:
         self._last_read_at = time.monotonic()
-        if self._federation.candidate or self._closing:
+        if self._federation.candidates.active or self._closing:
             return
         if self._source is None or self._source.done():
             self._complete.clear()

@@ -11,22 +11,22 @@ import contextlib
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.host_figures import shown_disk
-from agent.mesh.federation.directory_frame import Frame
-from agent.mesh.federation.missing_nodes import MISSING_MAX, encode_missing, from_inventory
-from discovery.directory import NodeEntry, encode_entries, entry_of
+from agent.core.lists.list_spec import Row
+from agent.mesh.federation.departures import Departures
+from agent.mesh.federation.directory_frame import Frame, PackedSummary
+from agent.mesh.federation.missing_nodes import MISSING_MAX, MissingNodes, encode_missing, from_inventory
+from agent.mesh.inventory.inventory import Inventory
+from discovery.directory import Directory, NodeEntry, encode_entries, entry_of
 from discovery.errors import Refused, RemoteError
 from discovery.lifecycle import Evidence
 from discovery.member import Member, Vitals
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
 
 DELTAS_KEPT = 512
 ENTRIES_PER_FRAME = 400
@@ -109,11 +109,27 @@ class DeltaLog:
         return [self._deltas[i] for i in range(len(self._deltas) - unread, len(self._deltas))]
 
 
+class Owner(Protocol):
+    """The part of `Federation` that `DirectoryServer` uses."""
+
+    directory: Directory
+    inventory: Inventory
+    missing_nodes: MissingNodes
+    departures: Departures
+
+    @property
+    def rows(self) -> Callable[[], list[Row]]: ...
+    def own_summary(self) -> PackedSummary: ...
+    def packed_summary(self, mesh: str) -> PackedSummary: ...
+    def packed_summaries(self) -> list[PackedSummary]: ...
+    def flush_soon(self) -> None: ...
+
+
 class DirectoryServer:
     """Serves the stream `directory`. Call `schedule_update()` when rows of this mesh may have changed."""
 
     def __init__(
-        self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Federation
+        self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Owner
     ) -> None:
         self._context = context
         self._swim = swim
@@ -258,7 +274,7 @@ class DirectoryServer:
             raise RemoteError(f"no directory of scope {str(scope)[:20]!r} for a {kind} login")
 
     async def _own_frames(self) -> AsyncIterator[Frame]:
-        mesh, summary_fields = self._context.mesh, self._federation.summary_publisher.document
+        mesh, summary_fields = self._context.mesh, self._federation.own_summary
         if self.own_log.followers:
             self._update()  # sends earlier changes to the present followers
         with self.own_log.follow() as follower:

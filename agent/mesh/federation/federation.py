@@ -73,8 +73,8 @@ class Federation:
         self.directory = meshes.directory
         self.inventory = Inventory(me, swim, name_of)
         self.inventory_sync = InventorySync(self.inventory, swim, connections.call_queued)
-        self.directory_server = DirectoryServer(me, swim, name_of, self)
-        self.directory_client = DirectoryClient(me, tasks, router, self)
+        self.directory_server: DirectoryServer = DirectoryServer(me, swim, name_of, self)
+        self.directory_client: DirectoryClient = DirectoryClient(me, tasks, router, self)
         self.lease = Lease(
             mesh=me.mesh,
             pub=me.identity.pub,
@@ -86,16 +86,19 @@ class Federation:
         )
         self.lease.raise_epoch(int(me.journal.get(EPOCH_KEY, 0)), now)
         self.missing_nodes = MissingNodes(self.directory)
-        self.backbone = NodeBackbone(me, pool, tasks, connections, self)
-        self.rows = MeshRows(me, swim, name_of, self)
+        self.backbone: NodeBackbone = NodeBackbone(me, pool, tasks, connections, self)
+        self.rows: MeshRows = MeshRows(me, swim, name_of, self)
         self.departures = Departures(self.directory, me.events.emit)
         self.summary_publisher = SummaryPublisher(swim, tasks, self)
-        self.candidates = PublisherCandidates(me, swim, life, connections, self)
+        self.candidates = PublisherCandidates(
+            me, swim, life, connections, self.lease, self.identity is not None
+        )
         self.version = 0
         """Grows with each change of a mesh row."""
         self._timer: asyncio.TimerHandle | None = None
         self._flush_handle: asyncio.Handle | None = None
         self._members_changed = False
+        self._joined_backbone = False
         self._closed = False
 
     @property
@@ -107,9 +110,15 @@ class Federation:
 
     def start(self) -> None:
         self._swim.set_delegate(self)
-        self.candidates.start()
+        if self.candidate:
+            self._join_backbone()
         self.inventory.start()
         self.members_changed()
+
+    def _join_backbone(self) -> None:
+        if not self._joined_backbone and self.identity is not None:
+            self._joined_backbone = True
+            self.backbone.start()
 
     async def resign(self, *, leaving: bool) -> None:
         """Gives up the lease at once, because this node leaves or replaces its process. A leaving node says goodbye
@@ -233,7 +242,8 @@ class Federation:
             case lease_effects.SendClaim(nodes=nodes, body=body, age_s=age_s, stand_in=stand_in):
                 self._swim.send_note(nodes, _topic(stand_in), mesh, body, now, age_s)
             case lease_effects.LeaseChanged(holder=holder, epoch=epoch, reason=reason, is_holder=mine):
-                self.candidates.set_publishing(mine)
+                if self.candidates.set_publishing(mine):
+                    self._stand_in(mine)
                 if not mine:
                     self.summary_publisher.withdraw()
                 self._context.events.emit(
@@ -245,6 +255,23 @@ class Federation:
                 self.mark_changed()
             case lease_effects.PublishSummary():
                 self.summary_publisher.publish()
+
+    def _stand_in(self, begins: bool) -> None:
+        """Starts or stops following the other meshes, because this node has got or lost the lease as a stand-in."""
+        if begins:
+            self._join_backbone()
+            self.follow_all()
+        else:
+            self.directory_client.unfollow_all()
+
+    def own_summary(self) -> PackedSummary:
+        return self.summary_publisher.document()
+
+    def newest_summary(self) -> tuple[SignedSummary, float] | None:
+        return self.summary_publisher.newest
+
+    def may_take_over(self, holder: int, epoch: int) -> bool:
+        return self.summary_publisher.may_take_over(holder, epoch)
 
     def backbone_changed(self) -> None:
         """Publishes at once on another backbone, which has no summary from this node yet."""

@@ -5,26 +5,44 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
-from discovery.directory import MeshEntry
-from discovery.identity import id_text
+from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
+from agent.mesh.federation.directory_client import DirectoryClient
+from agent.mesh.federation.directory_server import DirectoryServer
+from agent.mesh.federation.node_backbone import NodeBackbone
+from agent.mesh.federation.publisher_candidates import PublisherCandidates
+from discovery.directory import Directory, MeshEntry
+from discovery.identity import Identity, id_text
+from discovery.lease import Lease
 from discovery.lifecycle import State
 from discovery.member import Member, addr_text
 from discovery.sshkey import pub_fingerprint
 from discovery.swim import Swim
 
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
+
+class Owner(Protocol):
+    """The part of `Federation` that `MeshRows` uses."""
+
+    identity: Identity | None
+    authorized_meshes: AuthorizedMeshes
+    lease: Lease
+    directory: Directory
+    candidates: PublisherCandidates
+    backbone: NodeBackbone
+    directory_client: DirectoryClient
+    directory_server: DirectoryServer
+
+    def is_expired(self, listing: MeshEntry) -> bool: ...
 
 
 class MeshRows:
     """Builds the rows when it is called."""
 
     def __init__(
-        self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Federation
+        self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Owner
     ) -> None:
         self._context = context
         self._swim = swim
@@ -33,7 +51,9 @@ class MeshRows:
 
     def __call__(self) -> list[Row]:
         """Returns the rows of `qd meshes`: this node's own mesh first, then the others by name."""
-        source_rows = self._federation.directory_client.mesh_rows if not self._federation.candidate else {}
+        source_rows = (
+            self._federation.directory_client.mesh_rows if not self._federation.candidates.active else {}
+        )
         own = self._own_row()
         if own["mesh"] in source_rows:
             own |= _complete_own_row(own, *source_rows[own["mesh"]])

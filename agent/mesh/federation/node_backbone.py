@@ -12,21 +12,23 @@ import functools
 import time
 from collections import Counter
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.settings.option_parsers import host_port
+from agent.mesh.federation.directory_server import DirectoryServer
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.peer_cache import PeerCache
 from agent.process.home import RunEntry, read_private, read_secret
 from agent.process.system import addresses
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import tick
+from discovery.directory import Directory
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
-from discovery.identity import id_text
+from discovery.identity import Identity, id_text
 from discovery.lease_claim import TIERS
 from discovery.lifecycle import Evidence, State
 from discovery.links import Link
@@ -36,7 +38,6 @@ from discovery.summary import SignedSummary
 from discovery.swim.effects import Effect, Evicted, Joined, PushPull
 
 if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
     from discovery.backbone.gossip_backbone import GossipBackbone
     from discovery.backbone.nats_backbone import NatsBackbone
     from discovery.backbone.nats_login import NatsLogin
@@ -51,6 +52,20 @@ INTRODUCED_MAX = 32
 LEAVE_MAX_S = 0.3
 
 
+class Owner(Protocol):
+    """The part of `Federation` that `NodeBackbone` uses."""
+
+    identity: Identity | None
+    directory: Directory
+    directory_server: DirectoryServer
+
+    def newest_summary(self) -> tuple[SignedSummary, float] | None: ...
+    def may_take_over(self, holder: int, epoch: int) -> bool: ...
+    def receive_summary(self, signed: SignedSummary, age_s: float, addr: Addr | None) -> bool: ...
+    def remove_departed(self, node: int) -> None: ...
+    def backbone_changed(self) -> None: ...
+
+
 class NodeBackbone:
     """This node's connection to the other meshes, if it is a candidate. `members` are the links to this node's own
     mesh."""
@@ -61,7 +76,7 @@ class NodeBackbone:
         pool: GossipPool,
         tasks: Tasks,
         mesh_connections: ConnectionPool,
-        federation: Federation,
+        federation: Owner,
     ) -> None:
         me = self._context = context
         self._port = pool.port
@@ -185,7 +200,7 @@ class NodeBackbone:
         return self._federation.receive_summary(signed, age_s, addr)
 
     def live_summaries(self, now: float) -> list[tuple[SignedSummary, float]]:
-        mine = self._federation.summary_publisher.newest
+        mine = self._federation.newest_summary()
         return [*([mine] if mine else []), *self._federation.directory.live_summaries(now)]
 
     def on_effect(self, effect: Effect) -> None:
@@ -313,7 +328,7 @@ class NodeBackbone:
             me=self._context.id,
             on_summary=self._on_summary,
             on_status=self._on_status,
-            may_take=self._federation.summary_publisher.may_take_over,
+            may_take=self._federation.may_take_over,
             read_login=self._read_nats_login,
         )
         self._tasks.spawn(self._nats.start())

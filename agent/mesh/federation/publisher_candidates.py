@@ -10,20 +10,17 @@ from __future__ import annotations
 
 import time
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.relay_choice import relays_among
 from agent.process.shutdown import Shutdown
+from discovery.lease import Lease
 from discovery.lease_claim import STAND_INS, TIERS
 from discovery.levels import STANDING_IN, supports
 from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
 
 
 class PublisherCandidates:
@@ -35,16 +32,17 @@ class PublisherCandidates:
         swim: Swim,
         shutdown: Shutdown,
         connections: ConnectionPool,
-        federation: Federation,
+        lease: Lease,
+        has_mesh_key: bool,
     ) -> None:
         self._kind = context.settings.kind
         self._swim = swim
         self._shutdown = shutdown
         self._connections = connections
-        self._federation = federation
+        self._lease = lease
+        self._has_mesh_key = has_mesh_key
         self._is_regular = self._kind in TIERS
         self._is_stand_in = False
-        self._joined_backbone = False
         self._changed = swim.watch_changes()
         self._regulars: dict[int, Member] = {}
         """Present gateways and consoles, with this node if it is one."""
@@ -56,19 +54,14 @@ class PublisherCandidates:
         """True if this node follows the other meshes itself."""
         return self._is_regular or self._is_stand_in
 
-    def start(self) -> None:
-        """Joins the backbone if this node is a gateway or console."""
-        if self._is_regular:
-            self._join_backbone()
-
     def update_if_holder_changed(self) -> None:
         """Updates the candidates if another node has claimed the lease, because a stand-in that holds it is one of them."""
-        if self._federation.lease.last_holder != self._holder:
+        if self._lease.last_holder != self._holder:
             self.update()
 
     def update(self) -> None:
         """Updates the lease's candidates, and the gateways that relay to this node, after members have changed."""
-        swim, self._holder = self._swim, self._federation.lease.last_holder
+        swim, self._holder = self._swim, self._lease.last_holder
         for node in (swim.local.id, *self._changed):
             member = swim.local if node == swim.local.id else swim.present.get(node)
             if member is not None and member.present and member.record.kind in TIERS:
@@ -81,7 +74,7 @@ class PublisherCandidates:
         }
         if not candidates:
             candidates = self._stand_ins()
-        self._federation.lease.set_candidates(candidates, time.monotonic())
+        self._lease.set_candidates(candidates, time.monotonic())
         if self._kind != "gateway":
             self._connections.keep_gateway_link(tuple(m.id for m in self.relays()))
 
@@ -105,29 +98,20 @@ class PublisherCandidates:
         if not member.present or member.state is State.UPDATING:
             return False
         if member is self._swim.local:
-            return not self._shutdown.stopping and self._federation.identity is not None
+            return not self._shutdown.stopping and self._has_mesh_key
         return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
-    def set_publishing(self, mine: bool) -> None:
-        """Starts or stops following the other meshes, when a stand-in gets or loses the lease."""
+    def set_publishing(self, mine: bool) -> bool:
+        """Returns True if this node has become a stand-in by getting the lease, or is none any more by losing it."""
         if self._is_regular or mine is self._is_stand_in:
-            return
+            return False
         self._is_stand_in = mine
-        if mine:
-            self._join_backbone()
-            self._federation.follow_all()
-        else:
-            self._federation.directory_client.unfollow_all()
-
-    def _join_backbone(self) -> None:
-        if not self._joined_backbone and self._federation.identity is not None:
-            self._joined_backbone = True
-            self._federation.backbone.start()
+        return True
 
     def sources(self) -> list[Member]:
         """Returns the members that know the other meshes and can be asked for them: the lease holder first, suspects
         last."""
-        lease = self._federation.lease
+        lease = self._lease
         members = dict(self._regulars)
         if lease.holder is not None and (holder := self._swim.present.get(lease.holder)) is not None:
             members[lease.holder] = holder

@@ -6,18 +6,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from agent.mesh.federation.directory_frame import PackedSummary
+from agent.mesh.federation.directory_server import DirectoryServer
 from agent.mesh.federation.mesh_rows import summary_load
+from agent.mesh.federation.node_backbone import NodeBackbone
 from agent.process.tasks import Tasks
 from discovery.directory import is_material_change
+from discovery.identity import Identity
+from discovery.lease import Lease
 from discovery.lifecycle import State
 from discovery.summary import SignedSummary, Summary, pack_summary, seal_summary
 from discovery.swim import Swim
-
-if TYPE_CHECKING:
-    from agent.mesh.federation.federation import Federation
 
 SUMMARY_TTL_MS = 8_000
 """Longer than a claim on the lease by the time of a takeover, so that no other mesh sees this one expire meanwhile."""
@@ -29,10 +30,22 @@ PUBLISH_GAP_S = 1.0
 """A change of the counts is published at once, but at most this often."""
 
 
+class Owner(Protocol):
+    """The part of `Federation` that `SummaryPublisher` uses."""
+
+    identity: Identity | None
+    lease: Lease
+    backbone: NodeBackbone
+    directory_server: DirectoryServer
+
+    def reclaim_lease(self) -> None: ...
+    def flush_soon(self) -> None: ...
+
+
 class SummaryPublisher:
     """The summaries that this node publishes while it holds the lease."""
 
-    def __init__(self, swim: Swim, tasks: Tasks, federation: Federation) -> None:
+    def __init__(self, swim: Swim, tasks: Tasks, federation: Owner) -> None:
         self._swim = swim
         self._tasks = tasks
         self._federation = federation

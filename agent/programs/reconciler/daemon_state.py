@@ -9,9 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from agent.core.daemon_health import DaemonHealth
 from agent.core.failure_record import FailureRecord
-from agent.programs.reconciler.backoff import Backoff
 from agent.programs.reconciler.inputs import (
     AdminOp,
     BackoffRestored,
@@ -20,90 +18,10 @@ from agent.programs.reconciler.inputs import (
     DiskFreed,
     Id,
 )
-from discovery.lifecycle import CauseCode
+from agent.programs.reconciler.state import Daemon, EngineState
 
 if TYPE_CHECKING:
     from agent.programs.reconciler.node_lifecycle import Transition
-    from agent.programs.reconciler.state import EngineState
-    from agent.programs.reconciler.tuning import EngineConfig
-
-
-class Daemon:
-    """One daemon of this node.
-
-    `running`: its process exists. `ready`: the process does its work, too. `stopping`: the agent asked the process to end,
-    so its end is no crash. `restart`: the daemon is to be stopped and started again. `crashed_last`: its last run ended in
-    a crash. `ran_since_cordon`: it has run since the node was cordoned, so the cordon doesn't hold it back.
-    """
-
-    __slots__ = (
-        "applied_until_ms",
-        "backoff",
-        "crashed_last",
-        "crashed_version",
-        "grace_ms",
-        "health",
-        "ran_since_cordon",
-        "ready",
-        "reason",
-        "restart",
-        "restarts",
-        "running",
-        "saturation",
-        "since_ms",
-        "started_ms",
-        "stopping",
-        "version",
-    )
-
-    def __init__(self, now_ms: int) -> None:
-        self.running = self.ready = self.crashed_last = self.stopping = self.restart = (
-            self.ran_since_cordon
-        ) = False
-        self.since_ms = now_ms
-        self.started_ms: int | None = None
-        self.health: DaemonHealth | None = None
-        """Health as the daemon reports it; None before its first report. A started one counts as healthy until then."""
-        self.reason = ""
-        self.saturation: float | None = None
-        self.restarts = 0
-        """Count of starts after a crash."""
-        self.backoff = Backoff()
-        self.applied_until_ms: int | None = None
-        """End of the backoff in the last ApplyBackoff."""
-        self.version: str | None = None
-        """Version of the running process, if known."""
-        self.grace_ms: int | None = None
-        """Grace period of the running process; None: the default."""
-        self.crashed_version: str | None = None
-        """Version that the counted crashes belong to, if known."""
-
-    @property
-    def healthy(self) -> bool:
-        """True if the daemon is ready, reports no bad health, and is not about to end."""
-        runs = self.ready and not self.stopping and not self.restart
-        return runs and self.health in (None, DaemonHealth.HEALTHY)
-
-    def reset_backoff(self) -> None:
-        """Ends the backoff and forgets the crashes behind it."""
-        self.backoff, self.applied_until_ms, self.crashed_version = Backoff(), None, None
-        if not self.running:
-            self.reason = ""
-
-    def reset_history(self) -> None:
-        """Resets the history: the daemon is another program from now on."""
-        self.reset_backoff()
-        self.restarts, self.crashed_last = 0, False
-
-    def degraded_reason(self, now_ms: int, config: EngineConfig) -> CauseCode | None:
-        """Returns why this daemon makes its node Degraded, or None. A crash loop can end while its backoff lasts:
-        somebody may have started the daemon on its host."""
-        runs_ms = now_ms - self.started_ms if self.running and self.started_ms is not None else 0
-        if self.backoff.looping and runs_ms < config.loop_over_ms:
-            return CauseCode.DAEMON_DOWN
-        if self.running and self.health is DaemonHealth.UNHEALTHY:
-            return CauseCode.DAEMON_UNHEALTHY
-        return None
 
 
 def same_process(one: str, other: str) -> bool:

@@ -51,7 +51,7 @@ from agent.programs.reconciler.inputs import (
 )
 from agent.programs.reconciler.maintenance import DRAINING, ENTERED_FROM, ENTERING, EXITED_FROM, EXITING
 from agent.programs.reconciler.node_lifecycle import Transition, refusal
-from agent.programs.reconciler.state import EngineState
+from agent.programs.reconciler.state import DEFAULT_MIRROR, EngineState
 
 COMMIT = "commit_maintenance_transition"
 
@@ -287,7 +287,7 @@ _OPS: dict[str, Callable[[EngineState, AdminOp], Transition | None]] = {
 
 def _admin_elsewhere(state: EngineState, op: AdminOp) -> None:
     """Mirrors the effect of an op on another node; only that node carries the op out."""
-    before = state.mirrors.get(op.node, peer_state.DEFAULT_MIRROR).maintenance
+    before = state.mirrors.get(op.node, DEFAULT_MIRROR).maintenance
     match op.op:
         case "drain":
             peer_state.update_mirror(state, op.node, drained=True)

@@ -7,55 +7,13 @@ after a minute, when gossip no longer mentions it.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.core.maintenance_state import MaintenanceState
 from agent.programs.reconciler.inputs import Health, Id, NodeHealth, PeerState, RttSample
-from agent.programs.reconciler.maintenance import DRAINING
+from agent.programs.reconciler.state import DEFAULT_MIRROR, EngineState, PeerHealth, Rtt
 from agent.programs.reconciler.tuning import EngineConfig
-
-if TYPE_CHECKING:
-    from agent.programs.reconciler.state import EngineState
-
-
-class Rtt(msgspec.Struct, frozen=True):
-    """Latest round trip to a peer, and the time when it was folded."""
-
-    rtt_ms: float
-    at_ms: int
-
-
-class PeerHealth(msgspec.Struct, frozen=True):
-    """Latest health of a peer, and the time when it was folded."""
-
-    health: Health
-    reason: str
-    at_ms: int
-
-
-class AvoidEntry(msgspec.Struct, frozen=True):
-    """A peer that this node avoids until a loop time."""
-
-    reason: str
-    since_ms: int
-    until_ms: int
-
-
-class Mirror(msgspec.Struct, frozen=True):
-    """Cordon, drain and maintenance of a peer, as far as this node knows."""
-
-    cordoned: bool = False
-    drained: bool = False
-    maintenance: MaintenanceState = MaintenanceState.ACTIVE
-
-    @property
-    def draining(self) -> bool:
-        return self.drained or self.maintenance in DRAINING
-
-
-DEFAULT_MIRROR = Mirror()
 
 
 def fold_rtt_sample(state: EngineState, event: RttSample) -> None:

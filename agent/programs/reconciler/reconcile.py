@@ -26,14 +26,13 @@ from agent.programs.reconciler.actions import (
     StopDaemon,
     key_of,
 )
-from agent.programs.reconciler.daemon_state import Daemon, mark_for_pass
+from agent.programs.reconciler.daemon_state import mark_for_pass
 from agent.programs.reconciler.desired import Desired
 from agent.programs.reconciler.inputs import Health, Id, by_id
 from agent.programs.reconciler.maintenance import EXITING, RECOVERY, next_transition
-from agent.programs.reconciler.peer_state import AvoidEntry, mark_avoid_list_changed
+from agent.programs.reconciler.peer_state import mark_avoid_list_changed
 from agent.programs.reconciler.rebalance import adjust_scores, choose_victim, lowest_scored
-from agent.programs.reconciler.replica_state import Chain
-from agent.programs.reconciler.state import Emitted, EngineState, Work
+from agent.programs.reconciler.state import AvoidEntry, Chain, Daemon, Emitted, EngineState, Work
 from agent.programs.reconciler.tuning import EngineConfig
 
 

@@ -28,7 +28,7 @@ from agent.programs.reconciler.outbox import Dispatch, Dropped, Outbox
 from agent.programs.reconciler.reconcile import run_pass
 from agent.programs.reconciler.replica_state import set_scores
 from agent.programs.reconciler.snapshot import SnapshotBuilder
-from agent.programs.reconciler.snapshot import document as snapshot_document
+from agent.programs.reconciler.snapshot_json import document as snapshot_document
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig, with_overrides
 from discovery.errors import LocalError

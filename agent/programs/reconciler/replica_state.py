@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from msgspec import UnsetType
 
@@ -17,27 +16,7 @@ from agent.programs.reconciler.inputs import (
     ReplicaUpdate,
     Scores,
 )
-
-if TYPE_CHECKING:
-    from agent.programs.reconciler.state import EngineState
-
-
-class Chain:
-    """One chain. `pending`: an eviction was requested and no holder has gone since. `overtaken_ms`: the time when this node
-    lost a copy that it shall hold. It dropped nothing, so a later version had replaced the copy."""
-
-    __slots__ = ("holders", "last_rebalance_ms", "leader", "overtaken_ms", "pending")
-
-    def __init__(self) -> None:
-        self.holders: set[Id] = set()
-        self.leader: Id | None = None
-        self.last_rebalance_ms: int | None = None
-        self.overtaken_ms: int | None = None
-        self.pending = False
-
-    @property
-    def empty(self) -> bool:
-        return not (self.holders or self.pending) and self.leader is None and self.last_rebalance_ms is None
+from agent.programs.reconciler.state import Chain, EngineState
 
 
 def fold_replica_update(state: EngineState, event: ReplicaUpdate) -> None:

@@ -14,16 +14,11 @@ import msgspec
 from agent.core.daemon_health import DaemonHealth
 from agent.core.failure_record import FailureRecord
 from agent.core.maintenance_state import MaintenanceState
-from agent.programs.reconciler.daemon_state import Daemon
 from agent.programs.reconciler.inputs import Health, Id, by_id
 from agent.programs.reconciler.node_lifecycle import Drain
-from agent.programs.reconciler.peer_state import DEFAULT_MIRROR, AvoidEntry
 from agent.programs.reconciler.reconcile import held_by_cordon, waits_for
-from agent.programs.reconciler.snapshot_json import document
-from agent.programs.reconciler.state import Emitted, EngineState
+from agent.programs.reconciler.state import DEFAULT_MIRROR, AvoidEntry, Daemon, Emitted, EngineState
 from discovery.lifecycle import State
-
-__all__ = ["Snapshot", "SnapshotBuilder", "document"]
 
 
 class DaemonView(msgspec.Struct, frozen=True):

@@ -12,17 +12,17 @@ from collections import deque
 
 import msgspec
 
+from agent.core.daemon_health import DaemonHealth
 from agent.core.failure_record import FailureRecord
+from agent.core.maintenance_state import MaintenanceState
 from agent.daemons.daemon_controls import DaemonControl
 from agent.programs.reconciler.actions import CHAIN_KINDS, DAEMON_KINDS, Action, Key
-from agent.programs.reconciler.daemon_state import Daemon
+from agent.programs.reconciler.backoff import Backoff
 from agent.programs.reconciler.desired import Desired
-from agent.programs.reconciler.inputs import Id
-from agent.programs.reconciler.maintenance import Maintenance
+from agent.programs.reconciler.inputs import Health, Id
+from agent.programs.reconciler.maintenance import DRAINING, Maintenance
 from agent.programs.reconciler.node_health import NodeHealthMonitor
 from agent.programs.reconciler.node_lifecycle import NodeLifecycle
-from agent.programs.reconciler.peer_state import DEFAULT_MIRROR, AvoidEntry, Mirror, PeerHealth, Rtt
-from agent.programs.reconciler.replica_state import Chain
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.lifecycle import Cause, CauseCode
 from discovery.wording import counted
@@ -32,6 +32,140 @@ EQUAL_FAILURES_KEPT = 5
 DAEMON_WORDS = {CauseCode.DAEMON_DOWN: "crash-looping", CauseCode.DAEMON_UNHEALTHY: "unhealthy"}
 MAX_NAMED = 3
 """Maximum of daemons, chains or artifacts that are named in a text."""
+
+
+class Daemon:
+    """One daemon of this node.
+
+    `running`: its process exists. `ready`: the process does its work, too. `stopping`: the agent asked the process to end,
+    so its end is no crash. `restart`: the daemon is to be stopped and started again. `crashed_last`: its last run ended in
+    a crash. `ran_since_cordon`: it has run since the node was cordoned, so the cordon doesn't hold it back.
+    """
+
+    __slots__ = (
+        "applied_until_ms",
+        "backoff",
+        "crashed_last",
+        "crashed_version",
+        "grace_ms",
+        "health",
+        "ran_since_cordon",
+        "ready",
+        "reason",
+        "restart",
+        "restarts",
+        "running",
+        "saturation",
+        "since_ms",
+        "started_ms",
+        "stopping",
+        "version",
+    )
+
+    def __init__(self, now_ms: int) -> None:
+        self.running = self.ready = self.crashed_last = self.stopping = self.restart = (
+            self.ran_since_cordon
+        ) = False
+        self.since_ms = now_ms
+        self.started_ms: int | None = None
+        self.health: DaemonHealth | None = None
+        """Health as the daemon reports it; None before its first report. A started one counts as healthy until then."""
+        self.reason = ""
+        self.saturation: float | None = None
+        self.restarts = 0
+        """Count of starts after a crash."""
+        self.backoff = Backoff()
+        self.applied_until_ms: int | None = None
+        """End of the backoff in the last ApplyBackoff."""
+        self.version: str | None = None
+        """Version of the running process, if known."""
+        self.grace_ms: int | None = None
+        """Grace period of the running process; None: the default."""
+        self.crashed_version: str | None = None
+        """Version that the counted crashes belong to, if known."""
+
+    @property
+    def healthy(self) -> bool:
+        """True if the daemon is ready, reports no bad health, and is not about to end."""
+        runs = self.ready and not self.stopping and not self.restart
+        return runs and self.health in (None, DaemonHealth.HEALTHY)
+
+    def reset_backoff(self) -> None:
+        """Ends the backoff and forgets the crashes behind it."""
+        self.backoff, self.applied_until_ms, self.crashed_version = Backoff(), None, None
+        if not self.running:
+            self.reason = ""
+
+    def reset_history(self) -> None:
+        """Resets the history: the daemon is another program from now on."""
+        self.reset_backoff()
+        self.restarts, self.crashed_last = 0, False
+
+    def degraded_reason(self, now_ms: int, config: EngineConfig) -> CauseCode | None:
+        """Returns why this daemon makes its node Degraded, or None. A crash loop can end while its backoff lasts:
+        somebody may have started the daemon on its host."""
+        runs_ms = now_ms - self.started_ms if self.running and self.started_ms is not None else 0
+        if self.backoff.looping and runs_ms < config.loop_over_ms:
+            return CauseCode.DAEMON_DOWN
+        if self.running and self.health is DaemonHealth.UNHEALTHY:
+            return CauseCode.DAEMON_UNHEALTHY
+        return None
+
+
+class Rtt(msgspec.Struct, frozen=True):
+    """Latest round trip to a peer, and the time when it was folded."""
+
+    rtt_ms: float
+    at_ms: int
+
+
+class PeerHealth(msgspec.Struct, frozen=True):
+    """Latest health of a peer, and the time when it was folded."""
+
+    health: Health
+    reason: str
+    at_ms: int
+
+
+class AvoidEntry(msgspec.Struct, frozen=True):
+    """A peer that this node avoids until a loop time."""
+
+    reason: str
+    since_ms: int
+    until_ms: int
+
+
+class Mirror(msgspec.Struct, frozen=True):
+    """Cordon, drain and maintenance of a peer, as far as this node knows."""
+
+    cordoned: bool = False
+    drained: bool = False
+    maintenance: MaintenanceState = MaintenanceState.ACTIVE
+
+    @property
+    def draining(self) -> bool:
+        return self.drained or self.maintenance in DRAINING
+
+
+DEFAULT_MIRROR = Mirror()
+
+
+class Chain:
+    """One chain. `pending`: an eviction was requested and no holder has gone since. `overtaken_ms`: the time when this node
+    lost a copy that it shall hold. It dropped nothing, so a later version had replaced the copy."""
+
+    __slots__ = ("holders", "last_rebalance_ms", "leader", "overtaken_ms", "pending")
+
+    def __init__(self) -> None:
+        self.holders: set[Id] = set()
+        self.leader: Id | None = None
+        self.last_rebalance_ms: int | None = None
+        self.overtaken_ms: int | None = None
+        self.pending = False
+
+    @property
+    def empty(self) -> bool:
+        return not (self.holders or self.pending) and self.leader is None and self.last_rebalance_ms is None
 
 
 class Emitted(msgspec.Struct, frozen=True):

@@ -6,7 +6,8 @@ from math import inf
 
 from agent.alerts.poll_schedule import CALM_AFTER_S, PollSchedule
 from agent.host.host_events import FIRST_WAIT_MS
-from agent.node.announcements import ANNOUNCED, APART_S
+from agent.node.announcements import ANNOUNCED
+from agent.node.upkeep import APART_S
 from agent.spec.builtin_alerts import BUILTIN
 
 CALM_S = 1000.0

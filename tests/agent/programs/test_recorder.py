@@ -28,7 +28,7 @@ from agent.programs.reconciler.inputs import (
 )
 from agent.programs.reconciler.node_lifecycle import Transition
 from agent.programs.reconciler.replay import play, read
-from agent.programs.reconciler.snapshot import document
+from agent.programs.reconciler.snapshot_json import document
 from agent.programs.reconciler.tuning import EngineConfig
 from agent.programs.recorder import Recorder
 from discovery.errors import LocalError

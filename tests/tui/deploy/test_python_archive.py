@@ -28,9 +28,9 @@ from tests.tui.deploy.python_mirror import (
     use_list,
 )
 from tui.deploy.host_scripts import read_facts, read_libc, unpack_script
-from tui.deploy.python_archive import bundled_python, python_from
+from tui.deploy.python_archive import HostPython, bundled_python, python_from
 from tui.deploy.python_builds import LIST, choose_build, read_builds, shown
-from tui.deploy.python_choice import HostPython, PythonChooser
+from tui.deploy.python_choice import PythonChooser
 from tui.deploy.ssh_login import HostError
 
 

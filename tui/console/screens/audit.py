@@ -11,8 +11,8 @@ from agent.views.chains import mesh_source
 from agent.views.fleet import NodeRow
 from agent.views.logs import sources_locator
 from agent.views.spans import Line
-from tui.client.mesh_clients import ask_meshes
 from tui.console.keymap import Action
+from tui.console.mesh_queries import ask_meshes
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 

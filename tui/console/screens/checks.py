@@ -9,8 +9,8 @@ from agent.core.lists.listing import Listing, Query
 from agent.views import formatting
 from agent.views.checks import CheckRow
 from agent.views.spans import Line
-from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
+from tui.console.mesh_queries import ask_list
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.widgets.panel import Dialog

@@ -10,7 +10,7 @@ from agent.views.du import EntryRow
 from agent.views.fleet import FleetChange
 from agent.views.locator import Locator
 from agent.views.spans import Line
-from tui.client.mesh_clients import client_for
+from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 

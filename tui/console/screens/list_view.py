@@ -14,8 +14,8 @@ from agent.views.registry import VIEWS
 from agent.views.safe_text import wrap
 from agent.views.spans import Line, fit, justify, line_width
 from agent.views.view_spec import PolledView
-from tui.client.mesh_clients import ask_list
 from tui.console.fleet_poll import FleetPoll
+from tui.console.mesh_queries import ask_list
 from tui.console.screens.tables import TableBased
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView

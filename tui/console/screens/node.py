@@ -23,9 +23,9 @@ from agent.views.logs import sources_locator
 from agent.views.safe_text import clean
 from agent.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
-from tui.client.mesh_clients import client_for
 from tui.console import action_labels
 from tui.console.keymap import Action
+from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
 from tui.model import disk_section, node_page, plot_point, service_sections

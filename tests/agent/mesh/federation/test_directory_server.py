@@ -42,10 +42,7 @@ class Mesh:
         me: Any = SimpleNamespace(mesh="alpha", id=self.local.id)
         self.changed: set[int] = set()
         inventory = SimpleNamespace(machine=lambda node: None, changed_machines=set(), away=list)
-        publishing = SimpleNamespace(document=dict)
-        meshes: Any = SimpleNamespace(
-            summary_publisher=publishing, inventory=inventory, flush_soon=lambda: None
-        )
+        meshes: Any = SimpleNamespace(own_summary=dict, inventory=inventory, flush_soon=lambda: None)
         self.server = DirectoryServer(me, cast(Any, self), str, meshes)
 
     def watch_changes(self, *, vitals: bool) -> set[int]:

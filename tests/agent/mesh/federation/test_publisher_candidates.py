@@ -32,9 +32,8 @@ class World:
         )
         me: Any = SimpleNamespace(settings=SimpleNamespace(kind="console"))
         self.lease = SimpleNamespace(last_holder=None, set_candidates=self._take)
-        meshes: Any = SimpleNamespace(identity=object(), lease=self.lease)
         contacts: Any = SimpleNamespace(keep_gateway_link=self._keep)
-        self.candidates = PublisherCandidates(me, swim, self.life, contacts, meshes)
+        self.candidates = PublisherCandidates(me, swim, self.life, contacts, self.lease, has_mesh_key=True)
         self.names = {one.id: one.record.name for one in (swim.local, *others)}
 
     def _take(self, kinds: dict[int, str], now: float) -> None:

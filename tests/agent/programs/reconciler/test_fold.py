@@ -36,7 +36,8 @@ from agent.programs.reconciler.inputs import (
 )
 from agent.programs.reconciler.node_lifecycle import Transition
 from agent.programs.reconciler.reconcile import run_pass
-from agent.programs.reconciler.snapshot import SnapshotBuilder, document
+from agent.programs.reconciler.snapshot import SnapshotBuilder
+from agent.programs.reconciler.snapshot_json import document
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError

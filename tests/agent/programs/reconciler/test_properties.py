@@ -27,7 +27,8 @@ from agent.programs.reconciler.inputs import (
 )
 from agent.programs.reconciler.reconcile import ARMS, reconcile, run_pass, write_back
 from agent.programs.reconciler.replay import play, read
-from agent.programs.reconciler.snapshot import SnapshotBuilder, document
+from agent.programs.reconciler.snapshot import SnapshotBuilder
+from agent.programs.reconciler.snapshot_json import document
 from agent.programs.reconciler.state import EngineState
 from tests.agent.programs.reconciler.input_strategies import ME, SPARSE, runs
 

@@ -358,7 +358,7 @@ def test_recorded_incident_of_a_running_engine_replays_to_the_same_actions(tmp_p
         await asyncio.sleep(0.05)
         await runtime.shutdown()
         assert loop._recorder is not None and not loop._recorder.failed
-        from agent.programs.reconciler.snapshot import document as shown
+        from agent.programs.reconciler.snapshot_json import document as shown
 
         return shown(loop.snapshot, loop.state.now_ms)
 

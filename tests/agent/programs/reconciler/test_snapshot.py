@@ -21,7 +21,8 @@ from agent.programs.reconciler.inputs import (
     UpdateStarted,
 )
 from agent.programs.reconciler.reconcile import run_pass
-from agent.programs.reconciler.snapshot import Snapshot, SnapshotBuilder, document
+from agent.programs.reconciler.snapshot import Snapshot, SnapshotBuilder
+from agent.programs.reconciler.snapshot_json import document
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.lifecycle import State
