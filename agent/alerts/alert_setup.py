@@ -49,9 +49,7 @@ def make_alerts(
 
     @functools.cache
     def rows() -> LocalRows:
-        from agent.alerts.local_rows import (
-            LocalRows,  # late: loads agent.views, which only notifiers need
-        )
+        from agent.alerts.local_rows import LocalRows  # late: loads agent.views, which only notifiers need
 
         return LocalRows(pool.swim, view, inventory, hosts_at_work)
 

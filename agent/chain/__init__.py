@@ -2,15 +2,7 @@
 
 from agent.chain.journal.journal import Handover, Journal, OpEntry
 from agent.chain.journal.journal_tables import Damage, Report
-from agent.chain.record import (
-    Dispatched,
-    Disposition,
-    EmptyRecord,
-    Failed,
-    Gated,
-    Record,
-    UnsupportedVersion,
-)
+from agent.chain.record import Dispatched, Disposition, EmptyRecord, Failed, Gated, Record, UnsupportedVersion
 
 __all__ = [
     "Damage",

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import shutil
 import time
-from collections.abc import Iterable, Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from math import inf
+from pathlib import Path
 
 import msgspec
 
-from agent.checks.check_files import RECENT, WHOLE, CheckFiles
-from agent.checks.check_node import CheckNode
+from agent.checks.check_node import CheckNode, Stored
 from agent.checks.keeper import Now
 from agent.checks.outbox import News, Outbox
 from agent.checks.probers import Host, Target, is_within
@@ -24,6 +26,7 @@ from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
+from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
 from agent.spec.check_rules import timeout_ms
 from agent.spec.spec_file import CheckSpec
@@ -49,6 +52,35 @@ WITNESSES = 3
 WHOLE_FIRST_S, WHOLE_EVERY_S = 60.0, 1800.0
 RECENT_EVERY_S = 10.0
 """Shortest time between two writes for changes of state, and for the runs of other hosts."""
+WHOLE, RECENT = "history", "recent"
+
+
+class CheckFiles:
+    """The two files in which a node keeps what it knows of checks. Hosts run from SD cards, so little is written.
+
+    `history` has everything, and is written rarely. `recent` has the runs of heartbeats, and the checks whose state has
+    changed since then. After a crash, the other keepers know the rest."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def read(self) -> Iterator[Stored]:
+        """Yields the content of each file that can be read, the older one first."""
+        for name in (WHOLE, RECENT):
+            with contextlib.suppress(OSError, zlib.error, ValueError, msgspec.MsgspecError):
+                yield msgspec.msgpack.decode(zlib.decompress((self._folder / name).read_bytes()), type=Stored)
+
+    def write(self, name: str, stored: Stored) -> bool:
+        """Returns False if the disk refuses. That is reported elsewhere, and the checks go on from memory."""
+        try:
+            self._folder.mkdir(exist_ok=True, mode=0o700)
+            write_file(self._folder / name, zlib.compress(msgspec.msgpack.encode(stored), 1), durable=True)
+        except OSError:
+            return False
+        return True
+
+    def remove(self) -> None:
+        shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def now() -> Now:

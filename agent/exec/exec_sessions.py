@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +19,6 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.answers import ExecItem
 from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.rights import MESH, OPERATE, require_role
-from agent.exec.file_proxy import OFFER, FileProxy
 from agent.exec.running_commands import RunningCommands, node_variables
 from agent.exec.witness import METHOD as CONNECT_BACK
 from agent.exec.witness import Witnesses
@@ -30,7 +29,7 @@ from agent.process.shutdown import Shutdown
 from agent.process.system.path_calls import call_on_path, release_later
 from agent.programs.copies.blob_fetch import LinkSource
 from agent.rpc.forward import Forwarder
-from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text
 from discovery.levels import too_old
 from discovery.links import Handler, Link
@@ -46,6 +45,64 @@ START_TIMEOUT_S = 20.0
 PROGRESS_INTERVAL_S = 0.2
 UNCONFIRMED = "unconfirmed"
 """Folder with the changes that wait to be confirmed."""
+OFFER = "offer"
+"""Method by which a client serves a file during a put or copy, in the same way as a node serves a blob."""
+OFFER_TIMEOUT_S = 10.0
+
+
+class FileProxy:
+    """Forwards reads of offered files from other nodes to the clients. The other node requests a file by its hash."""
+
+    def __init__(self) -> None:
+        self._clients: defaultdict[Link, list[Link]] = defaultdict(list)
+
+    @contextlib.contextmanager
+    def forwarding(self, reader: Link, client: Link) -> Iterator[None]:
+        """Lets the node at the other end of `reader` read the client's offered file while the context is open."""
+        if OFFER not in reader.methods:
+            reader.methods = {**reader.methods, **self._methods()}
+        self._clients[reader].append(client)
+        try:
+            yield
+        finally:
+            self._clients[reader].remove(client)
+            if not self._clients[reader]:
+                del self._clients[reader]
+
+    def _methods(self) -> dict[str, Handler]:
+        return {OFFER: self.offer, f"{OFFER}_list": self.offer_list, f"{OFFER}_suspect": self.offer_suspect}
+
+    async def offer(self, link: Link, params: Any) -> AsyncIterator[Any]:
+        last_error = self._not_offered()
+        for client in tuple(self._clients.get(link, ())):
+            sent = False
+            items: Any = client.stream(OFFER, params)
+            try:
+                async with contextlib.aclosing(items):
+                    async for piece in items:
+                        sent = True
+                        yield piece
+                return
+            except QuarterdeckError as why:
+                if sent:
+                    raise
+                last_error = why
+        raise last_error
+
+    async def offer_list(self, link: Link, params: Any) -> Any:
+        last_error = self._not_offered()
+        for client in tuple(self._clients.get(link, ())):
+            try:
+                return await client.call(f"{OFFER}_list", params, OFFER_TIMEOUT_S)
+            except QuarterdeckError as why:
+                last_error = why
+        raise last_error
+
+    async def offer_suspect(self, link: Link, params: Any) -> Any:
+        return {}
+
+    def _not_offered(self) -> QuarterdeckError:
+        return Refused("unknown", "this node has no such file to send")
 
 
 class ExecRequest:

@@ -20,15 +20,7 @@ from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
 from agent.host.services.systemd_dbus import find_buses, open_systemd
 from agent.host.services.unit_details import waits_at_its_socket
-from agent.jobs.as_before import (
-    NAMES_MAX,
-    WELL,
-    Lack,
-    SeenService,
-    find_lacks,
-    has_settled,
-    unsettled_text,
-)
+from agent.jobs.as_before import NAMES_MAX, WELL, Lack, SeenService, find_lacks, has_settled, unsettled_text
 from agent.jobs.round_state import RoundState
 from agent.mesh.federation.fanout import Fanout
 from agent.process.event_log import wall_ms

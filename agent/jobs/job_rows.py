@@ -7,14 +7,7 @@ from typing import NamedTuple
 
 from agent.chain.admin.admin_state import Job
 from agent.core.lists.list_spec import Row
-from agent.jobs.job_state import (
-    Progress,
-    blames_earlier_upgrade,
-    next_hosts,
-    sight_of,
-    state_of,
-    stopped_by,
-)
+from agent.jobs.job_state import Progress, blames_earlier_upgrade, next_hosts, sight_of, state_of, stopped_by
 from discovery.wording import some_names
 
 OUTPUT_BUDGET_CHARS = 100_000

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import os
 import socket
 import time
 from functools import partial
 from typing import Any
 
 import msgspec
+import psutil
 
 from agent.chain.journal.journal import LAST_PORT, Journal
 from agent.context.node_context import NodeContext
@@ -20,10 +23,10 @@ from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
 from agent.node.part_failures import PartFailures
 from agent.node.part_stack import PartStack
-from agent.node.run_file import RunFiles
 from agent.process import build_id
 from agent.process.event_log import EventLog, LineWriter, wall_ms
-from agent.process.home import Home
+from agent.process.home import Boot, Home, RunEntry, write_private
+from agent.process.home.last_options import LastOptions
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
 from agent.process.system.bind_scope import LOOPBACK, BindScope
@@ -31,10 +34,61 @@ from agent.process.system.os_info import read_system_name
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from discovery.errors import LocalError
+from discovery.identity import id_text
 from discovery.ip_mapping import ANY_ADDRESS
+from discovery.member import addr_text
 from discovery.udp_mux import bind_pair
 
 DEFAULT_PORT = 7420
+
+
+class RunFiles:
+    """Run files of one node, which tell other processes of this home that it runs, and where. They are removed at its end;
+    an update leaves them to the process that follows."""
+
+    def __init__(self, settings: Settings, home: Home, life: Shutdown) -> None:
+        self._mesh = settings.mesh
+        self._home = home
+        self._life = life
+        self._name: str | None = None
+        """Of the node, once the files are written."""
+
+    def write(self, context: NodeContext) -> None:
+        """Writes the files. LocalError when the disk refuses, unless the node has started read-only."""
+        start = psutil.Process().create_time()
+        entry = RunEntry(
+            pid=os.getpid(),
+            start=start,
+            boot=Boot.of(os.getpid(), start),
+            id=id_text(context.id),
+            pub=base64.b64encode(context.identity.pub).decode(),
+            name=context.name,
+            mesh=context.mesh,
+            kind=context.settings.kind,
+            addr=addr_text(context.local_addr),
+            build=context.build,
+        )
+        self._name = context.name
+        options = LastOptions(context.settings.kind, context.settings.words)
+        with contextlib.suppress(OSError):  # a full disk is reported below
+            options.write(context.place.path)
+        for path in self._home.run_files(self._mesh, context.name):
+            try:
+                write_private(path, msgspec.json.encode(entry) + b"\n")
+            except OSError as why:
+                if context.place.read_only:
+                    continue  # the node is of use to other hosts all the same
+                raise LocalError(
+                    f"run file {path}: {why.strerror}; it needs a writable disk with free space"
+                ) from why
+
+    def close(self) -> None:
+        """Removes the files, unless another process takes this one's place."""
+        if self._name is None or self._life.replacing:
+            return
+        for path in self._home.run_files(self._mesh, self._name):
+            with contextlib.suppress(OSError):
+                path.unlink()
 
 
 class StartTimes:

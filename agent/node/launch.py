@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from agent.mesh.network.clock_skew import ClockSkew
 from agent.mesh.network.connections import SyncNotes
@@ -13,9 +14,8 @@ from agent.node.member_events import MemberEvents
 from agent.node.part_stack import PartStack
 from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
-from agent.node.sync_notes import ContainedNotes
 from agent.node.upkeep import stop_at_end_of_stdin, upkeep_loops
-from agent.process.tasks import Tasks
+from agent.process.tasks import Tasks, contained
 from agent.programs.handlers.order_pickup import OrderPickup
 from discovery.member import addr_text
 
@@ -149,3 +149,21 @@ async def _begin_work(parts: Parts, stack: PartStack) -> None:
     tasks.of("copies").retrying(chains.users.begin)(data)
     tasks.of("jobs").retrying(workload.jobs.begin)()
     engine.runtime.install_scorer(data.scorer)
+
+
+class ContainedNotes:
+    """The notes of one part, whose errors are reported as its failures: members are exchanged whatever a part does."""
+
+    def __init__(self, part: str, notes: SyncNotes) -> None:
+        self._part = part
+        self._notes = notes
+
+    def note(self) -> Any:
+        """Returns the part's note; None, as from a node without that part, if it fails."""
+        with contained(self._part):
+            return self._notes.note()
+        return None
+
+    def heard(self, node: int, note: Any, *, act: bool = False) -> None:
+        with contained(self._part):
+            self._notes.heard(node, note, act=act)

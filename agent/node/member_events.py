@@ -17,16 +17,7 @@ from discovery.identity import id_text
 from discovery.lifecycle import THERE_BEFORE, Evidence, State
 from discovery.member import Addr, Member, addr_text
 from discovery.nat import is_across_nat
-from discovery.swim.effects import (
-    Changed,
-    Effect,
-    Evicted,
-    Joined,
-    LeaveDone,
-    PushPull,
-    Sentinels,
-    Synced,
-)
+from discovery.swim.effects import Changed, Effect, Evicted, Joined, LeaveDone, PushPull, Sentinels, Synced
 
 INCOMPATIBLE_EVERY_S = 60.0
 INCOMPATIBLE_KEPT = 1024

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import os
 import time
@@ -13,10 +14,11 @@ from math import inf
 from agent.node.announcements import ANNOUNCED
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
-from agent.node.retention import CLEAN_S, delete_expired
 from agent.process import heap
 from agent.process.shutdown import Shutdown
+from agent.process.tasks import contained
 from agent.process.ticker import tick
+from agent.programs.supervisor import failed_commands
 from discovery.wording import counted
 
 GREET_ALONE_S = 0.5
@@ -25,6 +27,7 @@ UPKEEP_S = 5.0
 SAVE_MEMBERS_S = TRIM_S = 60.0
 APART_S = 60.0
 """Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
+CLEAN_S = 3600.0
 
 
 def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[], Awaitable[None]]]:
@@ -134,3 +137,21 @@ class Announcements:
             parts.gossip.swim.update_self(now)
             parts.gossip.pool.flush()
             alerts.members_changed()
+
+
+def delete_expired(parts: Parts) -> None:
+    """Deletes the old output of commands, the files of former daemons, old copies and downloads, and old jobs.
+    docs/files.md has the table of all limits."""
+    workload, chains = parts.workload, parts.workload.chains
+    steps: list[Callable[[], object]] = [
+        lambda: failed_commands.delete_old(parts.base.context.place.path),
+        workload.jobs.forget_unlisted,
+        workload.last_copies.delete_old,
+        lambda: workload.data.store.delete_abandoned(time.time()),
+    ]
+    if not chains.spec_missing:  # else every daemon would seem to have left
+        steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
+    for step in steps:
+        # An OSError is no failure: the node's state says what is wrong with its disk.
+        with contained("upkeep"), contextlib.suppress(OSError):
+            step()

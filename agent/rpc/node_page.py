@@ -20,8 +20,8 @@ from agent.process.installation import running_code
 from agent.process.system.interpreter import running_python
 from agent.programs.copies.last_copies import LastCopies
 from agent.programs.copies.member_fitness import is_draining
+from agent.programs.host_report import PART, HostReport
 from agent.programs.node_chains import NodeChains
-from agent.rpc.last_seen import last_seen
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_table import NodeTable
 from agent.rpc.resolve import NodeResolver
@@ -179,3 +179,29 @@ class NodePages:
         seen = [e for e in page["why"] if e["kind"] not in STATE_KINDS or e["to"] == State.DEAD.word]
         page["why"] = sorted([*transitions, *seen], key=lambda event: event["at_ms"])[-EVENTS_MAX:]
         page["last_vitals"] = post_mortem["vitals"]
+
+
+async def last_seen(
+    copies: LastCopies, node: int, node_fields: Mapping[str, Any], post_mortem: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns `last_seen` of a dead node's page. Without a report it has the last load that the node recorded. `post_mortem`
+    is the summary of its records."""
+    vitals = post_mortem.get("vitals") or {}
+    at_ms = vitals.get("at_ms")
+    found: dict[str, Any] = {
+        "age_ms": None if at_ms is None else max(0, wall_ms() - at_ms),
+        **{key: vitals.get(key) for key in ("mem", "cpu", "load", "disk")},
+        "disks": [],
+        "processes": [],
+        "lines": [],
+    }
+    if (copy := await copies.find(node, PART)) is not None:
+        try:
+            report = msgspec.json.decode(copy.data, type=HostReport)
+        except msgspec.DecodeError:  # a copy that was cut off by a crash
+            report = None
+        if report is not None:
+            found |= {key: value for key, value in msgspec.to_builtins(report).items() if key in found}
+            found["age_ms"] = copy.age_ms
+            found["processes"] = [{**row, **node_fields} for row in report.processes]
+    return found | {"commands": post_mortem.get("commands") or []}

@@ -34,9 +34,7 @@ from discovery.links.frames import (
     encode_error,
 )
 from discovery.links.limits import Limits, Login
-from discovery.links.tunnel import (
-    Tunnel,
-)
+from discovery.links.tunnel import Tunnel
 from discovery.member import Addr, addr_text
 
 _Plain = Callable[["Link", Any], Awaitable[Any] | AsyncIterator[Any]]

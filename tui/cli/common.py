@@ -10,7 +10,7 @@ import stat
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, TypeVar
+from typing import Any, TextIO, TypeVar
 
 import click
 import msgspec
@@ -22,9 +22,6 @@ from agent.process.host_text import with_host_text
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
-
-if TYPE_CHECKING:
-    pass
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])

@@ -15,15 +15,7 @@ from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.tag import typed_tags
 from tui.deploy.host_task import HostTask, add_running_hosts, host_tasks
 from tui.deploy.node_settings import KIND, choose_settings
-from tui.deploy.procedure import (
-    change_tags,
-    copy_text,
-    install,
-    is_new,
-    plan_text,
-    preview,
-    target_mesh,
-)
+from tui.deploy.procedure import change_tags, copy_text, install, is_new, plan_text, preview, target_mesh
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
 

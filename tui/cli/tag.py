@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,6 @@ from tui.cli.node_ops import ACTING, act_on_nodes
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope
-
-if TYPE_CHECKING:
-    pass
 
 FILTER = "tag."
 """Begins a filter such as tag.zone=a, which selects nodes. All other words with `=` are tags."""

@@ -27,15 +27,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.chain.record import (
-    DISPATCHED,
-    Disposition,
-    Record,
-    UnsupportedVersion,
-    encode,
-    record_hash,
-    sign,
-)
+from agent.chain.record import DISPATCHED, Disposition, Record, UnsupportedVersion, encode, record_hash, sign
 from agent.chain.replication import feed_tables
 from agent.chain.replication.feed_reader import FeedReader
 from agent.chain.replication.feed_tables import record_number, row_key

@@ -9,7 +9,8 @@ import os
 import pwd
 import stat
 import time
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 import msgspec
@@ -17,7 +18,6 @@ from msgspec.structs import replace
 
 from agent.host.changes.change import Change
 from agent.host.changes.files import FileState, compare_folder, is_listed
-from agent.host.changes.links import Links, is_inside
 from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
@@ -38,6 +38,14 @@ and files are named as `stored_path` has them."""
 _decoder = msgspec.msgpack.Decoder(dict[str, FileState])
 _STORED_NS = range(-(2**63), 2**64)
 """Numbers that MessagePack has. tmpfs, XFS and Btrfs take times beyond them."""
+LINKS_MAX = 40
+"""Links on one way, as in the kernel."""
+NOT_SETTINGS = (
+    *("/bin", "/sbin", "/lib", "/lib64", "/usr/bin", "/usr/sbin", "/usr/lib", "/usr/lib64", "/usr/libexec"),
+    *("/usr/share", "/usr/include", "/usr/src", "/nix", "/gnu", "/snap"),
+    *("/proc", "/sys", "/dev", "/run", "/var/log", "/var/cache", "/var/spool"),
+)
+"""Folders whose files change with a package, which is listed, or all the time."""
 
 
 class Listing(NamedTuple):
@@ -220,3 +228,50 @@ def owner_name(uid: int, gid: int) -> str:
     with contextlib.suppress(KeyError):
         group = grp.getgrgid(gid).gr_name
     return host_text(f"{user}:{group}")
+
+
+def is_inside(path: str, folders: Collection[str]) -> bool:
+    """Returns True if a path is one of these folders, or below one."""
+    return f"{path}/".startswith(tuple(f"{folder.rstrip('/')}/" for folder in folders))
+
+
+class Links:
+    """Resolves links in a watched folder, such as settings that are kept in a checkout below /srv.
+
+    It never touches `shares`, the mounts that can hang."""
+
+    def __init__(self, roots: Collection[str], shares: Collection[str]) -> None:
+        self._roots = roots
+        self._shares = shares
+
+    def resolve(self, path: str) -> str | None:
+        """Returns a path without links; None if the way leads into a share, or in a circle."""
+        found, left, links = "", path.split("/")[::-1], 0
+        while left and links <= LINKS_MAX:
+            name = left.pop()
+            if name in ("", ".", ".."):
+                found = found.rpartition("/")[0] if name == ".." else found
+                continue
+            if (step := f"{found}/{name}") in self._shares:
+                return None
+            try:
+                target = os.readlink(step)  # noqa: PTH115 - for each link in /etc
+            except OSError:
+                found = step
+                continue
+            found, links = "" if target.startswith("/") else found, links + 1
+            left += target.split("/")[::-1]
+        return None if left else found or "/"
+
+    def target(self, link: str) -> str | None:
+        """Returns what a link leads to, if changes there count as the link's. Files in a root have their own name."""
+        found = self.resolve(link)
+        if found is None or is_inside(found, (*self._roots, *NOT_SETTINGS)):
+            return None
+        return None if any(is_inside(root, (found,)) for root in self._roots) else found
+
+    def depth_behind(self, folder: str) -> int | None:
+        """Returns how far a folder is below a link: 0 for the link itself, None if no link leads to it."""
+        path = PurePosixPath(folder)
+        direct = (at for at, each in enumerate((path, *path.parents)) if self.resolve(str(each)) == str(each))
+        return None if (first := next(direct, 0)) == 0 else first - 1

@@ -15,16 +15,7 @@ from discovery import sshsig
 from discovery.errors import Refused
 from discovery.identity import id_text
 from tests.agent.chain.chain_nodes import Node, alike, mesh, until
-from tests.agent.chain.chain_records import (
-    NODES,
-    NOW_MS,
-    OPS1,
-    OPS2,
-    STRANGER,
-    fingerprint,
-    mesh_op,
-    node_op,
-)
+from tests.agent.chain.chain_records import NODES, NOW_MS, OPS1, OPS2, STRANGER, fingerprint, mesh_op, node_op
 
 
 def test_commit_of_a_node_alone_is_local_and_of_one_among_others_replicated(tmp_path: Path) -> None:

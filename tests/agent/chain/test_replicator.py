@@ -19,16 +19,7 @@ from discovery import sshsig
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
 from tests.agent.chain.chain_nodes import Net, Peer, alike, mesh, until
-from tests.agent.chain.chain_records import (
-    GENESIS,
-    NODES,
-    NOW_MS,
-    OPS1,
-    OPS2,
-    fingerprint,
-    mesh_op,
-    node_op,
-)
+from tests.agent.chain.chain_records import GENESIS, NODES, NOW_MS, OPS1, OPS2, fingerprint, mesh_op, node_op
 
 
 def test_partition_with_ops_on_both_sides_heals_to_one_state(tmp_path: Path) -> None:

@@ -8,16 +8,7 @@ from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.hlc import Stamp
 from agent.core.ops.secret_args import CONTACTS_MAX
-from tests.agent.chain.chain_records import (
-    GENESIS,
-    NODES,
-    NOW_MS,
-    OPS1,
-    body_of,
-    event,
-    fingerprint,
-    mesh_op,
-)
+from tests.agent.chain.chain_records import GENESIS, NODES, NOW_MS, OPS1, body_of, event, fingerprint, mesh_op
 
 
 def folded(*ops: tuple[str, dict[str, Any]]) -> tuple[AdminState, list[str | None]]:

@@ -18,15 +18,7 @@ from discovery import wire
 from discovery.directory import RemoteNode
 from discovery.identity import Identity, id_text, verify
 from discovery.lifecycle import Evidence, State
-from discovery.member import (
-    RECORD_CONTEXT,
-    Member,
-    Record,
-    SignedRecord,
-    Vitals,
-    open_record,
-    seal_record,
-)
+from discovery.member import RECORD_CONTEXT, Member, Record, SignedRecord, Vitals, open_record, seal_record
 
 KEY = Identity.from_seed(b"\1" * 32)
 OTHER = Identity.from_seed(b"\2" * 32)

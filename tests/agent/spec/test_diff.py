@@ -13,14 +13,7 @@ from agent.spec.diff import Change, changes_text, diff_specs
 from agent.spec.parser import read_spec
 from agent.spec.placement import Candidate
 from agent.spec.resources import Capacity
-from agent.spec.spec_file import (
-    RESTARTING_KEYS,
-    ControlHooks,
-    DaemonSpec,
-    FleetSpec,
-    HealthCheck,
-    Resources,
-)
+from agent.spec.spec_file import RESTARTING_KEYS, ControlHooks, DaemonSpec, FleetSpec, HealthCheck, Resources
 
 NODES = [Candidate(n, f"n{n}", "compute", {"zone": "ab"[n % 2]}) for n in range(1, 5)]
 OLD = """\

@@ -19,14 +19,7 @@ import pytest
 from agent.process.home import Home
 from discovery.errors import LocalError
 from tests.needs import small_disk
-from tests.tui.deploy.python_mirror import (
-    PythonMirror,
-    archive_of,
-    build_list,
-    elf,
-    python_files,
-    use_list,
-)
+from tests.tui.deploy.python_mirror import PythonMirror, archive_of, build_list, elf, python_files, use_list
 from tui.deploy.host_scripts import read_facts, read_libc, unpack_script
 from tui.deploy.python_archive import HostPython, bundled_python, python_from
 from tui.deploy.python_builds import LIST, choose_build, read_builds, shown

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from textual import events
 from textual.app import ComposeResult
 from textual.containers import Horizontal
 from textual.strip import Strip
 
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.listing import Query
+from agent.views.chains import Chains
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.mesh_columns import state_counts
@@ -16,9 +22,10 @@ from agent.views.registry import VIEWS
 from agent.views.safe_text import elide, wrap
 from agent.views.spans import Line, justify
 from tui.console.export import Export
-from tui.console.map_poll import MapPoll
+from tui.console.fleet_poll import Poll
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import PANE, WIDE, export_of
+from tui.console.trouble_poll import TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.scroll_page import PageView, highlight_part
 from tui.model import dependencies
@@ -27,13 +34,78 @@ from tui.model.mesh_map import MeshMap
 from tui.model.status_lines import host_count
 
 if TYPE_CHECKING:
+    from agent.views.fleet import NodeRow
     from tui.console.app import QuarterdeckApp
+    from tui.console.screens.base_view import ConsoleView
 
 
 MANY = 300
 """In a larger fleet new figures are drawn once a second."""
 BELOW = 4
 """Lines below the map if there is no room for a pane beside it."""
+EVERY_S = 5.0
+ASKED_MOST = 48
+"""Up to this many nodes are asked in turn whom they reach; in a larger fleet only the selected one."""
+AT_ONCE = 8
+SPEC_EVERY_S = 60.0
+
+
+class MapPoll(Poll):
+    """Loads what the map shows beside its nodes: who reaches whom, who holds what, what depends on what. Calls `fresh`
+    when there are new answers."""
+
+    def __init__(self, app: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
+        super().__init__(app.now)
+        self._app = app
+        self._view = view
+        self._fresh = fresh
+        self.lookout = TroublePoll(app, view, fresh)
+        self.pages: dict[str, dict[str, Any]] = {}
+        self.chains = Chains()
+        self.after: dict[str, list[str]] = {}
+        """Daemon → daemons of its node that it waits for, by the spec."""
+        self._spec_at = float("-inf")
+
+    def beat(self) -> None:
+        """Called every second."""
+        app = self._app
+        if app.session.client is None or app.view_shown() is not self._view:
+            return
+        self.lookout.beat()
+        self.run(EVERY_S, lambda: self._ask(app.session.client))
+
+    def stop(self) -> None:
+        self.lookout.stop()
+        super().stop()
+
+    async def _ask(self, client: Any) -> None:
+        fleet, under = self._app.fleet, self._view.row()
+        rows = [row for row in fleet.rows.values() if row.present and row.mesh == fleet.mesh]
+        if len(rows) > ASKED_MOST:
+            rows = [under] if under is not None and under.present else []
+        slots = asyncio.Semaphore(AT_ONCE)
+
+        async def one(row: NodeRow) -> None:
+            async with slots:
+                with contextlib.suppress(Exception):  # it tells nothing, then
+                    self.pages[row.id] = await client.node(row.id)
+
+        await asyncio.gather(*map(one, rows))
+        self.pages = {node: page for node, page in self.pages.items() if node in fleet.rows}
+        with contextlib.suppress(Exception):
+            self.chains.fold(await client.fetch(CHAINS, Query(mesh=fleet.mesh)), self._app.now())
+        if self._app.now() - self._spec_at >= SPEC_EVERY_S:
+            self._spec_at = self._app.now()
+            with contextlib.suppress(Exception):  # no spec, or one that this build can't read
+                self.after = _after((await client.ask("spec", {})).get("content"))
+        self._fresh()
+
+
+def _after(content: Any) -> dict[str, list[str]]:
+    from agent.spec.parser import read_spec
+
+    text = content.decode() if isinstance(content, bytes) else str(content or "")
+    return {one.name: list(one.after) for one in read_spec(text, in_force=True).daemon if one.after}
 
 
 class ChartView(PageView):

@@ -119,7 +119,7 @@ def test_edit_that_keeps_size_and_time_is_found(host: Host) -> None:
 def test_edits_behind_links_are_found_under_the_links_name_and_once(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.host.changes.links.NOT_SETTINGS", ())  # the test's folder may be in one
+    monkeypatch.setattr("agent.host.changes.folder_tree.NOT_SETTINGS", ())  # the test's folder may be in one
     (srv := host.etc.parent / "srv" / "d").mkdir(parents=True)
     files = (srv / "x", srv.parent / "t", host.etc / "own.conf")
     for file in files:
