@@ -195,7 +195,7 @@ async def _check(fleet: Fleet, ended: Ending, as_json: bool) -> int:
 
 def findings_table(findings: Sequence[Finding]) -> str:
     """Formats the results of the checks: promise, outcome, what was seen."""
-    from agent.views.formatting import elapsed
+    from agent.core.formatting import elapsed
     from tui.cli.text_table import table
 
     rows = [[f.what, f.verdict, elapsed(f.took_ms), f.text] for f in findings]

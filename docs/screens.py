@@ -191,7 +191,7 @@ def tidy(svg: str) -> str:
 
 
 def cells(text: str) -> int:
-    from agent.views.safe_text import width
+    from agent.core.safe_text import width
 
     return width(text)
 

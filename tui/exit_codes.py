@@ -88,8 +88,8 @@ def text_of(error: Exception) -> str:
 def error_line(text: str, status: int, command: str | None, code: str | None = None) -> str:
     """Formats an error as `qd: <what>: <why>; <what to do>` on one line that is safe to print. What to do follows from
     `code`, the code of a refusal, which is shown too; else from the status."""
+    from agent.core.safe_text import clean
     from agent.process.host_text import error_text
-    from agent.views.safe_text import clean
 
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:

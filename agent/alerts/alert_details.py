@@ -14,6 +14,8 @@ from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
 from agent.alerts.check_matches import owned_lines
 from agent.alerts.disk_alerts import DISK_ENDS, inode_lines, largest_lines, sharing_lines
 from agent.alerts.row_matches import FAILED
+from agent.core import formatting
+from agent.core.formatting import mappings, number
 from agent.core.lists.changes import CHANGES, KINDS
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import DISKS, DU, FILLING, FULL
@@ -23,12 +25,10 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
+from agent.core.safe_text import clean, shorten
 from agent.host.changes.hint import nearest
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
-from agent.views import formatting
-from agent.views.formatting import mappings, number
-from agent.views.safe_text import clean, shorten
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 

@@ -6,11 +6,11 @@ import msgspec
 
 from agent.alerts.alert_record import Alert, Match
 from agent.alerts.causes import same_row
+from agent.core.formatting import list_of, mappings
 from agent.core.lists.checks import CHECKS, CONNECT, DOWN, PARTIAL, TLS, Fault
 from agent.core.lists.list_spec import Row
+from agent.core.safe_text import clean, shorten
 from agent.views.checks import LINE, CheckRow
-from agent.views.formatting import list_of, mappings
-from agent.views.safe_text import clean, shorten
 from discovery.wording import some_names
 
 LINE_STATE, EXPIRING = "line down", "expiring"

@@ -34,10 +34,10 @@ from agent.alerts.partition import MeshSight, Peers
 from agent.alerts.recent_starts import RecentStarts
 from agent.alerts.row_matches import make_match
 from agent.chain.admin.admin_state import AdminState
+from agent.core.safe_text import shorten
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.views.fleet import NodeRow
 from agent.views.registry import LocatorError
-from agent.views.safe_text import shorten
 from discovery.identity import id_text
 from discovery.wording import some_names
 

@@ -22,10 +22,10 @@ from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.row_matches import end_text, lasted_text, make_match
 from agent.chain.admin.admin_state import Silence
+from agent.core import formatting
 from agent.core.lists.checks import PENDING, UNKNOWN
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
-from agent.views import formatting
 from agent.views.alerts import AlertRow
 from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from agent.alerts.alert_record import CUT_OFF, DEAD, REPORT, Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
+from agent.core.safe_text import clean, elide, shorten
 from agent.process.system.textfiles import strip_colours
-from agent.views.safe_text import clean, elide, shorten
 from discovery.wording import counted, span_text
 
 TITLE_CHARS = 80

@@ -9,19 +9,19 @@ from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, PAUSED
 from agent.alerts.causes import ailment, death, same_row
 from agent.alerts.check_matches import end_of_check, match_of_check
 from agent.alerts.disk_alerts import DISK_ENDS, disk_match
+from agent.core.formatting import mappings
 from agent.core.lists.hardware import FAILING
+from agent.core.safe_text import clean, shorten
 from agent.host.memory_kills import MemoryKill
 from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
 from agent.views.failures import FailureRow
 from agent.views.fleet import NodeRow
-from agent.views.formatting import mappings
 from agent.views.hardware import HardwareRow
 from agent.views.jobs import JobRow, host_outcome
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments
-from agent.views.safe_text import clean, shorten
 from discovery.lifecycle import CauseCode
 from discovery.wording import counted, some_names, span_text
 

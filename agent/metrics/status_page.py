@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agent.alerts.alert_record import CUT_OFF, DEAD
+from agent.core.formatting import age, load_share, number, rtt, zoned_date
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UP, ListedCheck
-from agent.views.formatting import age, load_share, number, rtt, zoned_date
+from agent.core.safe_text import clean
 from agent.views.node_causes import causes_of, only_busy
-from agent.views.safe_text import clean
 from discovery.lifecycle import State
 from discovery.wording import counted
 

@@ -232,7 +232,7 @@ class Assignments:
         """Returns which snapshot of another host a daemon was started from; empty if there was none."""
         if (origin := self.restore.origins.get(name)) is None:
             return ""
-        from agent.views.formatting import age  # imported here because an idle agent needs no views
+        from agent.core.formatting import age  # imported here because an idle agent needs no views
 
         return f"from the snapshot of {origin.node}, {age(origin.age_ms)} old"
 

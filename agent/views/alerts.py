@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core import formatting
 from agent.core.lists.alerts import ALERTS
-from agent.views import formatting
+from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, list_view
-from agent.views.safe_text import clean, elide, shorten, shorten_reason, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, text_column
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import mappings, number
 from agent.core.lists.listing import Listing
-from agent.views import formatting
+from agent.core.safe_text import clean, elide, shorten_reason, width
 from agent.views.command_outcome import exit_status, failure_text
 from agent.views.fleet_answers import ROWS_MAX, STALE_S, FleetAnswers
-from agent.views.formatting import mappings, number
-from agent.views.safe_text import clean, elide, shorten_reason, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, text_column
 

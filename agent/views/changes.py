@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from agent.core import formatting
 from agent.core.lists.changes import CHANGES
-from agent.views import formatting
+from agent.core.safe_text import shorten
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.locator import Locator, Term
-from agent.views.safe_text import shorten
 from agent.views.table import time_column
 from discovery.wording import some_names
 

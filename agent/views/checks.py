@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from agent.core import formatting
+from agent.core.formatting import mappings
 from agent.core.lists.checks import (
     CHECKS,
     DOWN,
@@ -21,12 +23,10 @@ from agent.core.lists.checks import (
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
 from agent.core.lists.listing import Listing
-from agent.views import formatting
+from agent.core.safe_text import clean, shorten
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.views.formatting import mappings
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, States, list_view
-from agent.views.safe_text import clean, shorten
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden
 from discovery.wording import counted, some_names, span_text

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.core.lists.contacts import CONTACTS
+from agent.core.safe_text import shorten_reason
 from agent.views.list_view import Fields, list_view, or_blank
-from agent.views.safe_text import shorten_reason
 
 field = Fields(CONTACTS)
 COLUMNS = (

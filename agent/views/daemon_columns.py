@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from agent.core import formatting
 from agent.core.lists.daemons import DAEMONS, HEALTHS
 from agent.core.lists.services import KINDS, SERVICES
 from agent.core.quantities import size_text
-from agent.views import formatting
+from agent.core.safe_text import elide, shorten_reason
 from agent.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, list_view
-from agent.views.safe_text import elide, shorten_reason
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, text_column
 

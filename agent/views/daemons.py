@@ -6,12 +6,12 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import number
 from agent.core.noisy_units import NOISY_UNITS, matches_any
 from agent.core.quantities import cores_text, size_text
-from agent.views import formatting
+from agent.core.safe_text import clean
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.views.formatting import number
-from agent.views.safe_text import clean
 
 STATES = (
     "crash_looping",

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from agent.core import formatting
 from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES
-from agent.views import formatting
+from agent.core.safe_text import shorten_reason
 from agent.views.du import folder_locator
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.fleet_columns import load_role
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.locator import Locator
-from agent.views.safe_text import shorten_reason
 from agent.views.table import Column
 
 SIGNS = States(

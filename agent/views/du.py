@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from agent.core import formatting
 from agent.core.lists.disks import DELETED, DU, FOLDER
-from agent.views import formatting
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.locator import Locator, Term

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from agent.core.safe_text import elide, shorten_reason, width
 from agent.views.events import EventRow
 from agent.views.glyphs import Glyphs
 from agent.views.locator import Kind, Value
-from agent.views.safe_text import elide, shorten_reason, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, time_column
 

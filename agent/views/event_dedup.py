@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any
 
-from agent.views.formatting import number
+from agent.core.formatting import number
 
 REMEMBERED_MAX = 10_000
 SAME_EVENT_MS = 10_000

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from agent.core.ops.message import VERBS
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.lifecycle import THERE_BEFORE
 
 

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from agent.core.formatting import number
+from agent.core.safe_text import clean
 from agent.views.command_outcome import failure_text
 from agent.views.event_dedup import SeenEvents
 from agent.views.event_text import event_sentence
-from agent.views.formatting import number
 from agent.views.glyphs import RANK
-from agent.views.safe_text import clean
 from discovery.lifecycle import THERE_BEFORE
 
 EVENTS_MAX = 4096

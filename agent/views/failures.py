@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import number
 from agent.core.lists.failures import EVENT_SOURCES, FAILURES
-from agent.views import formatting
+from agent.core.safe_text import clean, shorten_reason
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.views.formatting import number
 from agent.views.list_view import Fields, list_view
-from agent.views.safe_text import clean, shorten_reason
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, text_column, time_column
 

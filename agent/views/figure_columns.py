@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from agent.core.formatting import figure_text, number
 from agent.core.host_figures import FIGURES, Figure, Unit
 from agent.views.fleet import NodeRow
-from agent.views.formatting import figure_text, number
 from agent.views.locator import Kind
 from agent.views.spans import Line
 from agent.views.table import HIDDEN_FACT, CellContext, Column

@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
+from agent.core.formatting import age, countdown, list_of, mappings, minute, number
 from agent.core.lists.contacts import GAP, AlertGap
+from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
-from agent.views.formatting import age, countdown, list_of, mappings, minute, number
 from agent.views.glyphs import RANK, UNICODE, UNSEEN
 from agent.views.meshes import Meshes, MeshRow
 from agent.views.node_causes import causes_of, only_busy
 from agent.views.node_kinds import is_host as is_host
-from agent.views.safe_text import clean
 from discovery.lifecycle import CauseCode
 
 Doc = Mapping[str, Any]

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
+from agent.core import formatting
 from agent.core.lists.listing import Listing
-from agent.views import formatting
+from agent.core.safe_text import clean, elide
 from agent.views.locator import Locator
-from agent.views.safe_text import clean, elide
 from agent.views.spans import Line, line_width
 
 ROWS_MAX = 20_000

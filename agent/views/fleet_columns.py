@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 
-from agent.views import figure_columns, formatting, patch_columns
+from agent.core import formatting
+from agent.core.safe_text import elide, pad, width
+from agent.views import figure_columns, patch_columns
 from agent.views.fleet import NodeRow, node_marks
 from agent.views.glyphs import GLYPH_SETS, UNSEEN, Glyphs, bar, spark
 from agent.views.locator import Kind, Value
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import elide, pad, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden
 from discovery.wording import counted

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
+from agent.core.formatting import figure_text, list_of, load_share, number, share
 from agent.core.host_figures import FIGURES, Figure
-from agent.views.formatting import figure_text, list_of, load_share, number, share
+from agent.core.safe_text import width
 from agent.views.glyphs import UNICODE, Glyphs
-from agent.views.safe_text import width
 from agent.views.spans import Line
 
 Style = Literal["braille", "blocks", "ascii"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 from agent.core.lists.hardware import HARDWARE, KINDS, STATES
+from agent.core.safe_text import shorten_reason
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.glyphs import UNSEEN
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
-from agent.views.safe_text import shorten_reason
 from agent.views.table import text_cell
 
 VERDICTS = States(

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import mappings, number
 from agent.core.lists.jobs import JOBS
-from agent.views import formatting
+from agent.core.safe_text import clean, shorten, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.views.formatting import mappings, number
 from agent.views.list_view import Fields, States, list_view, or_blank
 from agent.views.locator import Locator, Term
-from agent.views.safe_text import clean, shorten, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden, text_cell, text_column
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from agent.core import formatting
 from agent.core.lists.list_spec import FieldKind, ListField, ListSpec
-from agent.views import formatting
+from agent.core.safe_text import clean, elide
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.locator import Kind, Value
-from agent.views.safe_text import clean, elide
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, text_column
 from agent.views.view_spec import PolledView

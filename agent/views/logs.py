@@ -12,12 +12,12 @@ from typing import Any
 
 import msgspec
 
+from agent.core.formatting import number
+from agent.core.safe_text import clean, elide, fold, shorten, width
 from agent.process.system.log_levels import LEVELS, level_of
 from agent.process.system.textfiles import strip_colours
 from agent.views.events import EventRow
-from agent.views.formatting import number
 from agent.views.locator import Locator, Term, split_values
-from agent.views.safe_text import clean, elide, fold, shorten, width
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, time_column
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import elide, width
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import STATES, UNICODE, UNSEEN, Glyphs
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import elide, width
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext, Column, hidden
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
-from agent.views import formatting
-from agent.views.formatting import number
+from agent.core import formatting
+from agent.core.formatting import number
+from agent.core.safe_text import clean
 from agent.views.glyphs import STATES, UNSEEN
-from agent.views.safe_text import clean
 
 Doc = Mapping[str, Any]
 MESHES_MAX = 1_000

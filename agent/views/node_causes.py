@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
 
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.formatting import date, number
 from agent.core.lists.operators import OPERATORS
-from agent.views.formatting import date, number
+from agent.core.safe_text import clean, elide
 from agent.views.list_view import Fields, ListRow, list_view
-from agent.views.safe_text import clean, elide
 from agent.views.table import Column, text_cell, text_column
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.core.lists.orders import ORDERS
+from agent.core.safe_text import shorten_reason
 from agent.views.list_view import Fields, States, list_view, or_blank
-from agent.views.safe_text import shorten_reason
 from agent.views.table import text_cell
 
 STATES = States(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import mappings
 from agent.core.lists.patches import PATCHES
-from agent.views import formatting
+from agent.core.safe_text import clean, shorten
 from agent.views.fleet_answers import FleetAnswers
-from agent.views.formatting import mappings
 from agent.views.list_view import Fields, ListRow, list_view
-from agent.views.safe_text import clean, shorten
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden, text_column
 from discovery.wording import counted, some_names

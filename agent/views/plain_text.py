@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.views.formatting import UNKNOWN
+from agent.core.formatting import UNKNOWN
+from agent.core.safe_text import clean
 from agent.views.glyphs import STATES, UNICODE, UNSEEN
-from agent.views.safe_text import clean
 from discovery.wording import counted
 
 COLUMN_WORDS = {

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.core.lists.processes import PROCESSES
+from agent.core.safe_text import shorten
 from agent.views.list_view import Fields, list_view
-from agent.views.safe_text import shorten
 
 COMMAND_CELLS = 80
 

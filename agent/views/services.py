@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from agent.core import formatting
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import UNPLACED, Listing
 from agent.core.lists.services import KINDS, SERVICES, STATES
+from agent.core.safe_text import clean
 from agent.core.unanswered import Unanswered
-from agent.views import formatting
 from agent.views.glyphs import UNICODE
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
-from agent.views.safe_text import clean
 from agent.views.table import text_cell, text_column
 
 SIGNS = {

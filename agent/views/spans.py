@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from agent.views.safe_text import head, width
+from agent.core.safe_text import head, width
 
 Span = tuple[str, str]
 """(text, role). A role is a name in `tui.console.theme`: a state, `text`, `dim`, `accent`, `warn`, …"""

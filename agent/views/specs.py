@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.core.lists.specs import SPECS
+from agent.core.safe_text import shorten
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
-from agent.views.safe_text import shorten
 from agent.views.table import text_column
 
 

@@ -13,10 +13,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import elide, width
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.locator import Field, Kind, Locator, Predicate, Value, compile_filter, sort_key
-from agent.views.safe_text import elide, width
 from agent.views.spans import Line
 
 T = TypeVar("T")

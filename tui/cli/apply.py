@@ -130,7 +130,7 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
 
 def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change: Mapping[str, Any]) -> int:
     """Reports that another spec waits to be confirmed."""
-    from agent.views.formatting import countdown
+    from agent.core.formatting import countdown
 
     reason = (
         f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
@@ -217,7 +217,7 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
     for name in result["nodes"]["missed"]:
         say(f"{name} did not answer; it gets the spec when it is back")
     if not scope.json:
-        from agent.views.formatting import elapsed
+        from agent.core.formatting import elapsed
 
         nodes = counted(len(result["nodes"]["reached"]), "node")
         out(f"apply {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
@@ -225,6 +225,6 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
 
 
 def _printable(line: str) -> str:
-    from agent.views.safe_text import clean
+    from agent.core.safe_text import clean
 
     return clean(line.replace("\t", "    "))

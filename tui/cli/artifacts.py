@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.views.formatting import size
+from agent.core.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper

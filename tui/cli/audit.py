@@ -94,8 +94,8 @@ def _keys() -> tuple[str, ...]:
 
 def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Formats audit rows for people."""
+    from agent.core.formatting import UNKNOWN, date, number
     from agent.views.command_outcome import failure_text
-    from agent.views.formatting import UNKNOWN, date, number
     from tui.cli.text_table import table
 
     if not rows:

@@ -189,7 +189,7 @@ def _list(scope: Scope, waiting: Sequence[Row]) -> int:
 
 def _lines(rows: Sequence[Row]) -> list[str]:
     """Describes each change on one line, with the nodes on which it waits."""
-    from agent.views.formatting import countdown
+    from agent.core.formatting import countdown
 
     changes: dict[tuple[str, str, str, str], list[Row]] = {}
     for row in rows:

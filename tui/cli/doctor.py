@@ -480,7 +480,7 @@ def _check(what: str, ok: bool | None, text: str, node: str | None = None) -> Ch
 
 
 def _line(check: Check) -> str:
-    from agent.views.safe_text import clean, pad
+    from agent.core.safe_text import clean, pad
 
     word, colour = MARKS[check["ok"]]
     mark = pad(word, 5)

@@ -104,7 +104,7 @@ def document_of(meant: dict[str, Any], answer: dict[str, Any]) -> dict[str, Any]
 
 def page(meant: dict[str, Any], answer: dict[str, Any], cells: int) -> list[str]:
     """Returns the graphs for people."""
-    from agent.views import formatting
+    from agent.core import formatting
     from agent.views.glyphs import GLYPH_SETS
     from agent.views.graph import load_graphs
     from agent.views.spans import line_text

@@ -209,7 +209,7 @@ class _ProgramLog:
 
 
 def _line(item: Mapping[str, Any], label: str = "") -> str:
-    from agent.views.formatting import number
+    from agent.core.formatting import number
     from agent.views.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 

@@ -49,7 +49,7 @@ async def forecast_of(
 
 def _shown_text(fields: Mapping[str, Any]) -> str:
     """Returns the line about the reason and the planned end that were given; empty without them."""
-    from agent.views.formatting import age
+    from agent.core.formatting import age
 
     lasts = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
     terms = ": ".join(filter(None, (lasts, fields.get("reason", ""))))
@@ -119,7 +119,7 @@ async def confirm(scope: Scope, verb: str, targets: Sequence[Target], forecast: 
 
 def forecast_lines(forecast: Forecast) -> list[str]:
     """Formats a forecast as lines."""
-    from agent.views.safe_text import pad, width
+    from agent.core.safe_text import pad, width
     from tui.model.blast import age_text
 
     widest = max((width(name) for name, _ in forecast.lines), default=0)

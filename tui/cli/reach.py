@@ -124,7 +124,7 @@ def _status(row: Mapping[str, Any]) -> int:
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> str:
-    from agent.views.formatting import UNKNOWN, number, rtt
+    from agent.core.formatting import UNKNOWN, number, rtt
     from tui.cli.text_table import table
 
     colours = ["green" if row["result"] == "open" else "red" if row["result"] else "yellow" for row in rows]

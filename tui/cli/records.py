@@ -61,8 +61,8 @@ def _read(file: str) -> bytes:
 
 async def _append(scope: Scope, chain: str, content: bytes) -> int:
     """Hands the record to the first holder that takes it. One that is being updated is waited for."""
+    from agent.core.formatting import elapsed
     from agent.core.ops.message import RETRY_CODES
-    from agent.views.formatting import elapsed
     from tui.ops.sender import OpSender
 
     async with await attach_in_mesh(scope) as client:
@@ -160,8 +160,8 @@ async def _tail(scope: Scope, chain: str) -> None:
 
 def record_lines(row: Mapping[str, Any]) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
-    from agent.views.formatting import number
-    from agent.views.safe_text import clean
+    from agent.core.formatting import number
+    from agent.core.safe_text import clean
     from tui.cli.text_table import printed_time
 
     head = (

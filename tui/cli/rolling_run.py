@@ -188,7 +188,7 @@ def _refuse_old(targets: Sequence[Target]) -> None:
 async def _name_failed_patch(target: Target) -> None:
     """Names the last job that patched, if it has failed: a new one may bring its packages to further hosts."""
     from agent.core.lists.jobs import JOBS
-    from agent.views.safe_text import clean
+    from agent.core.safe_text import clean
 
     try:
         rows = (await target.client.fetch(JOBS)).rows
@@ -223,7 +223,7 @@ async def _name_started_by_hand(targets: Sequence[Target]) -> None:
     """Names the services that a reboot would end for good."""
     from agent.core.lists.listing import Query
     from agent.core.lists.services import SERVICES
-    from agent.views.safe_text import clean
+    from agent.core.safe_text import clean
 
     query = Query(nodes=tuple(target.id for target in targets), all=True)
     try:

@@ -64,7 +64,7 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
 
 
 def _hits_table(rows: Sequence[dict[str, Any]]) -> str:
-    from agent.views.formatting import UNKNOWN, date
+    from agent.core.formatting import UNKNOWN, date
     from tui.cli.text_table import table
 
     if not rows:

@@ -128,7 +128,7 @@ def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
 
 def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, key: str, limit: int) -> int:
     """Prints the services of a past minute, by the figure `key`."""
-    from agent.views.formatting import date
+    from agent.core.formatting import date
 
     if at_ms > time.time() * 1000 + MINUTE_MS:
         raise Fail(

@@ -87,7 +87,7 @@ async def _nodes(scope: Scope) -> None:
 
 def tell_away(away: Any) -> None:
     """Names the missing nodes on stderr, with the time since they went."""
-    from agent.views.formatting import age, number
+    from agent.core.formatting import age, number
 
     if not isinstance(away, dict) or not away.get("count"):
         return

@@ -90,7 +90,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
 async def _diff(scope: Scope, name: str, other: str | None) -> None:
     from difflib import unified_diff
 
-    from agent.views.safe_text import clean
+    from agent.core.safe_text import clean
 
     async with await connect_to_mesh(scope) as client:
         history = await read_history(client, client.mesh)
@@ -129,7 +129,7 @@ _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 def describe(history: SpecHistory, spec: ListedSpec) -> str:
     """Describes a spec in a few words."""
-    from agent.views.formatting import age
+    from agent.core.formatting import age
 
     now = ", in force" if spec.in_force else ""
     return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"

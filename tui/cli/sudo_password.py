@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.core.safe_text import clean
 from agent.process.system.textfiles import decode_text
-from agent.views.safe_text import clean
 from discovery.wording import some_names
 from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.views.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
+from agent.core.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
+from agent.core.safe_text import clean, pad, width
 from agent.views.glyphs import UNICODE
 from agent.views.plain_text import table_sentence
-from agent.views.safe_text import clean, pad, width
 from discovery.lifecycle import CauseCode
 from tui.cli.common import is_terminal
 
@@ -304,7 +304,7 @@ def node_page(page: Row, with_agent: bool = True) -> str:
 
 def result_line(row: Row) -> str:
     """Describes the result of one op in a sentence: verb, target, outcome, reason, and duration."""
-    from agent.views.formatting import elapsed
+    from agent.core.formatting import elapsed
 
     phrases = [_text(row, "result") or UNKNOWN]
     if state := _text(row, "state"):

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Literal
 
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.all_nodes import watch
 from tui.keys.known_hosts import is_up

@@ -28,13 +28,13 @@ from textual.driver import Driver
 from textual.screen import Screen
 from textual.timer import Timer
 
+from agent.core.safe_text import clean
 from agent.views.audit import Audit
 from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet, FleetChange
 from agent.views.glyphs import ASCII_REPLACEMENTS, GLYPH_SETS
 from agent.views.locator import Locator, LocatorError
 from agent.views.registry import VIEWS
-from agent.views.safe_text import clean
 from tui.client.session import Connect, Session
 from tui.console.console_ops import ConsoleOps, SendOp
 from tui.console.custom_commands import CustomCommands

@@ -124,7 +124,7 @@ class AppliedSpecs:
 
     async def _offer(self, history: SpecHistory, spec: ListedSpec) -> None:
         """Shows what an earlier spec would change now; it is applied when the user confirms."""
-        from agent.views.formatting import date
+        from agent.core.formatting import date
 
         title = f"Go back to the spec that {spec.by} applied at {date(spec.at_ms, year=False)}?"
         await self._editor.offer(history.mesh, await history.text(spec), title, self._may_open)

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.core.safe_text import pad, shorten
 from agent.process.home.home import write_private
 from agent.process.system.textfiles import decode_text
-from agent.views.safe_text import pad, shorten
 from agent.views.spans import Line
 from agent.views.table import HIDDEN_FACT, Table, select_columns
 from tui.console.widgets.panel import Dialog, highlight

@@ -14,9 +14,9 @@ from agent.core.lists.listing import Query
 from agent.core.ops.job_args import JobRef
 from agent.core.ops.message import VERBS, Ack, Service, Silence
 from agent.core.quantities import DEADLINE_MAX_MS
+from agent.core.safe_text import clean
 from agent.views.chains import ChainRow, Chains
 from agent.views.fleet import NodeRow
-from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.console.alert_ops import (
     SILENCE_FOR,

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from textual.app import SuspendNotSupported
 
+from agent.core.safe_text import clean
 from agent.core.settings.option_parsers import host_port
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.registry import VIEWS
-from agent.views.safe_text import clean
 from agent.views.table import Table
 from discovery.errors import LocalError
 from tui.console.keymap import Action

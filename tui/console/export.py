@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
-from agent.views import formatting
-from agent.views.safe_text import pad, width
+from agent.core import formatting
+from agent.core.safe_text import pad, width
 from tui.console.widgets.dialogs import Choice
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import too_old
 

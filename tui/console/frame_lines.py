@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from agent.views import formatting
-from agent.views.safe_text import clean, elide, shorten, width, wrap
+from agent.core import formatting
+from agent.core.safe_text import clean, elide, shorten, width, wrap
 from agent.views.spans import Line, fit, justify, line_width
 from agent.views.tabs import ON_DEMAND
 from tui.client.session import JOINING, SILENT_AFTER_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.views import formatting
+from agent.core import formatting
 from agent.views.fleet import FleetChange
 from agent.views.logs import sources_locator
 from agent.views.registry import VIEWS

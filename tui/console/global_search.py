@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any
 
+from agent.core.formatting import date
+from agent.core.safe_text import clean
 from agent.rpc.search_hits import Hit
-from agent.views.formatting import date
 from agent.views.logs import sources_locator
-from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError
 from tui.console.widgets.search_panel import SearchPanel
 from tui.model.search_results import SearchResults

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.core.ops.message import VERBS
+from agent.core.safe_text import clean
 from agent.views.jobs import JobRow
-from agent.views.safe_text import clean
 from discovery.wording import counted
 from tui.model.blast import Forecast
 from tui.model.job_plan import left_by_cancel

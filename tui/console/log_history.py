@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import msgspec
 
+from agent.core.formatting import number as number_of
 from agent.host.log_query import LogQuery, Position, SentLine, next_position, select_lines
 from agent.mesh.network.call_params import LIMIT_MAX
-from agent.views.formatting import number as number_of
 from agent.views.logs import END_EVENTS, LogLine, LogSource, item_text, run_event
 from discovery.errors import RemoteError
 from discovery.levels import too_old

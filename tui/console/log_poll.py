@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from agent.core.formatting import date, number
+from agent.core.safe_text import clean
 from agent.host.log_query import LogQuery
-from agent.views.formatting import date, number
 from agent.views.logs import BACKLOG, LogBuffer, LogSource, run_event
-from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError
 from tui.console.log_history import read_lines
 

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import IO, TYPE_CHECKING, Any
 
-from agent.views.formatting import number, zoned_date
+from agent.core.formatting import number, zoned_date
+from agent.core.safe_text import clean
 from agent.views.logs import LogSource, item_text
-from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError
 from tui.console.log_history import all_lines
 

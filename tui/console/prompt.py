@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from agent.core.safe_text import head, pad, shorten, width
 from agent.views.locator import LocatorError
-from agent.views.safe_text import head, pad, shorten, width
 from agent.views.spans import Line
 from tui.model.lineedit import LineEdit
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.views.formatting import number
+from agent.core.formatting import number
 from discovery.errors import Refused
 
 if TYPE_CHECKING:

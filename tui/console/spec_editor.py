@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.core.safe_text import clean
 from agent.process.home.home import write_private
-from agent.views.safe_text import clean
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 from tui.console.applied_specs import AppliedSpecs
 from tui.console.mesh_queries import client_for

@@ -7,10 +7,10 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from agent.core import formatting
+from agent.core.safe_text import clean, pad, wrap
 from agent.process.systemd_unit import NAME as UNIT
-from agent.views import formatting
 from agent.views.fleet import FleetChange, NodeRow
-from agent.views.safe_text import clean, pad, wrap
 from agent.views.spans import Line
 from discovery.errors import LocalError, QuarterdeckError
 from tui.client.workstations import Workstations

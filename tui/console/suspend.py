@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 import psutil
 from textual.app import SuspendNotSupported
 
+from agent.core.safe_text import clean
 from agent.process.systemd_unit import NAME as UNIT
 from agent.views.fleet import FleetChange, NodeRow
-from agent.views.safe_text import clean
 from discovery.errors import QuarterdeckError
 
 if TYPE_CHECKING:

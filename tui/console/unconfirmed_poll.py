@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.unconfirmed import UNCONFIRMED
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError, Refused
 from tui.console.fleet_poll import Poll
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.core.formatting import date
 from agent.core.self_test_result import SelfTestResult
-from agent.views.formatting import date
 from discovery.levels import too_old
 
 Verdict = tuple[bool | None, str]

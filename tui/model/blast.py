@@ -10,14 +10,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from agent.core import formatting
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.rights import max_role_for
-from agent.views import formatting
+from agent.core.safe_text import clean
 from agent.views.chains import ChainRow
 from agent.views.fleet import NodeRow
 from agent.views.glyphs import UNSEEN
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import clean
 from discovery.levels import STANDING_IN, supports
 from discovery.wording import counted
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.formatting import mappings, number
+from agent.core.safe_text import clean
 from agent.host.changes.hint import hint_text, is_bookkeeping
-from agent.views.formatting import mappings, number
-from agent.views.safe_text import clean
 from agent.views.spans import Line
 from tui.model.node_sections import wrapped
 

@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import mappings
 from agent.core.lists.checks import CHECKS, HostResult, ListedCheck, Period
-from agent.views import formatting
+from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
-from agent.views.formatting import mappings
 from agent.views.glyphs import UNICODE, Glyphs, spark
-from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.views.spans import Line, Span, line_width
 from agent.views.table import CellContext
 from discovery.wording import span_text

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.core.formatting import list_of
+from agent.core.safe_text import clean
 from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
 from agent.views.fleet import NodeRow
-from agent.views.formatting import list_of
 from agent.views.glyphs import Glyphs
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import clean
 from agent.views.spans import Line
 from tui.model.blast import forecast
 from tui.model.node_sections import wrapped

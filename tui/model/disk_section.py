@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import figure_text, mappings, number
 from agent.core.host_figures import FIGURES
 from agent.core.lists.disks import DISKS, OK
-from agent.views import formatting
+from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.disks import SIGNS, DiskRow, disk_key
 from agent.views.fleet import NodeRow
 from agent.views.fleet_columns import load_role
-from agent.views.formatting import figure_text, mappings, number
 from agent.views.glyphs import Glyphs, bar
-from agent.views.safe_text import elide, pad, width, wrap
 from agent.views.spans import Line
 from agent.views.table import CellContext
 from tui.model import page_rows

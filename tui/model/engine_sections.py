@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.formatting import number
+from agent.core.safe_text import clean, pad, shorten, width
 from agent.views.fleet import Fleet, NodeRow
-from agent.views.formatting import number
 from agent.views.glyphs import Glyphs
-from agent.views.safe_text import clean, pad, shorten, width
 from agent.views.spans import Line
 from tui.model import node_sections
 from tui.model.page_parts import fact

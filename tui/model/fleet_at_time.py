@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.events import EventRow
 from agent.views.glyphs import RANK, STATES, UNICODE, Glyphs
-from agent.views.safe_text import elide, pad, width, wrap
 from agent.views.spans import Line, line_width
 from discovery.lifecycle import THERE_BEFORE
 from tui.model.past_loads import PastLoad

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.formatting import mappings
 from agent.core.lists.hardware import HARDWARE
-from agent.views.formatting import mappings
+from agent.core.safe_text import elide, pad, shorten, width, wrap
 from agent.views.glyphs import Glyphs
 from agent.views.hardware import VERDICTS, HardwareRow, hardware_key
-from agent.views.safe_text import elide, pad, shorten, width, wrap
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
 from discovery.wording import counted

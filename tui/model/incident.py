@@ -7,12 +7,12 @@ from typing import Any
 
 import msgspec
 
+from agent.core import formatting
+from agent.core.formatting import number
 from agent.core.lists.list_spec import Row
+from agent.core.safe_text import clean
 from agent.process.system.log_levels import level_of
-from agent.views import formatting
 from agent.views.events import EventRow
-from agent.views.formatting import number
-from agent.views.safe_text import clean
 
 CONTENTS = (
     "It has names, addresses, command lines of processes, and log lines. What looks like a password is replaced by •••, "

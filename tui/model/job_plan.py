@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from agent.views.formatting import number
+from agent.core.formatting import number
+from agent.core.safe_text import clean
 from agent.views.jobs import hosts_of, is_busy, stage_text
-from agent.views.safe_text import clean
 from discovery.wording import counted
 
 ENDED = ("done", "failed", "cancelled")

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import width
 from agent.views.glyphs import Glyphs
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import width
 from agent.views.spans import Line
 
 TRUNK_CELLS = 2

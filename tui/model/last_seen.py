@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import mappings, number
 from agent.core.quantities import size_text
+from agent.core.safe_text import clean, shorten, width, wrap
 from agent.process.system.log_levels import level_of
-from agent.views import formatting
-from agent.views.formatting import mappings, number
 from agent.views.glyphs import Glyphs
-from agent.views.safe_text import clean, shorten, width, wrap
 from agent.views.spans import Line
 from tui.model import service_sections
 

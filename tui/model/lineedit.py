@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.views.safe_text import clean, width
+from agent.core.safe_text import clean, width
 from agent.views.spans import Line
 
 CHARS_MAX = 500

@@ -12,11 +12,11 @@ from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
+from agent.core.safe_text import elide
 from agent.views.checks import CheckRow, with_line_row
 from agent.views.fleet import Fleet
 from agent.views.fleet_answers import ReportedRow
 from agent.views.jobs import JobRow
-from agent.views.safe_text import elide
 from tui.model import overview
 from tui.model.overview import Case, Trouble
 

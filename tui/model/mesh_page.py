@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import elide, pad, wrap
 from agent.views.fleet import Fleet
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.mesh_columns import mesh_lead, state_counts
 from agent.views.meshes import MeshRow
-from agent.views.safe_text import elide, pad, wrap
 from agent.views.spans import Line
 from tui.model.node_page import gauge
 from tui.model.page_parts import LABEL_CELLS, fact, section

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from agent.views import daemon_columns, formatting
+from agent.core import formatting
+from agent.core.formatting import mappings, number
+from agent.core.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
+from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, daemon_key, resources_text
 from agent.views.event_columns import event_sign
 from agent.views.events import EventRow
 from agent.views.fleet import Fleet, NodeRow, node_marks
 from agent.views.fleet_columns import load_role, node_detail
-from agent.views.formatting import mappings, number
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.views.graph import load_graph, load_graphs, read_shares
 from agent.views.registry import LIST_VIEWS
-from agent.views.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
 from agent.views.spans import Line, line_width
 from tui.model import disk_section, engine_sections, hardware_section, node_sections, service_sections
 from tui.model.change_section import changes_before

@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.views import daemon_columns, formatting
+from agent.core import formatting
+from agent.core.formatting import number
+from agent.core.safe_text import clean, elide, pad, width, wrap
+from agent.views import daemon_columns
 from agent.views.daemons import Daemons, daemon_key, saturation
 from agent.views.failures import FailureRow, drop_old_rests
-from agent.views.formatting import number
 from agent.views.glyphs import Glyphs
-from agent.views.safe_text import clean, elide, pad, width, wrap
 from agent.views.spans import Line
 from tui.model import page_rows
 

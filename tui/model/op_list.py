@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import number
 from agent.core.ops.message import VERBS
-from agent.views import formatting
+from agent.core.safe_text import clean, elide, width, wrap
 from agent.views.fleet import Fleet, NodeRow
-from agent.views.formatting import number
-from agent.views.safe_text import clean, elide, width, wrap
 from agent.views.spans import Line
 
 RESULTS = ("done", "accepted", "failed", "refused", "unreachable", "unknown")

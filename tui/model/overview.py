@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
@@ -16,7 +17,6 @@ from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
-from agent.views.safe_text import clean, width
 
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import pad, width, wrap
 from agent.views.glyphs import Glyphs
-from agent.views.safe_text import pad, width, wrap
 from agent.views.spans import Line
 
 LABEL_CELLS = 12

@@ -10,11 +10,11 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core import formatting
+from agent.core.formatting import list_of
 from agent.core.lists.listing import Listing
-from agent.views import formatting
+from agent.core.safe_text import clean
 from agent.views.fleet_answers import ROWS_MAX, SILENT_MAX
-from agent.views.formatting import list_of
-from agent.views.safe_text import clean
 from discovery.bounded_dict import BoundedDict
 from discovery.wording import counted
 

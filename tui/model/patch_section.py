@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.views import formatting
-from agent.views.formatting import mappings
+from agent.core import formatting
+from agent.core.formatting import mappings
+from agent.core.safe_text import shorten
 from agent.views.patches import PatchRow, package_text
-from agent.views.safe_text import shorten
 from agent.views.spans import Line
 from tui.model.node_sections import wrapped
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from agent.core import formatting
+from agent.core.formatting import mappings, number
 from agent.core.lists.listing import Query
 from agent.core.quantities import size_text
-from agent.views import formatting
+from agent.core.safe_text import clean, elide, wrap
 from agent.views.fleet_columns import load_role
-from agent.views.formatting import mappings, number
 from agent.views.glyphs import Glyphs
 from agent.views.graph import LABEL_CELLS
-from agent.views.safe_text import clean, elide, wrap
 from agent.views.spans import Line
 
 STEPS = 60

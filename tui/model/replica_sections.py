@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from agent.core.formatting import number
+from agent.core.safe_text import clean
 from agent.views.fleet import NodeRow
-from agent.views.formatting import number
-from agent.views.safe_text import clean
 
 REPLICAS_MAX = 1_000
 

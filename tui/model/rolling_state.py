@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.core.formatting import number
 from agent.core.ops.message import VERBS
-from agent.views.formatting import number
+from agent.core.safe_text import clean
 from agent.views.node_causes import causes_of
-from agent.views.safe_text import clean
 from discovery.lifecycle import Cause, CauseCode
 from discovery.wording import some_names
 

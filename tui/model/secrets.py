@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 from urllib.parse import unquote
 
-from agent.views.formatting import mappings
+from agent.core.formatting import mappings
 
 HIDDEN = "•••"
 LEAST_CHARS = 4

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agent.core.ops.message import VERBS
-from agent.views.safe_text import clean
+from agent.core.safe_text import clean
 from discovery.errors import Refused
 from discovery.wording import counted
 from tui.model.blast import Forecast, effect_counts

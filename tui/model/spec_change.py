@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from difflib import unified_diff
 from typing import TYPE_CHECKING
 
-from agent.views.safe_text import clean, wrap
+from agent.core.safe_text import clean, wrap
 from agent.views.spans import Line
 from discovery.wording import counted
 

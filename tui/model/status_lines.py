@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import clean, elide, width
 from agent.views.fleet import Fleet, NodeRow
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.meshes import MeshRow, impostor_text
-from agent.views.safe_text import clean, elide, width
 from agent.views.spans import Line
 from agent.views.table import Table
 from discovery.wording import counted

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from agent.views import formatting
+from agent.core import formatting
+from agent.core.safe_text import elide, shorten, shorten_reason, width
 from agent.views.glyphs import RANK, UNICODE, Glyphs
-from agent.views.safe_text import elide, shorten, shorten_reason, width
 from agent.views.spans import Line, fit, line_text, line_width
 from tui.model.overview import NAMES_MAX, Trouble, name_list
 

@@ -79,7 +79,7 @@ class CurrentSpec:
 
 def describe_spec(now: CurrentSpec) -> str:
     """Describes the spec in force in a few words."""
-    from agent.views.formatting import age
+    from agent.core.formatting import age
 
     if not now.op_id:
         return "none"

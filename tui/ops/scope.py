@@ -55,6 +55,6 @@ class Scope:
 
 def say(line: str) -> None:
     """Prints one line for people, always on stderr."""
-    from agent.views.safe_text import clean
+    from agent.core.safe_text import clean
 
     click.echo(clean(line), err=True)

@@ -250,7 +250,7 @@ def failure_line(lines: list[JournalLine]) -> str:
             restarts = False  # keeps the error of the last run, in case the start limit allows no further one
         elif line.line.startswith(("Starting ", "Stopped ")):
             messages, early = [], []
-    from agent.views.safe_text import shorten  # imported here because an agent needs it only after a failure
+    from agent.core.safe_text import shorten  # imported here because an agent needs it only after a failure
 
     messages = [strip_colours(line) for line in messages]
     messages = [line for line in messages if not line[:1].isspace()] or messages  # without continued lines

@@ -56,7 +56,7 @@ class TimerJob(NamedTuple):
 
     def status(self, now_ms: int) -> str:
         """Returns `ran 3h ago, due in 21h`."""
-        from agent.views.formatting import age  # imported here because an agent needs the views only for this
+        from agent.core.formatting import age  # imported here because an agent needs the views only for this
 
         ran = "did not run yet"
         if self.began_ms is not None:

@@ -59,7 +59,7 @@ class ClockSkew:
 
 def skew_text(ahead_ms: int) -> str:
     """Returns `clock 1h ahead of the others`; empty for 0."""
-    from agent.views.formatting import age  # imported here because an idle agent needs no views
+    from agent.core.formatting import age  # imported here because an idle agent needs no views
 
     if not ahead_ms:
         return ""

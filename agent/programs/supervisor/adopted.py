@@ -19,7 +19,7 @@ def taken_over_text(running_ms: int) -> str:
     """Returns the reason of a start that was none: the program had run before; empty for a real start."""
     if running_ms < TAKEN_OVER_MS:
         return ""
-    from agent.views.formatting import age  # imported here because an idle agent needs no views
+    from agent.core.formatting import age  # imported here because an idle agent needs no views
 
     return f"taken over, it had run for {age(running_ms)}"
 

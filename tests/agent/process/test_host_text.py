@@ -6,10 +6,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from agent.core.safe_text import clean
 from agent.host.log_query import escaped
 from agent.process.event_log import plain
 from agent.process.host_text import host_json, host_text, is_text, restored_path, stored_path
-from agent.views.safe_text import clean
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_names
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from agent.core.safe_text import shorten_reason
 from agent.views.registry import VIEWS
-from agent.views.safe_text import shorten_reason
 from agent.views.table import CellContext, layout
 from tests.tui.console import fake_client as fake
 

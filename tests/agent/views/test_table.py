@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.views import formatting, glyphs, safe_text
+from agent.core import formatting, safe_text
+from agent.views import glyphs
 from agent.views.events import RecentEvents
 from agent.views.fleet import Fleet, FleetChange, NodeRow, node_rows
 from agent.views.fleet_columns import FLEET, fleet_facts, node_key

@@ -12,7 +12,7 @@ import pytest
 from textual._compositor import CompositorUpdate
 from textual.app import App
 
-from agent.views.safe_text import char_width
+from agent.core.safe_text import char_width
 from agent.views.spans import Line
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console, console
 from tests.tui.console.fake_client import delta, event, first_frame, fleet

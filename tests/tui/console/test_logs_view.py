@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.core.safe_text import fold, width
 from agent.views.logs import LogBuffer, LogSource
-from agent.views.safe_text import fold, width
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import event
 

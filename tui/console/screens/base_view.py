@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from textual.containers import Container
 
+from agent.core.safe_text import shorten
 from agent.rpc.search_hits import Hit
 from agent.views.daemons import DaemonRow
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
-from agent.views.safe_text import shorten
 from agent.views.spans import Line
 from tui.console import action_labels
 from tui.console.clipboard import copy

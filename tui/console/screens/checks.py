@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from agent.core import formatting
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
-from agent.views import formatting
 from agent.views.checks import CheckRow
 from agent.views.spans import Line
 from tui.console.fleet_poll import FleetPoll

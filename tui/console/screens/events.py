@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 from textual.app import ComposeResult
 from textual.containers import Container
 
+from agent.core import formatting
+from agent.core.safe_text import clean, wrap
 from agent.rpc.search_hits import Hit
-from agent.views import formatting
 from agent.views.event_columns import event_lead
 from agent.views.events import EVENTS_MAX, EventRow
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.registry import VIEWS
-from agent.views.safe_text import clean, wrap
 from agent.views.spans import Line, justify
 from discovery.errors import QuarterdeckError, Refused
 from tui.console.fleet_poll import FleetPoll

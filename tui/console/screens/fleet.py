@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from textual.app import ComposeResult
 
+from agent.core.safe_text import wrap
 from agent.views import fleet_columns
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.mesh_columns import state_counts
 from agent.views.registry import VIEWS
-from agent.views.safe_text import wrap
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import WIDE, PanedTable

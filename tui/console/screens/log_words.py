@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from agent.core.safe_text import elide
 from agent.views.locator import Locator
-from agent.views.safe_text import elide
 from agent.views.spans import Line, justify, line_width
 from discovery.wording import counted
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from textual.app import ComposeResult
 from textual.timer import Timer
 
+from agent.core.safe_text import elide, fold, wrap
 from agent.views import logs
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.logs import WRAPPED, LogBuffer, LogLine
 from agent.views.registry import VIEWS
-from agent.views.safe_text import elide, fold, wrap
 from agent.views.spans import Line
 from discovery.errors import QuarterdeckError
 from tui.console.log_history import LogHistory, Wanted

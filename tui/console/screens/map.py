@@ -14,12 +14,12 @@ from textual.strip import Strip
 
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Query
+from agent.core.safe_text import elide, wrap
 from agent.views.chains import Chains
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.mesh_columns import state_counts
 from agent.views.registry import VIEWS
-from agent.views.safe_text import elide, wrap
 from agent.views.spans import Line, justify
 from tui.console.export import Export
 from tui.console.fleet_poll import Poll

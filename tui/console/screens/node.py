@@ -15,12 +15,12 @@ from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.patches import PATCHES
 from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
+from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.logs import sources_locator
-from agent.views.safe_text import clean
 from agent.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
 from tui.console import action_labels

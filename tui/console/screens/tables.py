@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from textual.app import ComposeResult
 from textual.containers import Horizontal
 
+from agent.core import formatting
 from agent.rpc.search_hits import Hit
-from agent.views import formatting
 from agent.views.locator import Locator
 from agent.views.registry import VIEWS
 from agent.views.spans import Line

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from agent.views.formatting import UNKNOWN, date
-from agent.views.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.core.formatting import UNKNOWN, date
+from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog, highlight
 from tui.console.widgets.spec_panels import Key, key_lines

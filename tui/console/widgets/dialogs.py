@@ -6,12 +6,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from agent.core import formatting
 from agent.core.ops.message import REASON_MAX
 from agent.core.quantities import YEAR_MS, duration_ms
-from agent.views import formatting
+from agent.core.safe_text import elide, pad, shorten, width, wrap
 from agent.views.daemons import STATE_ROLES as DAEMON_ROLES
 from agent.views.glyphs import GLYPH_SETS
-from agent.views.safe_text import elide, pad, shorten, width, wrap
 from agent.views.spans import Line, line_text, line_width
 from tui.console.keymap import GROUPS, Action, key_sign
 from tui.console.widgets.panel import Dialog, highlight

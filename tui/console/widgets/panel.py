@@ -7,8 +7,8 @@ from collections.abc import Callable
 from textual import events
 from textual.strip import Strip
 
+from agent.core.safe_text import head, width
 from agent.views.glyphs import UNICODE, Glyphs
-from agent.views.safe_text import head, width
 from agent.views.spans import Line, fit
 from tui.console.widgets.lines import Themed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from agent.views.safe_text import width, wrap
+from agent.core.safe_text import width, wrap
 from agent.views.spans import Line
 from tui.console.widgets.panel import Dialog
 from tui.model.lineedit import LineEdit

@@ -11,8 +11,8 @@ from textual.geometry import Size
 from textual.message import Message
 from textual.strip import Strip
 
+from agent.core.safe_text import pad, shorten_reason
 from agent.views.glyphs import UNICODE, Glyphs
-from agent.views.safe_text import pad, shorten_reason
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext, PlacedColumn, Table, spaced_layout
 from tui.console.widgets.lines import Sheet, paint

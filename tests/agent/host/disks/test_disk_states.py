@@ -7,13 +7,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from agent.core.formatting import fill, load_share
 from agent.core.lists.disks import ListedDisk
 from agent.host.disks.disk_states import DiskMemory, Reading, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
 from agent.host.disks.space import GIB, Space, parse_pools, sum_of_datasets
 from agent.process.system.mounts import Mount
-from agent.views.formatting import fill, load_share
 
 BEGIN_S = 20_000 * DAY_S
 DATA = FileSystem((Mount("/data", "ext4", "/dev/sdb1"),), may_hang=False)
