@@ -15,7 +15,18 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
-from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Note, Query, Report, fitting
+from agent.core.lists.listing import (
+    CUT,
+    INVALID,
+    ROWS_PER_NODE,
+    UNREAD,
+    Listing,
+    Note,
+    Query,
+    Report,
+    Unread,
+    fitting,
+)
 from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
@@ -77,7 +88,7 @@ class Lists:
             found.notes.append(
                 Note(me.name, "sees no other host, so what they have recorded lately may be missing")
             )
-        return Listing(spec.unique(found.rows), found.missing, found.notes, me.name, found.more)
+        return Listing(spec.unique(found.rows), found.missing, found.notes, me.name, found.more, found.unread)
 
     async def ask(
         self, spec: ListSpec[Any], query: Query, members: Iterable[Member] | None = None
@@ -122,6 +133,7 @@ class Lists:
             rows = rows_of(answer) if about_others else [{**row, **node} for row in rows_of(answer)]
             valid = [row for row in rows if spec.parse_one(row) is not None]
             found.rows += valid
+            found.unread += _unread(node["node"], answer)
             found.notes += _notes(spec, query, node["node"], answer, len(rows) - len(valid))
         return found
 
@@ -132,7 +144,8 @@ class Lists:
         kept = fitting(rows[:ROWS_PER_NODE])
         counts = Counter(row["node"] for row in kept)
         cut = {row["node"]: counts[row["node"]] for row in rows[len(kept) :]}
-        return {"rows": kept, "notes": list(report.notes), CUT: cut, **report.more}
+        notes, unread = report.lines(brief=query.brief), msgspec.to_builtins(list(report.unread))
+        return {"rows": kept, "notes": notes, UNREAD: unread, CUT: cut, **report.more}
 
     async def _answer_own(self, spec: ListSpec[Any], read: Read, link: Link, params: Any) -> Row:
         me, query = self._context, _query_of(link, params)
@@ -140,7 +153,9 @@ class Lists:
             require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
         answer = await self._own(read, query)
         role = role_here(link.login, me.settings.max_role)
-        lists = (key for key, value in answer.items() if key != "notes" and isinstance(value, list))
+        lists = (
+            key for key, value in answer.items() if key not in ("notes", UNREAD) and isinstance(value, list)
+        )
         return answer | {key: spec.for_role(answer[key], role) for key in lists}
 
     async def _for_caller(self, spec: ListSpec[Any], link: Link, params: Any) -> Listing:
@@ -184,12 +199,27 @@ def _named(row: Row, me: Mapping[str, str]) -> Row:
     return row if row.get("node_id") else {**row, **me}
 
 
+def _texts(answer: Row) -> list[str]:
+    texts = answer.get("notes")
+    return list(map(str, texts[:NOTES_PER_NODE])) if isinstance(texts, list) else []
+
+
+def _unread(node: str, answer: Row) -> list[Unread]:
+    """Returns the sources that a node could not read. Up to 0.4.0 only its notes say that."""
+    if UNREAD not in answer:
+        return [
+            Unread(text.split(":")[0], text, node=node) for text in _texts(answer) if ": no answer" in text
+        ]
+    return [msgspec.structs.replace(each, node=node) for each in Unread.parse(answer[UNREAD])]
+
+
 def _notes(spec: ListSpec[Any], query: Query, node: str, answer: Row, invalid: int) -> list[Note]:
     """Returns what is missing in the answer of a node."""
-    texts, cut = answer.get("notes"), {node: ROWS_PER_NODE} if len(answer["rows"]) >= ROWS_PER_NODE else {}
+    cut = {node: ROWS_PER_NODE} if len(answer["rows"]) >= ROWS_PER_NODE else {}
     with contextlib.suppress(KeyError, msgspec.ValidationError):  # up to 0.3.0 a node cuts without a word
         cut = msgspec.convert(answer[CUT], dict[str, int])
-    notes = [Note(node, str(text)) for text in texts[:NOTES_PER_NODE]] if isinstance(texts, list) else []
+    failed = {each.text for each in _unread(node, answer) if not each.is_absent}
+    notes = [Note(node, text, UNREAD if text in failed else None) for text in _texts(answer)]
     notes += [_cut_note(spec, name, count, query.skip) for name, count in cut.items()]
     return notes + [Note(node, f"{invalid:,} of its rows are invalid, and are left out", INVALID)] * bool(
         invalid

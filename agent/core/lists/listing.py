@@ -11,7 +11,7 @@ import msgspec
 from agent.core.lists.list_spec import Listed, Row
 from agent.core.unanswered import Unanswered
 from discovery.errors import RemoteError
-from discovery.wording import some_names
+from discovery.wording import some_names, span_text
 
 ROWS_PER_NODE = 2000
 PART_BYTES = 800_000
@@ -22,7 +22,9 @@ CUT, INVALID, AWAY = "cut", "invalid", "away"
 """Codes of notes: a node has more rows than it listed; some of its rows could not be read; it is dead or has left."""
 UNPLACED = "unplaced"
 """Code of a note about a daemon that runs on too few nodes."""
-T = TypeVar("T", bound=Listed | Row, covariant=True)
+UNREAD = "unread"
+"""Key of the sources that gave no answer, and code of the note about one that has failed."""
+T = TypeVar("T", bound=msgspec.Struct | Row, covariant=True)
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
 
@@ -74,14 +76,47 @@ class Note(msgspec.Struct, frozen=True):
     code: str | None = None
 
 
+class Unread(msgspec.Struct, frozen=True):
+    """A source that gave no answer when it was last asked. Its rows are the last known ones."""
+
+    source: str
+    reason: str
+    since_ms: Count = 0
+    """Time for which it has given none."""
+    age_ms: Count | None = None
+    """Age of its last good answer; None if there was none since the agent started."""
+    is_absent: bool = False
+    """True if it isn't there, was stopped, or is closed to this agent. That is no failure."""
+    node: str = ""
+
+    @classmethod
+    def parse(cls, given: object) -> list[Unread]:
+        """Returns the entries in an answer; none if they are invalid."""
+        try:
+            return msgspec.convert(given, list[Unread])
+        except msgspec.ValidationError:
+            return []
+
+    @property
+    def text(self) -> str:
+        """The note for people."""
+        return self.reason + (f"; last read {span_text(self.age_ms)} ago" if self.age_ms else "")
+
+
 class Report(NamedTuple, Generic[T]):
     """The rows of one node itself, the most wanted first. The keys that name the node may be left out."""
 
     rows: Sequence[T]
     notes: Sequence[str] = ()
-    """Sentences about what it could not read."""
+    """Sentences about what else is missing in the rows."""
     more: Mapping[str, Any] = {}
     """Further keys of the answer, which only this list has."""
+    unread: Sequence[Unread] = ()
+
+    def lines(self, *, brief: bool = False) -> list[str]:
+        """Returns all notes for people. `brief` leaves out the sources that are absent."""
+        texts = (each.text for each in self.unread if not (brief and each.is_absent))
+        return list(dict.fromkeys([*texts, *self.notes]))
 
 
 @dataclass
@@ -95,6 +130,7 @@ class Listing:
     """Name of the node that gathered it; empty if several did."""
     more: Row = field(default_factory=dict)
     """Further keys of the answer, which only this list has."""
+    unread: list[Unread] = field(default_factory=list)
 
     @classmethod
     def of(cls, rows: Iterable[Listed]) -> Listing:
@@ -111,24 +147,27 @@ class Listing:
             list(dict.fromkeys(note for part in found for note in part.notes)),
             by.pop() if len(by) == 1 else "",
             {key: value for part in found for key, value in part.more.items()},
+            list(dict.fromkeys(each for part in found for each in part.unread)),
         )
 
     @classmethod
     def _read(cls, answer: object) -> Listing:
         given = dict(answer) if isinstance(answer, Mapping) else {}
         missing, by = Unanswered.read(given), given.pop("answered_by", None)
-        rows, notes = (_maps(given.pop(key, None)) for key in ("rows", "notes"))
+        rows, notes, unread = (_maps(given.pop(key, None)) for key in ("rows", "notes", UNREAD))
         return cls(
             rows,
             missing,
             [Note(str(note.get("node")), str(note.get("text")), _text(note.get("code"))) for note in notes],
             _text(by) or "",
             {key: value for key, value in given.items() if key not in ("silent", "old_builds", "refused")},
+            Unread.parse(unread),
         )
 
     def parts(self, most: int) -> Iterator[Row]:
         """Yields the answer as it travels, with at most `most` rows in each part; at least one part."""
         first = {**self.missing.fields(), "notes": msgspec.to_builtins(self.notes), **self.more}
+        first |= {UNREAD: msgspec.to_builtins(self.unread)} if self.unread else {}
         at = 0
         while first or at < len(self.rows):
             rows = fitting(self.rows[at : at + most])

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from agent.core.lists import LISTS
-from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, Listing, Query, Report
+from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, UNREAD, Listing, Query, Report, Unread
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.rpc.lists import Lists
@@ -22,7 +22,11 @@ FRAME_BYTES = 2**20
 
 
 def call(
-    method: str, own: list[Any], others: dict[str, Any], params: Any = None, max_role: str = "admin"
+    method: str,
+    own: list[Any] | Report[Any],
+    others: dict[str, Any],
+    params: Any = None,
+    max_role: str = "admin",
 ) -> list[Any]:
     """Returns the parts of the answer of a node with `own` rows in every list, whose neighbours give these answers."""
     settings = SimpleNamespace(kind="compute", max_role=max_role)
@@ -36,7 +40,7 @@ def call(
         return others[member.record.name]
 
     async def read(query: Query) -> Report[Any]:
-        return Report(own)
+        return own if isinstance(own, Report) else Report(own)
 
     async def main() -> list[Any]:
         lists = Lists(me, FanoutOver(members, answer))
@@ -90,3 +94,22 @@ def test_refresh_is_refused_by_a_host_that_only_observes_and_passed_on_to_others
     assert [row["node"] for row in found.rows] == ["b"] and found.missing.refused["me"].code == "max_role"
     with pytest.raises(Refused, match="--refresh needs role operate"):
         call(SERVICES.own_method, [UNIT], {}, asked, "observe")
+
+
+def test_unread_sources_arrive_typed_and_as_notes_also_from_0_4_0() -> None:
+    silent = Unread("systemd", "systemd: no answer", 5000, 120_000)
+    own = Report([UNIT], unread=[silent, Unread("containers", "docker is stopped", is_absent=True)])
+    (answer,) = call("own_services", own, {}, {"brief": True})
+    assert answer["notes"] == ["systemd: no answer; last read 2 min ago"]
+    others = {
+        "b": answer,
+        "released": {"rows": [], "notes": ["podman: no answer yet", "hidden"]},
+        "odd": {"rows": [], UNREAD: [{"source": 7}]},
+    }
+    found = Listing.join(*call(SERVICES.name, [], others))
+    assert [(each.node, each.source, each.age_ms, each.is_absent) for each in found.unread] == [
+        ("b", "systemd", 120_000, False),
+        ("b", "containers", None, True),
+        ("released", "podman", None, False),
+    ]
+    assert [note.code for note in found.notes] == [UNREAD, UNREAD, None] and not found.more
