@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Unread
 from agent.core.rights import OBSERVE
 from agent.host.host_events import HostEvents
 from agent.host.kernel_log import KernelLog
@@ -69,6 +70,10 @@ class HostFailures:
         """Returns the rows of `qd failures` about this host; none if another node of the mesh reports it."""
         events = self._events.rows() if self._failed_services.is_reporter() else []
         return [*events, *await self._failed_services.rows(brief=brief)]
+
+    def unread(self) -> list[Unread]:
+        """Returns the sources whose rows are the last known ones."""
+        return [each for each in self._failed_services.unread() if not each.is_absent]
 
     async def _watch_memory(self) -> None:
         counter = await call_on_path("the count of killed processes", KillCounter)

@@ -154,12 +154,12 @@ class DoctorMethods:
 
     async def _service_notes(self) -> list[str]:
         """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""
-        (_, of_units), containers, answers = await asyncio.gather(
+        units, containers, answers = await asyncio.gather(
             SystemdServices(dict).rows(every=False),
             Containers(dict, lambda name: None).rows(),
             self._fanout.ask(self._fanout.live_members(), "own_services", {}, SERVICES.timeout_s),
         )
-        found = [(self._swim.local.record.name, [*of_units, *containers.notes])]
+        found = [(self._swim.local.record.name, [*units.lines(), *containers.lines()])]
         for member, answer in answers.given:
             remote = answer.get("notes")
             found.append((member.record.name, remote if isinstance(remote, list) else []))

@@ -64,7 +64,8 @@ class FleetMethods:
 
     async def own_failures(self, query: Query) -> Report[Row]:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
-        return Report(await self._failures(query), more={"dead": self._dead_failures()} if query.all else {})
+        rows, more = await self._failures(query), {"dead": self._dead_failures()} if query.all else {}
+        return Report(rows, more=more, unread=self._host_failures.unread())
 
     async def _failures(self, query: Query) -> list[Row]:
         """Returns the recent failures of this node and of its host."""

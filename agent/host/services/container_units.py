@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.host.services.docker_api import DockerApi
-from agent.host.services.engine_sockets import look_for_engines
+from agent.host.services.engine_sockets import FOLDERS, find_engines
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd
 from agent.host.services.unit_details import starts_with_host
+from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
 DOCKER_POLICIES = frozenset({"always", "unless-stopped"})
@@ -43,8 +44,8 @@ class RunningEngines(NamedTuple):
 
 async def running_engines(*, first_start: bool = False) -> RunningEngines:
     """Finds the engines, without a Docker that is stopped: systemd would start it at the first question. With `first_start`
-    one that hasn't run since the boot may be started in that way."""
-    sockets, notes = await look_for_engines()
+    one that hasn't run since the boot may be started in that way. Raises OSError if a folder hangs."""
+    sockets, notes = await call_on_path(FOLDERS, find_engines)
     engines = [
         engine for engine in map(DockerApi, sockets) if not await _waits_behind_socket(engine, first_start)
     ]

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.core.daemon_health import DaemonHealth
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import Reading
 from agent.host.log_query import SentLine, escaped
 from agent.host.services.container_state import (
     PODMAN_CLEANUP_MS,
@@ -29,6 +31,7 @@ from agent.host.services.engine_sockets import status_command
 from agent.host.services.service import (
     CRASH_SHOWN_MS,
     START_CHECK_S,
+    UNREAD_CRASH,
     Service,
     State,
     not_looked_up,
@@ -110,15 +113,12 @@ class Container(NamedTuple):
         return None if rules.policies is None else self.policy in rules.policies
 
 
-class HostContainers(NamedTuple):
-    """Containers of a host, and their names by id. `notes` name the engines that could not be asked, and `complete` is
-    False if one of them may answer later, or may soon tell that somebody had stopped a container.
-    """
+class _Listed(NamedTuple):
+    """Container in the last list of its engine."""
 
-    rows: list[Service]
-    names: dict[str, str]
-    notes: list[str]
-    complete: bool
+    id: str
+    image: str
+    row: Service
 
 
 class LookUp(NamedTuple):
@@ -152,63 +152,88 @@ class Containers:
         self._ends: dict[str, tuple[object, bool]] = {}
         """Last end of each container that ended badly, and True if somebody had stopped it."""
         self.needs_polling = False
-        """True if the last list had a container with a health check or a recent crash. Both change while it runs."""
+        """True if the last list lacked an engine, or had a container with a health check or a recent crash."""
         self.images: dict[str, str] = {}
         """Image of each container in the last list, by the container's name."""
         self.names: dict[str, str] = {}
         """Name of each container in the last list, by its id."""
-        self._listed_at = float("-inf")
+        self._search = Reading[list[str]]("containers", [])
+        """Search for the engines, with a sentence about each that is stopped or closed to this agent."""
+        self._engines: dict[Path, Reading[list[_Listed]]] = {}
+        self._crashes: dict[str, str | None] = {}
+        """Last end of each restarted container that could be read: its reason, or None if it was clean."""
+        self._is_settling = False
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Commands that the engines carry out now, by container and verb."""
 
-    async def rows(self) -> HostContainers:
-        """Lists all containers."""
-        engines, notes, _ = await running_engines()
-        complete = True
-        rows: dict[str, Service] = {}
-        ids: dict[str, str] = {}
-        images: dict[str, str] = {}
-        for engine in engines:
-            try:
-                async with asyncio.timeout(LIST_TIMEOUT_S):
-                    listed = await self._inspect_all(engine)
-                    units = {container.unit for container in listed if container.unit}
-                    started = units or any(container.policy != "no" for container in listed)
-                    rules = await read_boot_rules(engine, units) if started else BootRules(None)
-                    stopped = await asyncio.gather(*(self._was_stopped(container) for container in listed))
-                    crashes = await asyncio.gather(*map(_recent_crash, listed))
-                complete = complete and not any(map(_ended_just_now, listed))
-                for container, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
-                    ids[container.id] = container.name
-                    images.setdefault(container.name, container.image)
-                    rows.setdefault(
-                        container.name, with_crash(self.describe(container, rules, was_stopped), crash)
-                    )
-            except (Refused, Unreachable) as why:
-                complete = complete and isinstance(why, Refused)
-                notes.append(str(why))
-            except TimeoutError:
-                complete = False
-                notes.append(f"{engine.name}: no answer yet, so its containers are not shown; try again")
-        self.needs_polling = any(row.health is not None for row in rows.values())
-        self._ends = {id_: end for id_, end in self._ends.items() if id_ in ids}
-        self.images, self.names, self._listed_at = images, ids, time.monotonic()
-        return HostContainers(list(rows.values()), ids, notes, complete)
+    async def rows(self) -> Report[Service]:
+        """Lists all containers. Those of an engine without an answer are the last known ones."""
+        inspected: list[Container] = []
+        with self._search.attempt():
+            engines, notes, _ = await running_engines()
+            self._search.succeed(notes)
+            readings = [self._engines.get(each.socket) or Reading(each.name, []) for each in engines]
+            self._engines = {each.socket: reading for each, reading in zip(engines, readings, strict=True)}
+            for engine, reading in zip(engines, readings, strict=True):
+                with reading.attempt():
+                    async with asyncio.timeout(LIST_TIMEOUT_S):
+                        inspected += (containers := await self._inspect_all(engine))
+                        reading.succeed(await self._describe_all(engine, containers))
+        rows: dict[str, _Listed] = {}
+        listed = [each for reading in self._engines.values() for each in reading.value]
+        for each in listed:
+            rows.setdefault(each.row.name, each)
+        self.names = {each.id: each.row.name for each in listed}
+        self.images = {name: each.image for name, each in rows.items()}
+        lacks_engine = any([self._search.reason, *(reading.reason for reading in self._engines.values())])
+        self.needs_polling = lacks_engine or any(each.row.health is not None for each in listed)
+        self._is_settling = any(map(_ended_just_now, inspected))
+        self._ends = {id_: end for id_, end in self._ends.items() if id_ in self.names}
+        self._crashes = {id_: end for id_, end in self._crashes.items() if id_ in self.names}
+        return Report([each.row for each in rows.values()], unread=self.unread())
 
-    async def learn_names(self, ids: Set[str]) -> list[str]:
-        """Has `names` hold these containers, and returns notes on the engines if one stays unknown. A question starts
+    def unread(self) -> list[Unread]:
+        """Returns the engines that gave no answer for the last list."""
+        absent = [Unread(self._search.source, note, is_absent=True) for note in self._search.value]
+        return (
+            absent + self._search.unread() + [each for one in self._engines.values() for each in one.unread()]
+        )
+
+    async def learn_names(self, ids: Set[str]) -> list[Unread]:
+        """Has `names` hold these containers, and returns the silent engines if one stays unknown. A question starts
         Podman's service, so none is asked while the last list will do."""
-        if not ids or (ids <= self.names.keys() and time.monotonic() - self._listed_at < NAMES_FRESH_S):
-            return []
-        found = await self.rows()
-        return [] if ids <= found.names.keys() else found.notes
+        if ids and (ids - self.names.keys() or time.monotonic() - self._search.tried_at >= NAMES_FRESH_S):
+            await self.rows()
+        return self.unread() if ids - self.names.keys() else []
 
     async def failed(self) -> list[Service]:
         """Returns the containers that crashed, or whose health check fails. Unreachable if that is not certain yet."""
         found = await self.rows()
-        if not found.complete:
-            raise Unreachable("; ".join(found.notes) or "podman: still at work on a container that ended")
+        if self._is_settling:
+            raise Unreachable("podman: still at work on a container that ended")
         return [row for row in found.rows if row.bad]
+
+    async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
+        units = {container.unit for container in listed if container.unit}
+        started = units or any(container.policy != "no" for container in listed)
+        rules = await read_boot_rules(engine, units) if started else BootRules(None)
+        stopped = await asyncio.gather(*map(self._was_stopped, listed))
+        crashes = await asyncio.gather(*map(self._recent_crash, listed))
+        return [
+            _Listed(each.id, each.image, with_crash(self.describe(each, rules, was_stopped), crash))
+            for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True)
+        ]
+
+    async def _recent_crash(self, container: Container, since_ms: int | None = None) -> str | None:
+        """Returns the reason if the engine restarted a container after a crash within the last minute, or since that
+        time. After a restart only the events have the exit status."""
+        started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+        if not container.restarts or wall_ms() - started_ms > CRASH_SHOWN_MS:
+            return None
+        since_s = (since_ms or started_ms - CRASH_SHOWN_MS) / 1000
+        if (events := await _past_events(container, since_s, wall_ms() / 1000)) is not None:
+            self._crashes[container.id] = crash_reason(events)
+        return self._crashes.get(container.id, UNREAD_CRASH)
 
     async def _inspect_all(self, engine: DockerApi) -> list[Container]:
         listed = await engine.get("/containers/json", all="1")
@@ -285,7 +310,10 @@ class Containers:
     ) -> LookUp:
         """Looks for a container by name in all engines. `timeout_s`: the time for each. `first_start`: as in
         `running_engines`."""
-        engines, notes, answered = await running_engines(first_start=first_start)
+        try:
+            engines, notes, answered = await running_engines(first_start=first_start)
+        except OSError as why:
+            return LookUp(None, [str(why)], False)
         for engine in engines:
             try:
                 async with asyncio.timeout(timeout_s):
@@ -335,7 +363,7 @@ class Containers:
         await asyncio.sleep(START_CHECK_S)
         now = await inspect_container(container.engine, container.id)
         after, reason, bad = container_state(now.state) if now is not None else ("stopped", None, False)
-        if now is not None and (crash := await _last_crash(now, started_ms)):
+        if now is not None and (crash := await self._recent_crash(now, started_ms)):
             reason, bad = crash, True
         if bad:
             raise Refused(
@@ -388,22 +416,6 @@ async def _past_events(
             return await container.engine.past_events(container.id, since_s, until_s)
     except (Refused, Unreachable, TimeoutError, ValueError):
         return None
-
-
-async def _recent_crash(container: Container) -> str | None:
-    """Returns the reason if the engine restarted a container after a crash within the last minute."""
-    started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
-    if wall_ms() - started_ms > CRASH_SHOWN_MS:
-        return None
-    return await _last_crash(container, started_ms - CRASH_SHOWN_MS)
-
-
-async def _last_crash(container: Container, since_ms: int) -> str | None:
-    """Returns the reason if the engine restarted a container after a crash since that time. After a restart only the
-    events have the exit status."""
-    if not container.restarts:
-        return None
-    return crash_reason(await _past_events(container, since_ms / 1000, wall_ms() / 1000) or ())
 
 
 def _ended_just_now(container: Container) -> bool:

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.process.host_text import host_text
-from agent.process.system.path_calls import call_on_path
 from discovery.wording import some_names
 
 FOLDERS = "a folder of the container engines"
@@ -29,14 +28,6 @@ class EngineSockets(NamedTuple):
 
     found: list[Path]
     notes: list[str]
-
-
-async def look_for_engines() -> EngineSockets:
-    """Finds the engines outside the event loop, because that looks at DOCKER_HOST, PATH and the home directory."""
-    try:
-        return await call_on_path(FOLDERS, find_engines)
-    except OSError as why:
-        return EngineSockets([], [f"no containers are shown: {why.strerror}"])
 
 
 def find_engines() -> EngineSockets:

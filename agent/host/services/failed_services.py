@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from agent.core.lists.listing import Report, Unread
 from agent.host.services.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service
@@ -68,11 +69,17 @@ class FailedServices:
             await self.check(asked=any(not row.one_off for row in self._containers))
             await tick(CHECK_EVERY_S)
 
-    async def services(self) -> Sequence[Service]:
+    async def services(self) -> Report[Service]:
         """Returns the failed services as of the last check. Waits for the first one: an empty list would end alerts."""
         if self._services is None:
             await self.check(asked=False)
-        return self._services or ()
+        return Report(self._services or (), unread=self.unread())
+
+    def unread(self) -> list[Unread]:
+        """Returns the sources that gave no answer at the last check."""
+        if self._services is None:
+            return [Unread("services", "its services are still being read; ask again")]
+        return self._host_services.unread() if self.is_reporter() else []
 
     def states(self) -> list[object]:
         """Returns what alerts look at in the failed services, as of the last check."""
@@ -109,7 +116,8 @@ class FailedServices:
                 self._containers = await self._host_services.failed_containers()
                 self._containers_changed_ns = changed_ns
         is_unchanged = units_ns is not None and units_ns == self._units_changed_ns
-        if asked or self._units or not is_unchanged or now - self._units_at >= UNITS_EVERY_S:
+        has_trouble = self._units or any(not each.is_absent for each in self._host_services.unread())
+        if asked or has_trouble or not is_unchanged or now - self._units_at >= UNITS_EVERY_S:
             self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not asked)
             self._units_changed_ns, self._units_at = units_ns, now
         found = [*self._units, *self._containers]

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import CUT, Query, Report
+from agent.core.lists.listing import CUT, Query, Report, Unread
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, SentLine, select_lines
@@ -94,36 +94,35 @@ class HostServices:
 
     async def services(self, every: bool) -> Report[Row]:
         """Lists services, trouble first: all of them, or the short list."""
-        (units, unit_notes), (containers, ids, more_notes, _) = await asyncio.gather(
-            self._units.rows(every), self._containers.rows()
-        )
+        units, containers = await asyncio.gather(self._units.rows(every), self._containers.rows())
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         reasons = {daemon.name: daemon.reason for daemon in daemons}
         adopted = [
             msgspec.structs.replace(row, reason=row.reason or reasons.get(row.wanted_as or ""))
             if row.state != "running"
             else row
-            for row in (*units, *containers)
+            for row in (*units.rows, *containers.rows)
         ]
         found = [*daemons, *adopted]
         shown = sort_services(found if every else short_list(found))
         scan = await self._processes.sample(cpu=any(row.state not in ("stopped", "failed") for row in shown))
-        owners = ProcessOwners(scan, ids, daemons)
+        owners = ProcessOwners(scan, self._containers.names, daemons)
         return Report(
             self._rows(map(owners.with_usage, shown)),
-            list(dict.fromkeys([*unit_notes, *more_notes, *unseen_notes(scan, ids)])),
+            [*units.notes, *unseen_notes(scan, self._containers.names)],
+            unread=[*units.unread, *containers.unread],
         )
 
-    def brief(self, failed: Iterable[Service]) -> Report[Row]:
+    def brief(self, failed: Report[Service]) -> Report[Row]:
         """Lists the daemons and these units and containers, without their use of the host."""
-        return Report(
-            self._rows([*(_daemon_service(row, self._stopped_by) for row in self._daemons()), *failed])
-        )
+        daemons = (_daemon_service(row, self._stopped_by) for row in self._daemons())
+        return Report(self._rows([*daemons, *failed.rows]), unread=failed.unread)
 
     async def states(self) -> Report[Row]:
         """Lists the loaded units and the containers with little more than their states, which is enough to count them."""
         units, containers = await asyncio.gather(self._units.states(), self._containers.rows())
-        return Report(self._rows([*units, *containers.rows], judge=False))
+        rows = self._rows([*units.rows, *containers.rows], judge=False)
+        return Report(rows, unread=[*units.unread, *containers.unread])
 
     def _rows(self, services: Iterable[Service], *, judge: bool = True) -> list[Row]:
         judged = self._failing.judged(services, time.monotonic()) if judge else services
@@ -142,7 +141,7 @@ class HostServices:
             return (memory, cpu) if query.by == "mem" else (cpu, memory)
 
         largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
-        notes = await self._containers.learn_names({each.container for each in largest if each.container})
+        unread = await self._containers.learn_names({each.container for each in largest if each.container})
         owners = self.owners(scan)
         rows = [
             ListedProcess(
@@ -158,7 +157,7 @@ class HostServices:
             for process in largest
         ]
         cut = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
-        return Report(rows, [*notes, *([] if 1 in scan.processes else [HIDDEN])], cut)
+        return Report(rows, [] if 1 in scan.processes else [HIDDEN], cut, unread)
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Returns the service of each process. It asks no engine: containers have their names of the last list."""
@@ -174,9 +173,14 @@ class HostServices:
         """Returns the containers that ended badly."""
         return await self._containers.failed()
 
+    def unread(self) -> list[Unread]:
+        """Returns the sources that gave no answer when failed units and containers were last looked for."""
+        return [*self._units.unread(), *self._containers.unread()]
+
     async def container_name(self, container_id: str) -> str | None:
         """Returns the name of the container with this id; None if it has gone."""
-        return (await self._containers.rows()).names.get(container_id)
+        await self._containers.rows()
+        return self._containers.names.get(container_id)
 
     @property
     def images(self) -> dict[str, str]:
@@ -185,7 +189,7 @@ class HostServices:
 
     @property
     def needs_polling(self) -> bool:
-        """True if some container had a health check or a recent crash when the containers were last listed."""
+        """True if the containers can change without a sign in the folders of Podman."""
         return self._containers.needs_polling
 
     async def find(self, args: ServiceArgs) -> FoundService:

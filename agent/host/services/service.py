@@ -64,6 +64,10 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Set by `FailingServices`."""
 
 
+UNREAD_CRASH = "its exit status could not be read"
+"""Reason of a restart whose cause got no answer. It counts as a crash, unless the last end that was read was clean."""
+
+
 def with_crash(row: Service, reason: str | None) -> Service:
     """Marks a service that was restarted after a crash with this reason, unless it has a worse problem now."""
     if reason is None or row.bad or row.state not in ("running", "starting"):

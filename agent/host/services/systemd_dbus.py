@@ -69,6 +69,11 @@ async def find_buses() -> list[Bus]:
     return []
 
 
+async def find_bus(*, own: bool) -> Bus | None:
+    """Returns the user's or the system's bus, if it exists. Raises OSError if that can't be told."""
+    return next((bus for bus in await call_on_path(SOCKETS, _existing_buses) if bus.own == own), None)
+
+
 def _existing_buses() -> list[Bus]:
     found = []
     if os.geteuid() != 0:

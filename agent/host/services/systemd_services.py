@@ -6,11 +6,14 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import NEVER, Reading
 from agent.host.log_query import LogQuery, SentLine
 from agent.host.services.journalctl import (
     FailureMessages,
@@ -37,6 +40,7 @@ from agent.host.services.systemd_dbus import (
     Bus,
     SystemdConnection,
     UnitRow,
+    find_bus,
     find_buses,
     lacks_user_bus,
     open_systemd,
@@ -101,73 +105,70 @@ class SystemdServices:
         self._failure_messages = FailureMessages()
         self._crashes = UnitCrashes()
         self._late_stops: set[asyncio.Task[None]] = set()
-        self._failed: dict[Bus, list[Service]] = {}
-        """Failed services of each manager, when it last answered."""
-        self._failed_at_ms: dict[Bus, int] = {}
+        self._readings: dict[str, dict[bool, Reading[list[Service]]]] = {}
+        """Last answers, by question and by `Bus.own`."""
 
-    async def rows(self, every: bool) -> tuple[list[Service], list[str]]:
-        """Returns the active or failed services, with `every` also those that are only installed, and notes on managers
-        without an answer.
-        """
-        found: dict[str, Service] = {}
-        notes = await user_bus_notes()
-        managers = await find_buses()
-        for bus in managers:
-            try:
-                async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
-                    rows = await self._rows(manager, every)
-                for row in rows:
-                    found.setdefault(row.name, row)
-                if any(row.bad for row in rows) and not await may_read_journal(own=bus.own):
-                    notes.append(
-                        f"the log lines that say why a service failed are missing: {no_permission()}"
-                    )
-            except (Refused, Unreachable) as why:
-                left_behind = bus.own and isinstance(why, Unreachable)  # by the package, until the next boot
-                notes.append(_no_user_bus() if left_behind else str(why))
-            except OSError:  # a timeout, or a path that hangs
-                notes.append("systemd: no answer yet, so its units are not shown; try again")
-        return list(found.values()), notes if managers or notes else [NO_SYSTEMD]
+    async def rows(self, every: bool) -> Report[Service]:
+        """Returns the active or failed services, with `every` also those that are only installed."""
+        found = await self._read("all" if every else "short", partial(self._rows, every=every))
+        for own, reading in self._readings["all" if every else "short"].items():
+            if any(row.bad for row in reading.value) and not await may_read_journal(own=own):
+                note = f"the log lines that say why a service failed are missing: {no_permission()}"
+                return found._replace(notes=[note])
+        return found
 
-    async def states(self) -> list[Service]:
+    async def states(self) -> Report[Service]:
         """Returns the loaded services with their states only, which takes one call for each manager."""
-        found: dict[str, Service] = {}
-        for bus in await find_buses():
-            with contextlib.suppress(Refused, Unreachable, TimeoutError):
-                async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
-                    for unit in await manager.services():
-                        state = unit_state(unit.active, unit.sub)
-                        found.setdefault(unit.name, Service(name=unit.name, kind="unit", state=state))
-        return list(found.values())
+        return await self._read("states", _states)
 
     async def failed(self, *, is_unchanged: bool = False) -> list[Service]:
-        """Returns the services that have failed, also those that are about to be restarted or just were. Of a manager
-        without an answer they are those of its last one. `is_unchanged`: no unit has started or ended since the last call,
-        so old failures aren't read again. Each takes ten questions, and hosts collect hundreds.
+        """Returns the services that have failed, also those that are about to be restarted or just were. `is_unchanged`:
+        no unit has started or ended since the last call, so old failures aren't read again. Each takes ten questions, and
+        hosts collect hundreds.
         """
-        found: dict[str, Service] = {}
-        for bus in await find_buses():
-            with contextlib.suppress(Refused, Unreachable, TimeoutError):
-                async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
-                    units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
-                    if crashes := await self._crashes.recent(manager):
-                        units += [unit for unit in await manager.services() if unit.name in crashes]
-                    old, now_ms = self._old_failures(bus) if is_unchanged else {}, _monotonic_ms()
-                    rows = [old.get(unit.name) or await self._row(manager, unit, None) for unit in units]
-                    rows = [with_crash(row, crashes.get(row.name)) for row in rows]
-                    self._failed[bus], self._failed_at_ms[bus] = [row for row in rows if row.bad], now_ms
-            for row in self._failed.get(bus, ()):
-                found.setdefault(row.name, row)
-        return list(found.values())
+        return list((await self._read("failed", partial(self._failed, is_unchanged=is_unchanged))).rows)
 
-    def _old_failures(self, bus: Bus) -> dict[str, Service]:
-        """Returns the failed units of a manager's last answer that won't change by themselves, with their present age."""
-        passed_ms = _monotonic_ms() - self._failed_at_ms.get(bus, 0)
-        return {
-            row.name: msgspec.structs.replace(row, since_ms=row.since_ms + passed_ms)
-            for row in self._failed.get(bus, ())
-            if row.state == "failed" and row.since_ms is not None and row.since_ms > SETTLED_MS
-        }
+    def unread(self, question: str = "failed") -> list[Unread]:
+        """Returns the managers that gave no answer when they were last asked this."""
+        return [each for reading in self._readings.get(question, {}).values() for each in reading.unread()]
+
+    async def _read(
+        self, question: str, ask: Callable[[SystemdConnection], Awaitable[list[Service]]]
+    ) -> Report[Service]:
+        """Asks each manager. Without an answer its last known services stay."""
+        found: dict[str, Service] = {}
+        readings = self._readings.setdefault(question, {})
+        for own in (True, False) if os.geteuid() else (False,):
+            reading = readings.setdefault(own, Reading("systemd --user" if own else "systemd", []))
+            with reading.attempt():
+                if (bus := await find_bus(own=own)) is not None:
+                    async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
+                        reading.succeed(await ask(manager))
+                elif not own:
+                    reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
+                elif await lacks_user_bus():
+                    reading.fail(_no_user_bus(), is_absent=True)
+                else:  # it ends with the user's last login
+                    reading.succeed([])
+            if own and reading.is_absent:  # also a socket that the package has left, until the next boot
+                reading.reason = _no_user_bus()
+            rows, failed = reading.value, self._readings.get("failed", {}).get(own, reading)
+            if reading.reason and failed.read_at > reading.read_at:
+                rows = [*failed.value, *(row for row in rows if not row.bad)]
+            for row in rows:
+                found.setdefault(row.name, row)
+        return Report(list(found.values()), unread=self.unread(question))
+
+    async def _failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
+        units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
+        if crashes := await self._crashes.recent(manager):
+            units += [unit for unit in await manager.services() if unit.name in crashes]
+        last = self._readings["failed"][manager.bus.own]
+        old = _old_failures(last) if is_unchanged and not last.reason else {}
+        rows = [await self._row(manager, unit, None) for unit in units if unit.name not in old]
+        old = _old_failures(last) if old else {}  # their age includes the time that this took
+        rows += [old[unit.name] for unit in units if unit.name in old]
+        return [row for row in (with_crash(row, crashes.get(row.name)) for row in rows) if row.bad]
 
     async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
         adopted = self._wanted_as()
@@ -336,7 +337,9 @@ class SystemdServices:
             if state == "stopped" and (condition := await unmet_condition(manager, path)):
                 raise Refused("failed", f"{name} did not {verb}: {condition} does not hold on {node}")
             started_ms = wall_ms() - round(START_CHECK_S * 1000)
-            failure = None if reason else await last_crash(name, started_ms, own=bus.own)
+            failure = None
+            with contextlib.suppress(TimeoutError):  # then the result of the job decides
+                failure = None if reason else await last_crash(name, started_ms, own=bus.own)
             if failure is None and result == "failed":
                 why = unit_reason(*await manager.get_all(path, *_RESULT_PROPERTIES)) or reason or "it exited"
                 changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
@@ -364,6 +367,20 @@ class SystemdServices:
             async for line in lines:
                 row: SentLine = {"at_ms": line.at_ms, "line": line.line}
                 yield row if query.from_line is None else {**row, "number": line.number}
+
+
+async def _states(manager: SystemdConnection) -> list[Service]:
+    states = {unit.name: unit_state(unit.active, unit.sub) for unit in await manager.services()}
+    return [Service(name=name, kind="unit", state=now, bad=now == "failed") for name, now in states.items()]
+
+
+def _old_failures(last: Reading[list[Service]]) -> dict[str, Service]:
+    """Returns the failed units of a manager's last answer that won't change by themselves, with their present age."""
+    return {
+        row.name: msgspec.structs.replace(row, since_ms=row.since_ms + (last.age_ms or 0))
+        for row in last.value
+        if row.state == "failed" and row.since_ms is not None and row.since_ms > SETTLED_MS
+    }
 
 
 async def user_bus_notes() -> list[str]:

@@ -21,7 +21,7 @@ from agent.host.services.journalctl import (
     read_journal,
     with_message,
 )
-from agent.host.services.service import CRASH_SHOWN_MS, unit_reason
+from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH, unit_reason
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
@@ -46,11 +46,12 @@ class UnitCrashes:
     async def recent(self, manager: SystemdConnection) -> dict[str, str]:
         """Returns the reason for each service that systemd restarted after a crash within the last minute."""
         known = self._reasons.get(manager.bus, {})
-        found, starts = {}, []
-        with contextlib.suppress(OSError):
-            starts = await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus))
-        for start in starts:
-            found[start] = known[start] if start in known else await _crash_before(manager, *start)
+        found, last = {}, {name: reason for (name, _), reason in known.items()}
+        for start in await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus)):
+            try:
+                found[start] = known[start] if start in known else await _crash_before(manager, *start)
+            except TimeoutError:
+                found[start] = last.get(start[0], UNREAD_CRASH)
         self._reasons[manager.bus] = found
         return {name: reason for (name, _), reason in found.items() if reason is not None}
 
@@ -93,12 +94,13 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
 
 
 async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
-    """Returns the reason of a service's last crash since that time; None if its journal has none, or can't be read."""
+    """Returns the reason of a service's last crash since that time; None if its journal has none, or is closed to
+    this agent. Raises TimeoutError."""
 
     async def read(query: LogQuery) -> list[JournalLine]:
         return [line async for line in read_journal(name, query, own=own)]
 
-    with contextlib.suppress(Refused, TimeoutError):
+    with contextlib.suppress(Refused):
         async with asyncio.timeout(MESSAGE_TIMEOUT_S):
             for failure in await read(LogQuery(1, since_ms=since_ms, text=_FAILED)):
                 return crash_reason(await read(LogQuery(LINES_READ, until_ms=failure.at_ms)))

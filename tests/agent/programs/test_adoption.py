@@ -57,13 +57,18 @@ def test_short_list_shows_failed_units_and_full_list_shows_all(
         there.add("pg.service", "failed", Result="exit-code", ExecMainStatus=2, ExecMainCode=1)
         there.add("off.service", "inactive", UnitFileState="disabled")
         units = SystemdServices(lambda: {NGINX: "web"})
-        rows, notes = await units.rows(False)
-        assert notes == [] and {row.name: row.state for row in rows} == {
-            "pg.service": "failed",
-            NGINX: "running",
-        }
+        rows, notes, _, unread = await units.rows(False)
+        assert (
+            not notes
+            and not unread
+            and {row.name: row.state for row in rows}
+            == {
+                "pg.service": "failed",
+                NGINX: "running",
+            }
+        )
         assert next(row.reason for row in rows if row.name == "pg.service") == "exit status 2"
-        rows, _ = await units.rows(True)
+        rows, *_ = await units.rows(True)
         found = {row.name: row for row in rows}
         assert found[NGINX].wanted_as == "web" and found[NGINX].pid == 4242 and found[NGINX].enabled
         assert found["off.service"].state == "stopped" and found["off.service"].enabled is False
@@ -299,7 +304,7 @@ def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
         engine.adopting.set_specs({"db": DaemonSpec(name="db", unit="mysql.service", all=True)})
         await engine.hears("started")
         assert engine.adopting.daemon_names() == {("unit", mariadb): "db"}
-        rows, _ = await SystemdServices(lambda: {mariadb: "db"}).rows(False)
+        rows, *_ = await SystemdServices(lambda: {mariadb: "db"}).rows(False)
         assert [(row.name, row.wanted_as) for row in rows] == [(mariadb, "db")]
         there.becomes(mariadb, "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2)
         assert await engine.hears("crashed") == "killed by SIGKILL"
@@ -584,7 +589,7 @@ def test_unmet_condition_holds_the_unit_back_by_its_name(
             await engine.hears("released") == "ConditionPathExists=/etc/web.conf does not hold on this host"
         )
         assert "/etc/web.conf does not hold on this host; `qd start`" in engine.adopting.hold_reasons["web"]
-        rows, _ = await SystemdServices(lambda: {NGINX: "web"}).rows(False)
+        rows, *_ = await SystemdServices(lambda: {NGINX: "web"}).rows(False)
         assert [row.reason for row in rows] == ["ConditionPathExists=/etc/web.conf does not hold"]
         engine.adopting.release()
         there.units[NGINX] |= {"ConditionTimestampMonotonic": 0}  # systemd forgets it

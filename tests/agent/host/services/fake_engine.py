@@ -41,6 +41,8 @@ class FakeEngine:
         self.stop_code = 137
         self.is_silent = False
         """True while questions end without an answer."""
+        self.past_events_s = 0.0
+        """Time that it takes to tell past events."""
         self.log = [(1, b"2026-01-02T03:04:05.5Z ready\n"), (2, b"2026-01-02T03:04:06Z \x1b[31mbad\n")]
         """Lines of both outputs. While there is none, a log that is followed has no HTTP head."""
         self.events: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
@@ -81,6 +83,7 @@ class FakeEngine:
             self.targets.append(target)
             path = target.partition("?")[0].removeprefix("/v1.41")
             if path == "/events" and "until=" in target:
+                await asyncio.sleep(self.past_events_s)
                 writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
                 writer.writelines(json.dumps(event).encode() + b"\n" for event in self.past_events)
             elif path == "/events":

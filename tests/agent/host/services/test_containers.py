@@ -36,9 +36,9 @@ def test_container_is_listed_stopped_started_and_log_is_read(
     stopped: dict[str, str] = {}
 
     async def scenario(there: FakeEngine, containers: Containers) -> None:
-        rows, ids, notes, _ = await containers.rows()
+        rows, _, _, unread = await containers.rows()
         assert [(r.name, r.state, r.pid, r.enabled) for r in rows] == [("box", "running", 77, False)]
-        assert ids == {ID: "box"} and notes == []
+        assert containers.names == {ID: "box"} and unread == []
         assert (await containers.control("stop", "box", "n1"))[:2] == ("done", "stopped")
         row = (await containers.rows())[0][0]
         assert (row.state, row.reason, row.bad) == ("stopped", "stopped by somebody on its host", False)
@@ -267,3 +267,34 @@ def test_long_line_is_whole_and_the_other_output_stays_out_of_it(
 
     run_scenario(socket_folder, monkeypatch, scenario)
     assert docker_api._without_inner_times(stamp + piece + stamp + b"end") == stamp + piece + b"end"
+
+
+def test_restart_is_a_crash_while_events_are_late_unless_the_last_known_end_was_clean(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        async def is_bad_after_restart(events_s: float) -> bool:
+            there.ends(0)
+            there.starts()
+            there.restarts += 1
+            there.past_events_s = events_s
+            return bool(await containers.failed())
+
+        assert [await is_bad_after_restart(events_s) for events_s in (30, 0, 30)] == [True, False, False]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_containers_of_a_silent_engine_stay_listed_with_their_age(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        await containers.rows()
+        there.is_silent = True
+        rows, _, _, (unread,) = await containers.rows()
+        assert [row.name for row in rows] == ["box"] and containers.images.keys() == {"box"}
+        assert not unread.is_absent and unread.age_ms is not None
+        there.is_silent = False
+        assert not (await containers.rows()).unread
+
+    run_scenario(socket_folder, monkeypatch, scenario)

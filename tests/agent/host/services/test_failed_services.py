@@ -66,7 +66,7 @@ def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_
 
     async def names() -> list[str]:
         await failed.check(asked=False)
-        return [row.name for row in await failed.services()]
+        return [row.name for row in (await failed.services()).rows]
 
     async def main() -> None:
         assert await names() == []

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import socket
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery
+from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HIDDEN, HostServices, ProcessOwners, unseen_notes
 from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.service import Service as ServiceRow
@@ -141,5 +144,32 @@ def test_host_without_trouble_is_listed_and_counted_without_a_sample_of_cpu(
         assert states == {"web.service": "running", "backup.service": "stopped"}
 
     monkeypatch.delattr("agent.host.services.process_table.cpu_shares")
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@needs("dbus-daemon")
+def test_every_list_keeps_its_units_while_the_bus_is_frozen_and_names_systemd(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+        failed = FailedServices(services, is_reporter=lambda: True, on_change=lambda names: None)
+        there.add("web.service")
+        there.add("ssh.service")
+        await services.services(True)
+        there.becomes("web.service", "failed")
+        await failed.check(asked=True)
+        os.kill(there.bus_pid, signal.SIGSTOP)
+        monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 0.05)
+        await failed.check(asked=True)
+        full = await services.services(True)
+        assert "ssh.service" in [row["name"] for row in full.rows]
+        for report in (full, await services.states(), services.brief(await failed.services())):
+            assert [row["state"] for row in report.rows if row["name"] == "web.service"] == ["failed"]
+            assert [each.source for each in report.unread if not each.is_absent] == ["systemd"]
+        os.kill(there.bus_pid, signal.SIGCONT)
+
+    monkeypatch.setattr("agent.host.services.failed_services.FRESH_S", -1.0)
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
     run_scenario(socket_folder, monkeypatch, scenario)

@@ -84,7 +84,7 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
             NextElapseUSecMonotonic=0,
             LastTriggerUSec=now_us - 60_000_000,
         )
-        rows, _ = await SystemdServices(dict).rows(True)
+        rows, *_ = await SystemdServices(dict).rows(True)
         found = {row.name.removesuffix(".service"): row for row in rows}
         listed = {state: value for state, value in enabled.items() if value is not None}
         assert {name: row.enabled for name, row in found.items()} == {

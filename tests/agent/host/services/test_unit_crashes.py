@@ -116,3 +116,22 @@ def test_old_failure_is_read_again_only_after_a_unit_has_started_or_ended(
 
     monkeypatch.setattr(systemd_services, "SETTLED_MS", 0)
     run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@needs("dbus-daemon")
+def test_restart_is_a_crash_while_the_journal_is_late(
+    socket_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (journalctl := tmp_path / "journalctl").write_text("#!/bin/sh\nexec sleep 30\n")
+    journalctl.chmod(0o755)
+    (links := tmp_path / "systemd/units").mkdir(parents=True)
+    (links / "invocation:web.service").symlink_to("id")
+
+    async def scenario(there: FakeSystemd) -> None:
+        there.add("web.service", NRestarts=2)
+        (row,) = await SystemdServices(dict).failed()
+        assert row.reason == "restarted after a crash: its exit status could not be read"
+
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
+    run_scenario(socket_folder, monkeypatch, scenario)

@@ -89,7 +89,7 @@ def test_unit_without_install_section_starts_with_the_host_only_if_what_wants_it
     async def check(there: FakeSystemd) -> None:
         for name, (state, wanted_by, _) in units.items():
             there.add(f"{name}.service", UnitFileState=state, WantedBy=wanted_by)
-        rows, _ = await SystemdServices(dict).rows(True)
+        rows, *_ = await SystemdServices(dict).rows(True)
         assert {row.name: row.enabled for row in rows} == {
             f"{name}.service": starts for name, (_, _, starts) in units.items()
         }
@@ -105,7 +105,7 @@ def test_missing_bus_of_a_user_is_noted_with_its_package(
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/none")
 
     def notes() -> str:
-        return " ".join(asyncio.run(SystemdServices(dict).rows(False))[1])
+        return " ".join(asyncio.run(SystemdServices(dict).rows(False)).lines())
 
     assert "dbus-user-session" not in notes()  # this user has no service manager at all
     (tmp_path / "systemd").mkdir()
