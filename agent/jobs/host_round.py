@@ -182,7 +182,7 @@ class HostRound:
         except RoundFailed as why:
             raise RoundFailed("refused", f"not begun, because an earlier host is worse now: {why}") from None
         if self.state.services is None:
-            await self._health.note_before(self.state, self._batch(job))
+            await self._wait(lambda: self._health.note_before(self.state, self._batch(job)), CHECK_S)
             self.save()
         return "drain" if args.drain else self._stage_after_drain(job)
 

@@ -47,9 +47,12 @@ class JobHealth:
         self._fanout = fanout
         self._name_of = name_of
 
-    async def note_before(self, state: RoundState, batch: Collection[str]) -> None:
-        """Writes into the state what runs steadily now. `batch`: the hosts that work at the same time."""
-        seen = await self._look()
+    async def note_before(self, state: RoundState, batch: Collection[str]) -> list[Lack]:
+        """Writes into the state what runs steadily now, or returns the sources that keep it from knowing that. `batch`: the
+        hosts that work at the same time."""
+        seen, silent = await self._look()
+        if silent:
+            return silent
         well = [each for each in seen if each.enabled and each.is_well and not each.is_unsteady]
         elsewhere = await self._count_daemons(batch, 0, None, CALM_MS)
         state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
@@ -57,14 +60,18 @@ class JobHealth:
         state.checks = await self._checks.up_urls()
         state.by_hand = sorted(each.name for each in seen if each.by_hand)
         state.services = sorted(each.key for each in well if each.kind != "daemon")
+        return []
 
     async def lacks_here(self, state: RoundState, settle_ms: int) -> list[Lack]:
         """Returns what the services and daemons of this host lack."""
-        return await _lacks_of(state, await self._look(), settle_ms)
+        seen, silent = await self._look()
+        return silent or await _lacks_of(state, seen, settle_ms)
 
     async def lacks(self, state: RoundState, settle_ms: int, batch: Collection[str]) -> list[Lack]:
         """Returns the same, and the daemons that fewer nodes run well than before. A daemon may have moved."""
-        seen = await self._look()
+        seen, silent = await self._look()
+        if silent:
+            return silent
         found = await _lacks_of(state, seen, settle_ms)
         here = {each.name for each in seen if each.kind == "daemon" and each.enabled and each.is_well}
         named = {lack.name for lack in found}
@@ -85,7 +92,7 @@ class JobHealth:
 
     async def gone_by_hand(self, state: RoundState) -> list[str]:
         """Returns the services that somebody had started by hand, and that don't run any more."""
-        running = {each.name for each in await self._look() if each.is_well} if state.by_hand else ()
+        running = {each.name for each in (await self._look())[0] if each.is_well} if state.by_hand else ()
         return [name for name in state.by_hand if name not in running]
 
     async def lacks_of_done(self, job_id: str, hosts: Collection[str]) -> list[Lack]:
@@ -129,11 +136,15 @@ class JobHealth:
             and has_settled(row.age_ms, crashed_ms if row.restarts and crashed_ms else settle_ms, turn_ms)
         )
 
-    async def _look(self) -> list[SeenService]:
-        """Returns the services of this host. Those that a spec adopts are daemons."""
-        rows = SERVICES.parse((await self._services.services(True)).rows)
+    async def _look(self) -> tuple[list[SeenService], list[Lack]]:
+        """Returns the services of this host, and the sources that gave no answer. Adopted services are daemons."""
+        report = await self._services.services(True)
+        rows = SERVICES.parse(report.rows)
         ports = await asyncio.to_thread(_read_ports, rows)
-        return [_seen(row, ports.get(_key(row), NO_PORTS)) for row in rows if not row.wanted_as]
+        silent = [
+            Lack(each.source, f"not read ({each.reason})") for each in report.unread if not each.is_absent
+        ]
+        return [_seen(row, ports.get(_key(row), NO_PORTS)) for row in rows if not row.wanted_as], silent
 
 
 async def _lacks_of(state: RoundState, seen: Sequence[SeenService], settle_ms: int) -> list[Lack]:

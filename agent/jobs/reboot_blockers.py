@@ -6,7 +6,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from agent.host.services.systemd_dbus import find_buses, open_systemd
+from agent.host.services.systemd_dbus import find_bus, open_systemd
 from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
@@ -28,10 +28,13 @@ async def reboot_blockers() -> list[str]:
 
 
 async def working_managers() -> list[str]:
-    """Returns the result of `package_managers`, without blocking."""
-    with contextlib.suppress(OSError):
+    """Returns the result of `package_managers`, without blocking. A look that fails is waited for, too."""
+    try:
         return await call_on_path("/var/lib", package_managers)
-    return []
+    except (FileNotFoundError, PermissionError):  # a sandbox without /proc/locks
+        return []
+    except OSError as why:
+        return [f"a look at the package managers ({why.strerror})"]
 
 
 def package_managers(root: Path = Path("/"), proc: Path = Path("/proc")) -> list[str]:
@@ -82,11 +85,13 @@ def _process_text(proc: Path, pid: int) -> str:
 async def _inhibitors() -> list[str]:
     """Returns who blocks a shutdown, and why. Those that only delay it get their time from systemd."""
     found = []
-    for bus in await find_buses():
-        with contextlib.suppress(Refused, Unreachable):  # a host without logind has none
-            if not bus.own:
-                async with open_systemd(bus) as manager:
-                    found += await manager.inhibitors()
+    try:
+        if (bus := await find_bus(own=False)) is not None:
+            async with open_systemd(bus) as manager:
+                found = await manager.inhibitors()
+    except (Refused, Unreachable, OSError) as why:
+        if isinstance(why, OSError) or isinstance(why.__cause__, TimeoutError):  # else there is no logind
+            return ["logind (no answer about inhibitors)"]
     return [
         f"{who[:TEXT_CHARS]} (inhibitor: {why[:TEXT_CHARS]})"
         for what, who, why, mode in found

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import fcntl
 import os
+import signal
 from pathlib import Path
 
-from agent.jobs.reboot_blockers import package_managers
+import pytest
+
+from agent.jobs.reboot_blockers import package_managers, reboot_blockers
+from agent.process.system.path_calls import PathHangs
+from tests.agent.host.services.fake_systemd import FakeSystemd
+from tests.agent.programs.test_adoption import run_scenario
+from tests.needs import needs
 
 
 def make(path: Path, text: str = "") -> Path:
@@ -30,3 +37,23 @@ def test_pid_file_counts_only_while_its_process_lives(tmp_path: Path) -> None:
     assert package_managers(tmp_path) == []
     make(tmp_path / "var/lib/dnf/rpmdb_lock.pid", f"{os.getpid()}\n")
     assert len(package_managers(tmp_path)) == 1
+
+
+@needs("dbus-daemon")
+def test_reboot_waits_for_a_look_without_an_answer_but_not_for_a_missing_logind(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hangs() -> list[str]:
+        raise PathHangs("/var/lib")
+
+    async def scenario(there: FakeSystemd) -> None:
+        assert await reboot_blockers() == []
+        os.kill(there.bus_pid, signal.SIGSTOP)
+        monkeypatch.setattr("agent.host.services.systemd_dbus.CONNECT_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", hangs)
+        managers, logind = await reboot_blockers()
+        os.kill(there.bus_pid, signal.SIGCONT)
+        assert "/var/lib does not answer" in managers and logind.startswith("logind")
+
+    monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", list)
+    run_scenario(socket_folder, monkeypatch, scenario)
