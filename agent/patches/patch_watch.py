@@ -21,6 +21,7 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.patches import PATCHES, ListedPatches
+from agent.core.reading import Reading
 from agent.patches.package_state import STATE_FILE, PackageState, load, stamp_files
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -60,10 +61,10 @@ class PatchWatch:
         self._context = context
         self._is_reporter = is_reporter
         self._folder = state_folder(context)
-        self._last = PackageState(stamp="")
-        """The last reading. Its packages are left out if they are on disk."""
+        self._reading = Reading("packages", PackageState(stamp=""))
+        """Its packages are left out if they are on disk."""
+        self._tried_stamp = ""
         self._counts: tuple[int, int] | None = None
-        self._failed_at: float | None = None
         self._refresh_at = time.monotonic() + FIRST_REFRESH_S
         self._refresh_error: str | None = None
         self._work: asyncio.Task[None] | None = None
@@ -75,11 +76,11 @@ class PatchWatch:
 
     def counts(self) -> PatchCounts | None:
         """Returns the figures for gossip; None before the first reading."""
-        if self._last.reboot_needed is None:
+        if (last := self._reading.value).reboot_needed is None:
             return None
-        counts = self._counts if self._last.as_of(wall_ms()).packages is not None else None
+        counts = self._counts if last.as_of(wall_ms()).packages is not None else None
         pending, security = counts or (None, None)
-        return PatchCounts(pending, security, self._last.reboot_needed)
+        return PatchCounts(pending, security, last.reboot_needed)
 
     async def run(self) -> None:
         """Follows the packages as long as the node runs. A reading of the last agent process is taken at once."""
@@ -98,7 +99,7 @@ class PatchWatch:
             if is_mine and self._is_refresh_due():
                 self._refresh_at = time.monotonic() + REFRESH_AGAIN_S
                 await self._update(refresh=True)
-            elif is_mine or self._last.stamp:
+            elif is_mine or self._tried_stamp:
                 stamp = await self._stamp()
                 if not self._is_current(stamp):
                     await asyncio.sleep(QUIET_S)
@@ -111,11 +112,11 @@ class PatchWatch:
             await asyncio.wait(
                 [self._update(refresh=query.refresh)], timeout=REFRESH_LIMIT_S if query.refresh else ANSWER_S
             )
-        elif not self._last.stamp:
+        elif not self._tried_stamp:
             self._take_stored(await self._stamp())
         stored, now_ms, counts = load(self._folder / STATE_FILE, PackageState), wall_ms(), self.counts()
-        is_same = stored is not None and stored.stamp == self._last.stamp
-        state = (stored if stored is not None and is_same else self._last).as_of(now_ms)
+        last = self._reading.value
+        state = (stored if stored is not None and stored.stamp == last.stamp else last).as_of(now_ms)
         row = ListedPatches(
             manager=state.manager,
             pending=counts.pending if counts else None,
@@ -123,22 +124,24 @@ class PatchWatch:
             reboot_needed=state.reboot_needed,
             reboot_reason=state.reboot_reason,
             lists_age_ms=None if state.fetched_ms is None else max(0, now_ms - state.fetched_ms),
-            reason=state.reason if state.stamp else "its packages have not been read yet",
+            reason=self._reading.reason
+            or (state.reason if state.stamp else "its packages have not been read yet"),
             packages=state.packages or [],
             kept_back=state.kept_back,
             busy=self._work is not None and not self._work.done(),
         )
-        return Report([row], [self._refresh_error] if self._refresh_error and query.refresh else [])
+        notes = [self._refresh_error] if self._refresh_error and query.refresh else []
+        return Report([row], notes, unread=self._reading.unread())
 
     def _is_refresh_due(self) -> bool:
-        last = self._last
+        last = self._reading.value
         is_old = last.fetched_ms is None or wall_ms() - last.fetched_ms > REFRESH_AGE_MS
         is_allowed = self._context.settings.refresh_patches and last.can_refresh
         return is_allowed and is_old and time.monotonic() >= self._refresh_at
 
     def _is_current(self, stamp: str) -> bool:
-        is_retry_due = self._failed_at is not None and time.monotonic() - self._failed_at > READ_AGAIN_S
-        return stamp == self._last.stamp and not is_retry_due
+        is_retry_due = self._reading.reason and time.monotonic() - self._reading.tried_at > READ_AGAIN_S
+        return stamp == self._tried_stamp and not is_retry_due
 
     async def _stamp(self) -> str:
         return await call_on_path("the package database", partial(stamp_files, self._folder))
@@ -197,8 +200,8 @@ class PatchWatch:
         try:
             state = await reader.run(str(self._folder), READ_LIMIT_S)
         except ReaderFailed as why:
-            self._take(PackageState(stamp=stamp, reason=f"its packages can't be read: {why}"))
-            self._failed_at = time.monotonic()
+            self._reading.fail(f"its packages can't be read: {why}")
+            self._tried_stamp = stamp
         else:
             if not self._take_stored(state.stamp):  # the disk is full
                 self._take(state)
@@ -210,12 +213,13 @@ class PatchWatch:
             return False
         self._take(stored)
         if stored.packages:
-            self._last = msgspec.structs.replace(stored, packages=[], kept_back=[])
+            self._reading.value = msgspec.structs.replace(stored, packages=[], kept_back=[])
         return True
 
     def _take(self, state: PackageState) -> None:
         found = state.packages
-        self._last, self._failed_at = state, None
+        self._reading.succeed(state)
+        self._tried_stamp = state.stamp
         self._counts = (
             None
             if found is None

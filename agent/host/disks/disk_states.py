@@ -16,7 +16,7 @@ from agent.process.host_text import host_text
 from discovery.wording import span_text
 
 
-class Reading(NamedTuple):
+class Look(NamedTuple):
     """One look at a file system. Without `space` it gave none, and `problem` says why."""
 
     file_system: FileSystem
@@ -46,14 +46,14 @@ class Disk(NamedTuple):
     level: float | None
 
 
-def judge(reading: Reading, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None:
+def judge(look: Look, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None:
     """Returns the verdict on a file system, and updates its memory. None for one that can't fill up."""
-    file_system, space = reading.file_system, reading.space
-    is_stopped = reading.is_read_only and not file_system.is_share
+    file_system, space = look.file_system, look.space
+    is_stopped = look.is_read_only and not file_system.is_share
     if not is_stopped:
         memory.writable_in = boot
     has_turned = (
-        is_stopped and file_system.is_local and (memory.writable_in == boot or reading.is_wanted_writable)
+        is_stopped and file_system.is_local and (memory.writable_in == boot or look.is_wanted_writable)
     )
     is_image = file_system.is_image_if_read_only or not file_system.is_local
     if (is_stopped and not has_turned and is_image) or (space is not None and space.used is None):
@@ -64,7 +64,7 @@ def judge(reading: Reading, memory: DiskMemory, boot: str, now_ms: int) -> Disk 
         memory.trend.add(now_ms // 1000, space.level)
         full_in_s = memory.trend.full_in_s(now_ms // 1000, space.level)
     if space is None:
-        state, reason = HANGING, reading.problem
+        state, reason = HANGING, look.problem
     elif has_turned:
         why = "was writable before" if memory.writable_in == boot else "fstab wants it writable"
         state, reason = READ_ONLY, f"{why}; see `dmesg` for errors of its disk"

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import OK, ListedDisk
 from agent.core.lists.listing import Query, Report
-from agent.host.disks.disk_states import Disk, DiskMemory, Reading, judge, shortened, trouble_text
+from agent.core.reading import Reading
+from agent.host.disks.disk_states import Disk, DiskMemory, Look, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem, file_systems, takes_no_writes
 from agent.host.disks.space import Space, rounded_up
 from agent.host.disks.space_probes import SpaceProbes, Unknown
@@ -60,9 +61,10 @@ class DiskWatch:
         self._looked_at = self._stored_at = float("-inf")
         self._stored: object = None
         self._table: tuple[bytes, list[str]] | None = None
-        self._file_systems: list[FileSystem] = []
+        self._mounts = Reading[list[FileSystem]]("mounts", [])
+        self._readings: dict[str, Reading[Disk | None]] = {}
+        self._wanted_writable = set[str]()
         self._trouble = ""
-        self._notes: list[str] = []
         self.disks: list[Disk] = []
         """The verdicts of the last look, the fullest first."""
 
@@ -100,7 +102,8 @@ class DiskWatch:
         rows = [
             replace(each.row, since_ms=max(0, now_ms - each.since_ms), machine=machine) for each in listed
         ]
-        return Report(rows, self._notes)
+        unread = [each for reading in self._readings.values() for each in reading.unread()]
+        return Report(rows, unread=self._mounts.unread() + unread)
 
     def _look_soon(self) -> asyncio.Task[None]:
         if self._looking is None or self._looking.done():
@@ -109,27 +112,34 @@ class DiskWatch:
 
     async def _look(self) -> None:
         table, pools = read_table(MOUNTS), _zfs_pools()
-        if (table, pools) != self._table:
-            self._table, self._file_systems = (
-                (table, pools),
-                file_systems(parse_mounts(table), self._ignored, pools),
-            )
-        mounted = self._file_systems
+        if not table:
+            self._mounts.fail(f"{MOUNTS} can't be read, so new mounts are not shown")
+        elif (table, pools) != self._table:
+            self._table = table, pools
+            self._mounts.succeed(file_systems(parse_mounts(table), self._ignored, pools))
+        else:
+            self._mounts.succeed(self._mounts.value)
+        mounted = self._mounts.value
         answers = await self._probes.ask(mounted)
-        read_only = _read_only(mounted)
-        wanted = await _wanted_writable() if read_only else set()
-        known, self._memory, disks, self._notes, now_ms = self._memory, {}, [], [], wall_ms()
+        if read_only := _read_only(mounted):
+            with contextlib.suppress(OSError):  # then the last known lines count
+                self._wanted_writable = wanted_writable(await call_on_path(FSTAB, FSTAB.read_bytes))
+        known, before, now_ms = self._memory, self._readings, wall_ms()
+        self._memory, self._readings = {}, {}
         for each, answer in zip(mounted, answers, strict=True):
             key = host_text(f"{each.device} {each.path}")
             memory = self._memory[key] = known.get(key) or DiskMemory()
-            if isinstance(answer, Unknown):
-                self._notes += [f"{host_text(each.path)} is left out: {answer.why}"] * bool(answer.why)
-                continue
-            space, problem = (answer, "") if isinstance(answer, Space) else (None, answer)
-            is_wanted = bool(wanted) and any(mount.path in wanted for mount in each.mounts)
-            reading = Reading(each, space, problem, each.path in read_only, is_wanted)
-            if (disk := judge(reading, memory, boot_id(), now_ms)) is not None:
-                disks.append(disk)
+            reading = self._readings[key] = before.get(key) or Reading(host_text(each.path), None)
+            if not isinstance(answer, Unknown):
+                space, problem = (answer, "") if isinstance(answer, Space) else (None, answer)
+                is_wanted = any(mount.path in self._wanted_writable for mount in each.mounts)
+                look = Look(each, space, problem, each.path in read_only, is_wanted)
+                reading.succeed(judge(look, memory, boot_id(), now_ms))
+            elif answer.why:
+                reading.fail(f"{reading.source} was not read: {answer.why}")
+            else:  # it has just gone, or is closed to this agent
+                reading.succeed(None)
+        disks = (reading.value for reading in self._readings.values() if reading.value is not None)
         self.disks = sorted(disks, key=lambda disk: 1.0 if disk.level is None else -disk.level)
         self._looked_at = time.monotonic()
         self._store()
@@ -165,9 +175,3 @@ def _read_only(mounted: Sequence[FileSystem]) -> set[str]:
             if takes_no_writes(each, [seen for own in each.mounts for seen in of_init.pop(own.number, ())]):
                 found.add(each.path)
     return found
-
-
-async def _wanted_writable() -> set[str]:
-    with contextlib.suppress(OSError):
-        return wanted_writable(await call_on_path(FSTAB, FSTAB.read_bytes))
-    return set()

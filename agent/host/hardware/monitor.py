@@ -16,7 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
-from agent.core.lists.listing import Query, Report
+from agent.core.lists.listing import Query, Report, Unread
+from agent.core.reading import NEVER, Reading
 from agent.host.hardware.readings import Device, Hardware, HardwareRequest
 from agent.host.hardware.signs import read_signs, sign_files, traffic_of
 from agent.process.event_log import wall_ms
@@ -59,12 +60,12 @@ class HardwareMonitor:
         self._machine = machine
         self._on_change = on_change
         self._root = root
-        self._stored: Hardware | None = None
+        self._hardware = Reading[Hardware | None]("hardware", None)
+        self._signs = Reading[list[str]]("arrays and pools", [])
         self._tasks = Tasks("hardware")
         self._lock = asyncio.Lock()
-        self._reading: asyncio.Task[None] | None = None
-        self._read_at = self._drives_at = float("-inf")
-        self._problem = ""
+        self._asked: asyncio.Task[None] | None = None
+        self._drives_at = NEVER
         self._phrase = ""
 
     async def close(self) -> None:
@@ -79,13 +80,14 @@ class HardwareMonitor:
         files, has_programs, find_at = list[Path](), False, 0.0
         signs, traffic = list[str](), dict[str, str]()
         while True:
-            with contextlib.suppress(OSError):  # the rows show their age
+            with self._signs.attempt():
                 if time.monotonic() >= find_at:
                     files, has_programs = await call_on_path(PLACE, self._find)
                     find_at = time.monotonic() + FIND_EVERY_S
-                signs_before, traffic_before = signs, traffic
+                signs_before, traffic_before = self._signs.value, traffic
                 if files or signs or self._found.waiting:
                     signs, traffic = await call_on_path(PLACE, lambda: self._look(files))  # noqa: B023
+                self._signs.succeed(signs)
                 busy = [disk for disk, now in traffic.items() if traffic_before.get(disk, now) != now]
                 is_due = time.monotonic() - self._drives_at >= DRIVES_EVERY_S
                 if busy or (
@@ -107,18 +109,18 @@ class HardwareMonitor:
 
     async def rows(self, query: Query) -> Report[ListedHardware]:
         """Lists the hardware, trouble first. A brief list has only what is known to be failing or to have a warning."""
-        notes = []
+        unread = []
         if not query.brief and "*" not in self._ignored:
             if query.refresh:
                 reading = self._tasks.spawn(self._read("all"))
-            elif self._reading is not None and not (self._reading.done() and self._is_old()):
-                reading = self._reading
+            elif self._asked is not None and not (self._asked.done() and self._is_old()):
+                reading = self._asked
             else:
                 is_due = time.monotonic() - self._drives_at >= DRIVES_EVERY_S
-                reading = self._reading = self._tasks.spawn(self._read("used" if is_due else "none"))
+                reading = self._asked = self._tasks.spawn(self._read("used" if is_due else "none"))
             await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else ANSWER_S)
-            if not reading.done() and (query.refresh or self._read_at == float("-inf")):
-                notes.append("its hardware is still being read; ask again")
+            if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
+                unread.append(Unread("hardware", "its hardware is still being read; ask again"))
         now_ms, machine = wall_ms(), self._machine()
         rows = [
             ListedHardware(
@@ -133,10 +135,10 @@ class HardwareMonitor:
             for each in sorted(self._found.devices, key=lambda each: STATES.index(each.state))
             if not query.brief or each.state in TROUBLE
         ]
-        return Report(rows, [*notes, *filter(None, [self._problem])])
+        return Report(rows, unread=[*unread, *self._hardware.unread(), *self._signs.unread()])
 
     def _is_old(self) -> bool:
-        return time.monotonic() - self._read_at >= FRESH_S
+        return time.monotonic() - self._hardware.tried_at >= FRESH_S
 
     def states(self) -> list[tuple[str, str]]:
         """Returns the name and state of each device, as of the last reading."""
@@ -148,15 +150,15 @@ class HardwareMonitor:
 
     @property
     def _found(self) -> Hardware:
-        if self._stored is None:
+        if self._hardware.value is None:
             try:
                 stored = msgspec.json.decode(self._file.read_bytes(), type=Hardware)
             except (OSError, msgspec.DecodeError):
                 stored = Hardware()
-            self._stored = replace(
+            self._hardware.value = replace(
                 stored, devices=[d for d in stored.devices if not d.is_among(self._ignored)]
             )
-        return self._stored
+        return self._hardware.value
 
     async def _read(self, drives: Drives, busy: Sequence[str] = ()) -> None:
         async with self._lock:
@@ -165,24 +167,28 @@ class HardwareMonitor:
             try:
                 found = await READER.run(request, READ_LIMIT_S)
             except ReaderFailed as why:
-                self._problem = f"its hardware could not be read: {why}"
+                self._hardware.fail(f"its hardware could not be read: {why}")
                 self._drives_at = max(self._drives_at, time.monotonic() - DRIVES_EVERY_S + RETRY_S)
                 return
-            finally:
-                self._read_at = time.monotonic()
             if drives == "none":
                 kept = [each for each in last.devices if each.kind == "drive"]
                 found = replace(found, devices=[*kept, *found.devices], waiting=last.waiting)
             else:
-                self._drives_at = self._read_at
-            self._problem = ""
-            self._stored = replace(found, devices=with_since(found.devices, last.devices, wall_ms()))
+                self._drives_at = time.monotonic()
+            named = {(each.kind, each.name) for each in found.devices}
+            late = [
+                each
+                for each in last.devices
+                if each.kind in found.late and (each.kind, each.name) not in named
+            ]
+            found = replace(
+                found, devices=with_since([*found.devices, *late], last.devices, wall_ms()), late=[]
+            )
+            self._hardware.succeed(found)
             self._publish()
-            if _lasting(self._stored) != _lasting(last):
+            if _lasting(found) != _lasting(last):
                 with contextlib.suppress(OSError):  # the node's state says what is wrong with its disk
-                    await asyncio.to_thread(
-                        write_file, self._file, msgspec.json.encode(self._stored), durable=True
-                    )
+                    await asyncio.to_thread(write_file, self._file, msgspec.json.encode(found), durable=True)
 
     def _publish(self) -> None:
         names = [each.name for each in self._found.devices if each.state == "failing"]

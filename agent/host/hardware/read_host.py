@@ -106,7 +106,8 @@ def read_host(request: HardwareRequest) -> Hardware:
         )
     ]
     devices = _numbered([*found.devices, *others])
-    return replace(found, devices=[each for each in devices if not each.is_among(request.ignored)])
+    late = [kind for (kind, _), future in asked.items() if future not in done]
+    return replace(found, devices=[each for each in devices if not each.is_among(request.ignored)], late=late)
 
 
 def _listed(read: Callable[[], Iterable[Device]]) -> list[Device]:

@@ -83,3 +83,5 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True):
     known: list[Drive] = []
     waiting: list[str] = []
     """Disks, as /sys/block names them, that can only be asked right after they had traffic."""
+    late: list[str] = []
+    """Kinds of devices, other than drives, of which some gave no answer in time."""

@@ -68,3 +68,12 @@ def test_lists_of_over_a_day_are_fetched_after_the_first_hour_unless_that_is_off
     watch = make_watch(age_ms, config)
     row_of(watch)
     assert watch._is_refresh_due() is is_fetched
+
+
+def test_counts_stay_when_the_reader_gives_no_answer(make_watch, monkeypatch):
+    watch = make_watch(0)
+    row_of(watch)
+    monkeypatch.setattr(patch_watch, "stamp_files", lambda folder: "changed")
+    monkeypatch.setattr(patch_watch, "READ_LIMIT_S", 0.001)
+    (row,), _, _, (unread,) = asyncio.run(watch.patches(Query()))
+    assert (row.pending, row.security, unread.source) == (2, 1, "packages") and "no answer" in row.reason

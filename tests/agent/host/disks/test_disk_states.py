@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.formatting import fill, load_share
 from agent.core.lists.disks import ListedDisk
-from agent.host.disks.disk_states import DiskMemory, Reading, judge, shortened, trouble_text
+from agent.host.disks.disk_states import DiskMemory, Look, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
 from agent.host.disks.space import GIB, Space, parse_pools, sum_of_datasets
@@ -24,14 +24,14 @@ def space(used: float, gib: int = 100, inodes: float = 0.0) -> Space:
     return Space(gib * GIB, taken, gib * GIB - taken, 1000, round(1000 * (1 - inodes)))
 
 
-def rows(*readings: Reading, boot: str = "a", memory: DiskMemory | None = None) -> list[ListedDisk | None]:
+def rows(*readings: Look, boot: str = "a", memory: DiskMemory | None = None) -> list[ListedDisk | None]:
     memory = memory or DiskMemory()
     found = (judge(each, memory, boot, 1000 * (BEGIN_S + 30 * at)) for at, each in enumerate(readings))
     return [each.row if each else None for each in found]
 
 
 def states(*spaces: Space) -> str:
-    return " ".join(row.state for row in rows(*(Reading(DATA, each) for each in spaces)) if row)
+    return " ".join(row.state for row in rows(*(Look(DATA, each) for each in spaces)) if row)
 
 
 def test_disk_is_full_from_90_percent_until_below_85() -> None:
@@ -58,19 +58,19 @@ def test_blocks_kept_for_root_count_as_df_counts_them() -> None:
 
 @pytest.mark.parametrize(("used", "text"), [(0.90002, "91%"), (0.93, "93%"), (0.999, "100%")])
 def test_percent_is_rounded_up_as_by_df(used: float, text: str) -> None:
-    (row,) = rows(Reading(DATA, Space(100_000, round(used * 100_000), round((1 - used) * 100_000))))
+    (row,) = rows(Look(DATA, Space(100_000, round(used * 100_000), round((1 - used) * 100_000))))
     assert row and str(row.reason).startswith(text) and fill(row.used) == load_share("disk", row.used) == text
 
 
 def test_reason_says_what_is_short() -> None:
-    (no_space,), (no_inodes,) = rows(Reading(DATA, space(0.95))), rows(Reading(DATA, space(0.5, inodes=1.0)))
+    (no_space,), (no_inodes,) = rows(Look(DATA, space(0.95))), rows(Look(DATA, space(0.5, inodes=1.0)))
     assert no_space and no_space.reason == "95% used, 5.0G of 100.0G free"
     assert no_inodes and no_inodes.reason == "100% of its inodes used, 50.0G of 100.0G free"
 
 
 def test_disk_that_was_writable_in_this_boot_is_read_only_also_for_the_next_agent() -> None:
-    memory, stopped = DiskMemory(), Reading(DATA, space(0.5), is_read_only=True)
-    rows(Reading(DATA, space(0.5)), memory=memory)
+    memory, stopped = DiskMemory(), Look(DATA, space(0.5), is_read_only=True)
+    rows(Look(DATA, space(0.5)), memory=memory)
     memory = msgspec.json.decode(msgspec.json.encode(memory), type=DiskMemory)
     (same_boot,), (next_boot,) = rows(stopped, memory=memory), rows(stopped, boot="b", memory=memory)
     (by_fstab,) = rows(stopped._replace(is_wanted_writable=True))
@@ -79,13 +79,13 @@ def test_disk_that_was_writable_in_this_boot_is_read_only_also_for_the_next_agen
 
 @pytest.mark.parametrize("mount", [Mount("/", "overlay", "composefs"), Mount("/mnt", "ext4", "/dev/loop3")])
 def test_read_only_image_is_left_out(mount: Mount) -> None:
-    assert rows(Reading(FileSystem((mount,), may_hang=False), space(1.0), is_read_only=True)) == [None]
+    assert rows(Look(FileSystem((mount,), may_hang=False), space(1.0), is_read_only=True)) == [None]
 
 
 def test_only_local_disks_that_can_fill_up_count_for_the_host() -> None:
     share = FileSystem((Mount("/nas", "nfs4", "nas:/all"),), may_hang=True)
-    readings = Reading(share, space(1.0), is_read_only=True), Reading(DATA, space(1.0), is_read_only=True)
-    found = [judge(each, DiskMemory(), "a", 1) for each in (*readings, Reading(DATA, space(0.2, inodes=0.5)))]
+    readings = Look(share, space(1.0), is_read_only=True), Look(DATA, space(1.0), is_read_only=True)
+    found = [judge(each, DiskMemory(), "a", 1) for each in (*readings, Look(DATA, space(0.2, inodes=0.5)))]
     assert [each and (each.row.state, each.level) for each in found] == [
         ("full", None),
         ("ok", None),

@@ -161,3 +161,24 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
         for answer, path in ((root, "/"), (own, tmp_path)):
             assert isinstance(answer, Space) and answer.size_bytes == psutil.disk_usage(str(path)).total
         assert (gone, tank, vms) == (space_probes.Unknown(""), Space(1000, 950, 50), Space(10, 7, 3))
+
+
+def test_rows_stay_while_the_mounts_or_their_space_can_not_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (table := tmp_path / "mountinfo").write_text(f"30 1 0:99 / {tmp_path} rw - nfs4 nas:/data rw\n")
+    monkeypatch.setattr("agent.host.disks.file_systems._SYSTEM", re.compile("/proc"))
+    for name, value in {"MOUNTS": table, "FRESH_S": -1, "ANSWER_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
+        monkeypatch.setattr(disk_watch, name, value)
+
+    async def main() -> None:
+        disks = DiskWatch(cast(Any, Facts()), (), str, lambda text: None)
+        assert not (await disks.report(Query())).unread
+        table.unlink()
+        monkeypatch.setattr(space_probes, "STAT", (str(tmp_path / "no-stat"),))
+        report = await disks.report(Query())
+        assert [row.mount for row in report.rows] == [str(tmp_path)]
+        assert [each.source for each in report.unread] == ["mounts", str(tmp_path)]
+        await disks.close()
+
+    asyncio.run(main())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from agent.host.hardware import monitor
 from agent.host.hardware.monitor import HardwareMonitor
 from agent.host.hardware.read_host import read_host
 from agent.host.hardware.readings import Hardware, HardwareRequest
+from agent.process.reader import Reader
 from tests.agent.host.hardware.fake_host import FakeHost, ata
 
 MDSTAT = "md0 : active raid1 sda[0] sdb[1]\n      100 blocks {}\n"
@@ -63,3 +65,27 @@ def test_array_that_loses_a_member_marks_the_node_until_it_is_whole(host: FakeHo
         running.cancel()
 
     asyncio.run(asyncio.wait_for(play(), 60))
+
+
+def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
+    host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def play() -> None:
+        host.write({"proc/mdstat": MDSTAT.format("[2/1] [U_]")})
+        watched = HardwareMonitor(host.root / "hardware.json", (), str, lambda phrase: None, host.root)
+        await watched.rows(Query(refresh=True))
+        (mdstat := host.root / "proc/mdstat").unlink()
+        os.mkfifo(mdstat)
+        monkeypatch.setattr("agent.host.hardware.read_host.LIMIT_S", 0.5)
+        try:
+            await watched.rows(Query(refresh=True))
+        finally:
+            mdstat.write_text("")  # ends the thread that waits
+        assert {("md0", "failing"), ("md", "unknown")} <= set(watched.states())
+        monkeypatch.setattr(
+            monitor, "READER", Reader("agent.host.hardware.read_host:missing", HardwareRequest, Hardware)
+        )
+        report = await watched.rows(Query(refresh=True))
+        assert report.rows[0].name == "md0" and [each.source for each in report.unread] == ["hardware"]
+
+    asyncio.run(play())
