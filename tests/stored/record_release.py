@@ -1,7 +1,7 @@
 """Records the home and the interface of a released version, for the tests in this folder.
 
     unshare --net --uts --pid --fork --mount-proc \\
-        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.3.0'
+        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.4.0'
 
 Writes `home.tar.xz` and `surface.json` into the folder of that version. The home holds the path of that Python, the
 running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
@@ -20,8 +20,16 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.stored.releases import argv, code_of, environment
-from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, QUESTIONS_0_3, answer, shape
+from tests.stored.releases import argv, code_of, environment, is_since
+from tests.stored.surface import (
+    HOST_QUESTIONS_0_4,
+    LATER_QUESTIONS,
+    QUESTIONS,
+    QUESTIONS_0_3,
+    QUESTIONS_0_4,
+    answer,
+    shape,
+)
 
 HERE = Path(__file__).parent
 SPEC = """\
@@ -56,6 +64,21 @@ when = "fleet state:dead"
 to = ["oncall"]
 """
 """Added to the spec since 0.2.0."""
+CHECKS = """
+[[check]]
+name = "shop"
+url = "tcp://127.0.0.1:9"
+every = "2s"
+
+[[check]]
+name = "backup"
+heartbeat = "1d"
+"""
+"""Added to the spec since 0.4.0."""
+SECRET = "open sesame"
+"""Value of the secret `db`, since 0.4.0."""
+CHECK_PAGES = "checks.json"
+"""Name of the file in the home with the answer of `qd check` for each check, since 0.4.0."""
 INCIDENT = "stored.incident"
 """Name of the incident file in the home, since 0.3.0."""
 CONSOLE_TOML = 'tag = ["zone=a"]\n[console]\ntheme = "dark"\n'
@@ -101,6 +124,11 @@ class ReleasedBuild:
             time.sleep(0.5)
 
 
+def spec_of(version: str) -> str:
+    """Returns the spec that is in force in the home of that version."""
+    return SPEC + ALERTS * is_since(version, "0.2.0") + CHECKS * is_since(version, "0.4.0")
+
+
 def make_key(folder: Path, name: str) -> Path:
     path = folder / name
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", name, "-f", path], check=True)
@@ -113,7 +141,7 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
     qd.qd("init", "--mesh", "lab")
     (qd.home / "config" / "config.toml").write_text(CONSOLE_TOML)
     spec, motd, old = folder / "fleet.toml", folder / "motd", folder / "old.toml"
-    spec.write_text(SPEC + ALERTS * later)
+    spec.write_text(spec_of(version))
     old.write_text('[[daemon]]\nname = "former"\ncommand = ["sleep", "86400"]\n')
     motd.write_bytes(b"be kind\n" * 400)
     if later:
@@ -134,10 +162,13 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
         if later:
             fill_later_features(qd)
             found |= answer_keys(qd, LATER_QUESTIONS)
-        if version not in ("0.1.0", "0.2.0"):
+        if is_since(version, "0.3.0"):
             fill_features_of_0_3(qd, folder)
             found |= answer_keys(qd, QUESTIONS_0_3)
             found |= answer_keys(qd, {"incident open": ("incident", "open", str(qd.home / INCIDENT))})
+        if is_since(version, "0.4.0"):
+            fill_features_of_0_4(qd)
+            found |= answer_keys(qd, QUESTIONS_0_4 | HOST_QUESTIONS_0_4)
         qd.qd("cordon", "n1", "--yes")
         qd.qd("audit", "--export", str(qd.home / "audit"))
     return found
@@ -173,12 +204,29 @@ def fill_features_of_0_3(qd: ReleasedBuild, folder: Path) -> None:
     qd.qd("incident", "--since", "1h", "-o", str(qd.home / INCIDENT))
 
 
+def fill_features_of_0_4(qd: ReleasedBuild) -> None:
+    """Creates what 0.4.0 added: a secret, a contact, the past of a check, and a reported run of a heartbeat."""
+    qd.qd("secrets", "set", "db", text=SECRET)
+    qd.qd("contacts", "add", "phone", "json://127.0.0.1:9/phone", "--no-test")
+    qd.qd("heartbeat", "backup", "--", "echo", "3 files saved")
+    states = {"shop": "down", "backup": "up"}
+    qd.wait("checks", until=lambda rows: {row["name"]: row["state"] for row in rows} == states)
+    for name, state in states.items():
+        qd.wait(
+            "check",
+            name,
+            until=lambda page, state=state: any(c["state"] == state for c in page["history"]["changes"]),
+        )
+    pages = {name: json.loads(qd.qd("check", name, "--json")) for name in states}
+    (qd.home / CHECK_PAGES).write_text(json.dumps(pages))
+
+
 def pack(home: Path, file: Path) -> None:
     """Archives the home without names and times, so that equal content gives equal archives. Leaves out the files that
-    only reserve disk space."""
+    only reserve disk space: `reserve`, and since 0.4.0 `reserve.N`, whose random bytes can't be compressed."""
 
     def plain(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        if info.name.endswith("/reserve"):
+        if Path(info.name).stem == "reserve":
             return None
         info.uid = info.gid = info.mtime = 0
         info.uname = info.gname = ""

@@ -13,8 +13,13 @@ import pytest
 
 from tests.needs import need
 
-COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54", "0.3.0": "1c5a708"}
+COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54", "0.3.0": "1c5a708", "0.4.0": "f7532ca"}
 ROOT = Path(__file__).parents[2]
+
+
+def is_since(version: str, first: str) -> bool:
+    """Returns True if `version` is `first` or a later one."""
+    return [int(part) for part in version.split(".")] >= [int(part) for part in first.split(".")]
 
 
 def code_of(version: str, folder: Path) -> Path:

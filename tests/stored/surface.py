@@ -51,6 +51,20 @@ QUESTIONS_0_3: dict[str, tuple[str, ...]] = {
     "jobs": ("jobs",),
 }
 """Further commands, which exist since 0.3.0."""
+QUESTIONS_0_4: dict[str, tuple[str, ...]] = {
+    "status": ("status",),
+    "checks": ("checks",),
+    "check": ("check", "shop"),
+    "contacts": ("contacts",),
+    "secrets": ("secrets",),
+}
+"""Further commands, which exist since 0.4.0. Older homes have no rows for them."""
+HOST_QUESTIONS_0_4: dict[str, tuple[str, ...]] = {
+    "disks": ("disks",),
+    "du": ("du", "n1:/etc"),
+    "patches": ("patches",),
+}
+"""Lists of 0.4.0 whose rows depend on the machine. The tests compare their keys with the declared ones."""
 
 
 def offered() -> dict[str, Any]:

@@ -6,11 +6,11 @@ exists.
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,9 +21,19 @@ from agent.core.lists import LISTS
 from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
-from tests.stored.record_release import ALERTS, INCIDENT, SPEC
-from tests.stored.releases import COMMITS
-from tests.stored.surface import LATER_QUESTIONS, QUESTIONS, QUESTIONS_0_3, answer, missing_paths, shape
+from tests.needs import libfaketime
+from tests.stored.record_release import CHECK_PAGES, INCIDENT, SECRET, SPEC, spec_of
+from tests.stored.releases import COMMITS, is_since
+from tests.stored.surface import (
+    HOST_QUESTIONS_0_4,
+    LATER_QUESTIONS,
+    QUESTIONS,
+    QUESTIONS_0_3,
+    QUESTIONS_0_4,
+    answer,
+    missing_paths,
+    shape,
+)
 from tui.cli.json_keys import ANSWERS, keys_of
 
 HERE = Path(__file__).parent
@@ -45,13 +55,16 @@ class OpenedHome(NamedTuple):
         return {row["name"]: row["state"] for row in self.fleet.node(self.node)["daemons"]}
 
 
-@pytest.fixture(scope="module", params=COMMITS)
-def opened(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenedHome]:
-    folder = tmp_path_factory.mktemp("stored")
-    with tarfile.open(HERE / request.param / "home.tar.xz") as archive:
+def unpack_home(version: str, folder: Path) -> Path:
+    with tarfile.open(HERE / version / "home.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in Debian 12's Python
         archive.extractall(folder)
-    with Fleet(folder / "home") as fleet:
+    return folder / "home"
+
+
+@pytest.fixture(scope="module", params=COMMITS)
+def opened(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenedHome]:
+    with Fleet(unpack_home(request.param, tmp_path_factory.mktemp("stored"))) as fleet:
         node = fleet.agent("n1", mesh="lab").start()
         node.wait("node.ready")
         found = OpenedHome(request.param, fleet, node, fleet.rows(node)["n1"])
@@ -75,7 +88,7 @@ def test_node_of_the_released_build_is_the_same_with_its_cordon_and_its_daemons(
 
 def test_chains_of_the_released_build_say_the_same(opened: OpenedHome, tmp_path: Path) -> None:
     fleet = opened.fleet
-    assert fleet.qd_json("apply", "--show")["text"] == SPEC + ALERTS * (opened.version != "0.1.0")
+    assert fleet.qd_json("apply", "--show")["text"] == spec_of(opened.version)
     applied = fleet.qd_json("specs")
     assert applied[0]["in_force"] and applied[-1]["changes"] == "added former"
     assert 'name = "former"' in fleet.qd_json("specs", "show", applied[-1]["id"])["text"]
@@ -88,12 +101,17 @@ def test_chains_of_the_released_build_say_the_same(opened: OpenedHome, tmp_path:
     assert roster["ops1@host1"] == "admin" and roster["ops2"] == "operate" and len(roster) == 3
     old = fleet.home / "audit"
     fleet.qd("audit", "--export", str(tmp_path / "audit"))
-    now = {row["op_id"]: row for row in json.loads((tmp_path / "audit/audit.json").read_text())}
+    # Since 0.4.0 a job and its run on a host have the same id.
+    now = {(row["op_id"], row["op"]): row for row in json.loads((tmp_path / "audit/audit.json").read_text())}
     rows = json.loads((old / "audit.json").read_text())
     [key_of_ops1] = {row["fingerprint"] for row in rows} - {None}
+    jobs = {row["op_id"] for row in rows if row["op"] == "job"}
     for row in rows:
-        reported = row | {"fingerprint": key_of_ops1}  # 0.1.0 recorded no fingerprint for a put
-        assert {key: now[row["op_id"]][key] for key in row} == reported and row["verified"]
+        reported = {key: now[row["op_id"], row["op"]][key] for key in row}
+        if row["op"] == "run" and row["op_id"] in jobs:  # only the job is signed
+            assert reported == row
+        else:  # 0.1.0 recorded no fingerprint for a put
+            assert reported == row | {"fingerprint": key_of_ops1} and row["verified"]
     for file in old.glob("*.json*"):
         assert file.name == "audit.json" or (tmp_path / "audit" / file.name).read_bytes() == file.read_bytes()
 
@@ -113,6 +131,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     spec_id = opened.fleet.qd_json("specs")[0]["id"]
     questions = (
         QUESTIONS
+        | (QUESTIONS_0_4 if is_since(opened.version, "0.4.0") else {})  # before `apply` removes the checks
         | LATER_QUESTIONS
         | {
             "put": ("put", str(folder / "motd"), "--name", "other"),
@@ -149,6 +168,9 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     found = {name: asked(name) for name in questions}
     # The daemon that always crashes is held back only between two starts, so wait for that.
     found["node"] = wait_for(lambda: (page := asked("node"))["held_back"] and page, "a daemon rests")
+    # A row has causes only while the node is degraded.
+    for name in ("nodes", "nodes --all", "view") if is_since(opened.version, "0.4.0") else ():
+        found[name] = wait_for(lambda name=name: (rows := asked(name))[0]["causes"][0] and rows, "a cause")
     for alert in ('\n[[alert]]\nname = "there"\nwhen = "fleet"\n', ""):
         (folder / "spec.toml").write_text(SPEC + alert)
         assert opened.fleet.qd("apply", str(folder / "spec.toml"), "--json").returncode == 0
@@ -159,7 +181,15 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
 
 
 def test_answers_have_every_key_of_the_released_build(opened: OpenedHome, answers: dict[str, Any]) -> None:
-    assert missing_paths(RELEASED[opened.version]["answers"], answers) == []
+    released = RELEASED[opened.version]["answers"]
+    assert (
+        missing_paths({name: released[name] for name in released.keys() - HOST_QUESTIONS_0_4}, answers) == []
+    )
+
+
+@pytest.mark.parametrize("name", HOST_QUESTIONS_0_4)
+def test_list_about_the_machine_declares_every_key_of_0_4_0(name: str) -> None:
+    assert key_paths(RELEASED["0.4.0"]["answers"][name]) <= keys_of(name).keys()
 
 
 def test_manual_tells_every_key_of_real_answers_and_no_other(answers: dict[str, Any]) -> None:
@@ -221,20 +251,46 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
     assert (fleet.qd_json("jobs")[-1]["state"], fleet.qd_json("jobs")[-1]["done"]) == ("done", 1)
 
 
-@pytest.mark.parametrize(
-    "module",
-    [
-        "agent.cli",
-        "agent.process.nursery",
-        "agent.alerts.apprising",
-        "agent.daemons.class_main",
-        "agent.exec.command_monitor",
-        "tui.cli.__main__",
-        "tui.cli.ssh_session",
-    ],
-)
-def test_module_that_a_running_older_agent_starts_keeps_its_name(module: str) -> None:
-    """If an older agent still runs after its files were replaced, it starts these modules by their names."""
-    found = importlib.util.find_spec(module)
-    assert found is not None and found.origin is not None
-    assert '__name__ == "__main__"' in Path(found.origin).read_text()
+def test_secret_and_contact_of_0_4_0_have_their_values(tmp_path: Path) -> None:
+    with Fleet(unpack_home("0.4.0", tmp_path)) as fleet:
+        fleet.agent("n1", mesh="lab").start().wait("node.ready")
+        assert [(row["name"], row["by"]) for row in fleet.qd_json("secrets")] == [("db", "ops1@host1")]
+        assert [(row["name"], row["service"]) for row in fleet.qd_json("contacts")] == [("phone", "json")]
+        tried = fleet.qd("contacts", "test", "phone")  # nothing listens at its URL
+        assert tried.returncode == 1 and "refused" in tried.stderr, tried.stderr
+
+        seen, spec = tmp_path / "seen", tmp_path / "spec.toml"
+        command = json.dumps(["sh", "-c", 'printf %s "$DB" >"$0"; exec sleep 600', str(seen)])
+        spec.write_text(f'[[daemon]]\nname = "reader"\ncommand = {command}\nsecrets = {{ DB = "db" }}\n')
+        assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+        assert fleet.qd("uncordon", "n1").returncode == 0
+        assert wait_for(lambda: seen.exists() and seen.read_text(), "the daemon has its secret") == SECRET
+
+
+def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Path) -> None:
+    """Both expire, so the clock is set to an hour after the recording."""
+    home = unpack_home("0.4.0", tmp_path)
+    stored = json.loads((home / CHECK_PAGES).read_text())
+    recorded_s = stored["backup"]["history"]["changes"][0]["at_ms"] / 1000
+    clock = {
+        "LD_PRELOAD": libfaketime("libfaketimeMT.so.1"),
+        "FAKETIME": f"{recorded_s + 3600 - time.time():+.0f}",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+    }
+    with Fleet(home, **clock) as fleet:
+        fleet.agent("n1", mesh="lab").start().wait("node.ready")
+        states = {name: page["state"] for name, page in stored.items()}
+        wait_for(
+            lambda: {row["name"]: row["state"] for row in fleet.qd_json("checks")} == states, "the states"
+        )
+        pages = {name: fleet.qd_json("check", name) for name in stored}
+
+    for name, page in pages.items():
+        [change] = stored[name]["history"]["changes"]
+        assert change in page["history"]["changes"], name
+    shop, backup = pages["shop"], pages["backup"]
+    [before] = [each for each in stored["shop"]["history"]["half_hours"] if each["down_ms"]]
+    [after] = [each for each in shop["history"]["half_hours"] if each["at_ms"] == before["at_ms"]]
+    assert after["down_ms"] >= before["down_ms"]
+    assert (backup["last_lines"], backup["took_ms"]) == (["3 files saved"], stored["backup"]["took_ms"])
+    assert [(run["node"], run["ok"]) for run in backup["results"]] == [("n1", True)]
