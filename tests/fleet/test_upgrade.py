@@ -14,7 +14,10 @@ import psutil
 import pytest
 
 from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, copy_code, wait_for
-from tests.stored.releases import COMMITS, argv, code_of, environment
+from tests.fleet.test_ssh_console import run_over_ssh
+from tests.needs import find
+from tests.stored.releases import COMMITS, argv, code_of, environment, is_since
+from tests.stored.test_started_modules import install_daemon
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
@@ -29,11 +32,8 @@ def released_agent(fleet: Fleet, name: str, code: Path, join: Agent | None = Non
     """Prepares an agent that runs the code in that folder."""
     agent = fleet.agent(name, join=join)
     agent.argv = [*argv("agent.cli"), *agent.argv[1:]]
-    agent.env = environment(code, fleet.home) | {
-        "QD_CPU_BUDGET": "100",
-        "QD_MEM_BUDGET": "100",
-        "QD_IGNORE_DISKS": "*",
-    }
+    settings = {name: value for name, value in fleet.env.items() if name.startswith("QD_")}
+    agent.env = environment(code, fleet.home) | settings
     return agent
 
 
@@ -59,6 +59,27 @@ def replace_code(code: Path, agent: Agent) -> None:
         shutil.rmtree(code / package)
     copy_code(code)
     agent.signal(signal.SIGCONT)
+
+
+def use_started_modules(fleet: Fleet, agent: Agent, folder: Path) -> None:
+    """Has an agent start a reader, a daemon class and, if ssh is installed, the process behind a login."""
+    folder.mkdir()
+    install_daemon(folder)
+    assert str(folder / "counter.py") in [
+        row["path"] for row in fleet.qd_json("du", f"{agent.name}:{folder}")
+    ]
+
+    spec = folder / "spec.toml"
+    spec.write_text(
+        f'[[daemon]]\nname = "counter"\nentry_point = "counter"\nenv = {{ PYTHONPATH = "{folder}" }}\n'
+    )
+    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+    wait_for(lambda: [row["state"] for row in fleet.qd_json("daemons")] == ["running"], "the class runs")
+
+    if find("ssh"):
+        status, output, errors = run_over_ssh(agent, "nodes", "--json")
+        assert status == 0, errors
+        assert [row["name"] for row in json.loads(output)] == [agent.name]
 
 
 def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
@@ -114,17 +135,19 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
         run_released_qd(released["0.2.0"], fleet, "copy", str(spec), f"new:{tmp_path}/", "--yes").returncode
         == 0
     )
-    pairs = [(f"old-{version}", fleet.qd) for version in ("0.2.0", "0.3.0")]
-    pairs += [("new", partial(run_released_qd, released[version], fleet)) for version in ("0.2.0", "0.3.0")]
+    with_run = [version for version in released if is_since(version, "0.2.0")]
+    pairs = [(f"old-{version}", fleet.qd) for version in with_run]
+    pairs += [("new", partial(run_released_qd, released[version], fleet)) for version in with_run]
     for target, qd in pairs:
         ran = qd("run", target, "--yes", "--", "sh", "-c", "echo $QD_NODE; exit 3")
         assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
 
 
-def test_lists_have_the_same_rows_for_clients_and_agents_of_0_3_0_and_of_today(
-    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_lists_have_the_same_rows_for_clients_and_agents_of_a_release_and_of_today(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path], version: str
 ) -> None:
-    agents = [fleet.agent("new").start(), released_agent(fleet, "old", released["0.3.0"]).start()]
+    agents = [fleet.agent("new").start(), released_agent(fleet, "old", released[version]).start()]
     fleet.converged(agents)
     spec = '[[daemon]]\nname = "web"\ncommand = ["sleep", "1000"]\nall = true\n'
     (tmp_path / "spec.toml").write_text(spec + '[[alert]]\nname = "there"\nwhen = "fleet"\n')
@@ -136,7 +159,7 @@ def test_lists_have_the_same_rows_for_clients_and_agents_of_0_3_0_and_of_today(
         found = []
         for via in ("new", "old"):
             rows = json.loads(
-                run_released_qd(released["0.3.0"], fleet, command, "--json", "--via", via).stdout
+                run_released_qd(released[version], fleet, command, "--json", "--via", via).stdout
             )
             today = fleet.qd_json(command, "--via", via)
             made_by_old = [row for row in rows if via == "old" and row.get("node") != "new"]
@@ -203,20 +226,23 @@ def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(
     assert fleet.qd("run", "n1", "--", "true").returncode == 0
 
 
-def test_agent_of_0_3_0_whose_files_were_replaced_works_on_and_can_be_updated(
-    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_agent_with_an_archive_whose_files_were_replaced_works_on_and_can_be_updated(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path], version: str
 ) -> None:
     """Its modules have moved since. It imports them from its archive, and starts today's helper programs by name."""
-    code = shutil.copytree(released["0.3.0"], tmp_path / "code", ignore=NO_ARCHIVE)
+    code = shutil.copytree(released[version], tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
-    wait_for(lambda: list(code.glob("agent/__pycache__/modules.*[0-9]")), "it has archived its modules")
+    wait_for(lambda: list(code.glob("agent/**/__pycache__/modules.*[0-9]")), "it has archived its modules")
     # An import that has found its file before that is deleted would fail. This is the last one of its start.
     wait_for(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
     build = fleet.rows(agent)["n1"]["build"]
     replace_code(code, agent)
 
     assert fleet.qd("run", "n1", "--", "echo", "before").stdout == "n1:\n  before\n"
+    if is_since(version, "0.4.0"):
+        use_started_modules(fleet, agent, tmp_path / "work")
     assert fleet.qd("update", "n1").returncode == 0
     wait_for(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
     assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"

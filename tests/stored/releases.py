@@ -47,7 +47,9 @@ def argv(module: str, *words: str) -> list[str]:
 def environment(code: Path, home: Path) -> dict[str, str]:
     """Returns the environment for programs of that code in that home, without the settings of the person who runs the
     tests."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith("QD_") and k != "SSH_AUTH_SOCK"}
+    # Without a folder for compiled files an agent writes no archive of its modules.
+    dropped = ("QD_", "SSH_AUTH_SOCK", "PYTHONDONTWRITEBYTECODE")
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(dropped)}
     return kept | {
         "PYTHONPATH": str(code),
         "PYTHONWARNINGS": "ignore",
