@@ -267,6 +267,7 @@ def test_secret_and_contact_of_0_4_0_have_their_values(tmp_path: Path) -> None:
         assert wait_for(lambda: seen.exists() and seen.read_text(), "the daemon has its secret") == SECRET
 
 
+@pytest.mark.slow
 def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Path) -> None:
     """Both expire, so the clock is set to an hour after the recording."""
     home = unpack_home("0.4.0", tmp_path)
