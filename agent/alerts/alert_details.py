@@ -10,27 +10,27 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import CUT_OFF, DAEMON, DEAD, DETAILS_MAX, Alert
-from agent.alerts.check_matches import owned_lines
-from agent.alerts.disk_alerts import DISK_ENDS, inode_lines, largest_lines, sharing_lines
-from agent.alerts.row_matches import FAILED
+from agent.alerts.alert_record import DETAILS_MAX, Alert
 from agent.core import formatting
 from agent.core.formatting import mappings, number
 from agent.core.lists.changes import CHANGES, KINDS
-from agent.core.lists.checks import CHECKS
-from agent.core.lists.disks import DISKS, DU, FILLING, FULL
-from agent.core.lists.failures import FAILURES
+from agent.core.lists.checks import CHECKS, DOWN
+from agent.core.lists.disks import DELETED, DISKS, DU, FILLING, FULL, STATE_WORDS
+from agent.core.lists.failures import FAILED, FAILURES
 from agent.core.lists.hardware import FAILING
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, shorten
 from agent.host.changes.hint import nearest
+from agent.host.disks.space import FULL_UNTIL
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
+from agent.views.checks import CheckRow
 from discovery.errors import QuarterdeckError
-from discovery.wording import span_text
+from discovery.wording import some_names, span_text
 
 WAIT_S, DEAD_WAIT_S = 3.0, 1.0
 """Time for the answers. The message goes without those that come later, and that about a dead host is urgent."""
@@ -40,6 +40,7 @@ LATE_MS = 5_000
 """Time by which the beginning of an alert may seem earlier than the change that caused it."""
 MEMORY_TIGHT = 0.8
 LINE_CHARS = 240
+LARGEST_NAMED = 3
 
 
 class DetailSources(NamedTuple):
@@ -97,7 +98,7 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
         (checked, reported)
         if alert.cause == DEAD
         else (largest, shared)
-        if alert.state in DISK_ENDS
+        if alert.state in STATE_WORDS
         else (killed, logged)
     )
     asking = [asyncio.ensure_future(ask()) for ask in (*own, changed, waiting)]
@@ -179,3 +180,43 @@ def report_lines(last_seen: Mapping[str, Any], now_ms: int) -> list[str]:
         for each in waiting[-1:]
         if now_ms - each["undo_at_ms"] <= KILLED_BEFORE_MS
     ]
+
+
+def largest_lines(entries: Sequence[Row]) -> list[str]:
+    """Returns the lines about what fills a file system, from its rows in `qd du`."""
+
+    def sized(row: Row) -> str:
+        size = f"{'over ' * bool(row['partial'])}{size_text(row['size_bytes'])}"
+        return f"{row['path']} {size}" + (f" (mostly {row['mostly']})" if row["mostly"] else "")
+
+    rows = [row for row in entries if row["size_bytes"]]
+    there = [row for row in rows if row["kind"] != DELETED][:LARGEST_NAMED]
+    deleted = [row for row in rows[:LARGEST_NAMED] if row["kind"] == DELETED][:1]
+    return [f"Largest: {', '.join(map(sized, there))}"] * bool(there) + [
+        f"Deleted, but still open in {row['held_by']}: {sized(row)}" for row in deleted
+    ]
+
+
+def inode_lines(entries: Sequence[Row], disks: Sequence[Row], alert: Alert) -> list[str]:
+    """Returns the line about the folder with the most files, if the file system of an alert is short of inodes."""
+    is_short = any(row["mount"] == alert.subject and (row["inodes_used"] or 0) >= FULL_UNTIL for row in disks)
+    most = max((row for row in entries if row["files"]), key=lambda row: row["files"], default=None)
+    return [f"Most files: {most['path']} has {most['files']:,}"] if is_short and most else []
+
+
+def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
+    """Returns the line about the other hosts that have the same trouble with a network share."""
+    sharing = (row["node"] for row in disks if row["share"] and DISKS.troubles(row)[0].group == alert.row)
+    others = sorted(set(sharing) - {alert.node})
+    return [f"Also on {some_names(others)}"] if others else []
+
+
+def owned_lines(rows: list[Row], node_id: str) -> list[str]:
+    """Returns the line about the checks that belong to a dead host."""
+    found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
+    names = [
+        row.name + " (down)" * (row.state == DOWN)
+        for row in found
+        if any(h.node_id == node_id for h in row.hosts)
+    ]
+    return [f"Its checks: {some_names(names)}"] if names else []

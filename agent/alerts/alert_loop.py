@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from agent.alerts.alert_manager import UNSETTLED_S, AlertManager
-from agent.alerts.alert_record import DEAD, Alert
+from agent.alerts.alert_record import Alert
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.dispatch import dispatch
 from agent.alerts.evaluation import Now
@@ -25,6 +25,7 @@ from agent.alerts.poll_schedule import PollSchedule
 from agent.alerts.receivers import ReceiverProblem
 from agent.alerts.remote_rows import RemoteRows
 from agent.chain.admin.admin_state import AdminState
+from agent.core.lists.trouble import DEAD
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import due

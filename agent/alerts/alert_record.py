@@ -9,25 +9,18 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
 from agent.chain.hlc import Position
+from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Trouble, ailment, death
 
 RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""
-DEAD, CUT_OFF, DAEMON = "dead", "cut off", "daemon"
-"""Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, or daemons fail."""
-PAUSED = "paused"
-"""Cause of a job that waits for a majority of the nodes."""
-REPORT = "report"
-"""`Alert.state` of a message that tells no trouble."""
 RECEIVERS_MAX, LISTED_MAX = 1_024, 64
 """Number of receivers that an alert keeps track of, and of those in the lists that 0.3.0 reads too."""
-DAEMONS_MAX = 256
-"""Number of daemons that an alert names."""
 CLOSED_KEPT_MS = 24 * 3600 * 1000
 """Milliseconds for which a closed alert is listed."""
 POSITIONS_KEPT_MS = 8 * 24 * 3600 * 1000
@@ -86,7 +79,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Start times of the latest firings, including this one."""
     cause: Annotated[str, Meta(max_length=8)] = ""
     """DEAD, CUT_OFF or DAEMON, with `node_id`; empty for a cause that no other alert has."""
-    daemons: Annotated[list[ShortText], Meta(max_length=DAEMONS_MAX)] = []
+    daemons: Annotated[list[ShortText], Meta(max_length=CAUSES_MAX)] = []
     """DEAD: names of the daemons that ran on the node. DAEMON: what fails, as `name state`."""
     covered: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
     """Receivers that are notified of the same cause through another alert."""
@@ -100,7 +93,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Further lines of its message. They may quote logs and name processes."""
     more: ShortText = ""
     """The command that shows more."""
-    causes: Annotated[list[ShortText], Meta(max_length=DAEMONS_MAX)] = []
+    causes: Annotated[list[ShortText], Meta(max_length=CAUSES_MAX)] = []
     """Causes that `cause` doesn't say. Read them with `causes_of`."""
     is_event: bool = False
     """True if it happened once and doesn't last: one message, and none for an end."""
@@ -124,34 +117,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_closed(self) -> bool:
         """True once the alert is over and no notification is due."""
         return self.over_ms is not None and self.told_over_ms is not None
-
-
-class Match(NamedTuple):
-    """Describes a row that an alert's condition matches now."""
-
-    subject: str
-    node: str | None
-    node_id: str | None
-    text: str
-    since_s: float = 0.0
-    """Seconds for which the row has matched at least, if the row knows."""
-    cause: str = ""
-    """Cause of the trouble, as in `Alert.cause`."""
-    missing: tuple[str, ...] = ()
-    """Ids of the nodes that may cause it by being dead."""
-    daemons: tuple[str, ...] = ()
-    """Names of the daemons that fail, as in `Alert.daemons`."""
-    state: str = ""
-    title: str = ""
-    """This and the following fields are as in `Alert`."""
-    details: tuple[str, ...] = ()
-    more: str = ""
-    causes: tuple[str, ...] = ()
-    is_event: bool = False
-    group: str = ""
-    """Rows with the same group are one alert, as those of all hosts about one network share are."""
-    lag_ms: int = 0
-    """Time by which its row may show the beginning and the end of a cause later than other rows do."""
 
 
 def with_news(alert: Alert, other: Alert) -> Alert:
@@ -266,3 +231,14 @@ class KnownAlerts:
         """Time of the chain record that last changed the alert. Far in the future if no record has it yet."""
         at = self._positions.get(alert.id)
         return 2**53 if at is None else at.wall_ms
+
+
+def causes_of(about: Alert | Trouble) -> frozenset[str]:
+    """Returns the causes of an alert or a match; none if no other alert can have the same."""
+    if about.cause == DEAD and about.node_id is not None:
+        return frozenset({death(about.node_id)})
+    if about.cause == CUT_OFF:
+        return frozenset({f"{CUT_OFF} {about.node_id}"})
+    if about.cause == DAEMON and not about.causes:
+        return frozenset(ailment(about.node_id, what) for what in about.daemons)
+    return frozenset(about.causes)

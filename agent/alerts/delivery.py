@@ -13,12 +13,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.alerts.alert_record import DEAD, Alert
+from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.notices import Notice, Round, after_delivery, keeps_incidents
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
+from agent.core.lists.trouble import DEAD
 from agent.spec.alert_rules import AlertRule
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0

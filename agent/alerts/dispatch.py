@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import time
 
-from agent.alerts.alert_record import CUT_OFF
 from agent.alerts.delivery import Message
 from agent.alerts.gossip_peers import GossipPeers
 from agent.alerts.notifiers import Connected, Notification, send
 from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
+from agent.core.lists.trouble import CUT_OFF
 from agent.secrets.contact_url import is_plain_json
 from agent.spec.alert_rules import AlertRule
 

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import STATE_CHARS, Alert, AlertKey, KnownAlerts, Match
+from agent.alerts.alert_record import STATE_CHARS, Alert, AlertKey, KnownAlerts
+from agent.core.lists.trouble import Trouble
 from discovery.wording import span_text
 
 FIRING_MAX = 2_000
@@ -62,7 +63,7 @@ class Evaluation:
         self.known_alerts = known_alerts
         self._new_id = new_id
         self._rules: dict[str, Rule] = {}
-        self.matches: dict[AlertKey, Match] = {}
+        self.matches: dict[AlertKey, Trouble] = {}
         """Rows that match an alert's condition now."""
         self.pending: dict[AlertKey, PendingMatch] = {}
         self._cleared: dict[AlertKey, float] = {}
@@ -81,7 +82,7 @@ class Evaluation:
 
     # --- matches
 
-    def add_match(self, key: AlertKey, match: Match, now: Now) -> None:
+    def add_match(self, key: AlertKey, match: Trouble, now: Now) -> None:
         """Notes that a row matches an alert's condition."""
         new = key not in self.matches
         self.matches[key] = match
@@ -122,8 +123,8 @@ class Evaluation:
         self,
         now: Now,
         mine: Callable[[str], bool],
-        quiet: Callable[[AlertKey, Match], bool],
-        sure: Callable[[Match], bool] = lambda match: True,
+        quiet: Callable[[AlertKey, Trouble], bool],
+        sure: Callable[[Trouble], bool] = lambda match: True,
         lasts: Callable[[Alert], bool] = lambda alert: False,
     ) -> list[Alert]:
         """Returns the alerts that start or end now, among those for which `mine(name)` is true.
@@ -174,7 +175,7 @@ class Evaluation:
             if last is not None and last.end and not match.is_event and key not in self.pending:
                 self._add_pending(key, now.ms, max(self._rules[key[0]].for_s, AGAIN_AFTER_S), now)
 
-    def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Match], bool]) -> list[Alert]:
+    def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Trouble], bool]) -> list[Alert]:
         """Returns an alert as over, and a new one about the same row, which has another cause now. The caller must put
         both into the known alerts."""
         waiting = PendingMatch(self._new_id(alert.key, now.ms), now.ms, now.s)
@@ -183,7 +184,7 @@ class Evaluation:
         return [over, self._new_alert(alert.key, waiting, now, quiet)]
 
     def _new_alert(
-        self, key: AlertKey, waiting: PendingMatch, now: Now, quiet: Callable[[AlertKey, Match], bool]
+        self, key: AlertKey, waiting: PendingMatch, now: Now, quiet: Callable[[AlertKey, Trouble], bool]
     ) -> Alert:
         match, last, hushed = self.matches[key], self.known_alerts.latest(key), quiet(key, self.matches[key])
         recent = [
@@ -207,7 +208,7 @@ class Evaluation:
         )
 
 
-def described_by(match: Match) -> dict[str, Any]:
+def described_by(match: Trouble) -> dict[str, Any]:
     """Returns the fields that an alert takes from its match."""
     return {
         "subject": match.subject,

@@ -11,29 +11,16 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.alerts.alert_record import (
-    CUT_OFF,
-    DAEMON,
-    DAEMONS_MAX,
-    DEAD,
-    PAUSED,
-    Alert,
-    AlertKey,
-    KnownAlerts,
-    Match,
-    new_alert_id,
-)
-from agent.alerts.causes import causes_of, death
-from agent.alerts.disk_alerts import has_other_trouble
+from agent.alerts.alert_record import Alert, AlertKey, KnownAlerts, causes_of, new_alert_id
 from agent.alerts.evaluation import NEVER, Evaluation, Now, Rule, described_by
 from agent.alerts.event_rows import OUTAGE, is_part_of
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows, has_current_state, is_passing
 from agent.alerts.muting import Muting, RowsBehind
 from agent.alerts.partition import MeshSight, Peers
-from agent.alerts.recent_starts import RecentStarts
-from agent.alerts.row_matches import make_match
+from agent.alerts.row_matches import make_match, troubles_of
 from agent.chain.admin.admin_state import AdminState
+from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, PAUSED, Trouble, death
 from agent.core.safe_text import shorten
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.views.fleet import NodeRow
@@ -55,6 +42,8 @@ FIRST_CONTACT_MS = 120_000
 """Milliseconds after the first contact was added in which a first look at a view shows what was wrong before."""
 OUTAGE_KNOWN_S = 15.0
 """Seconds after the wait for the last host by which the outage of all hosts has become an alert."""
+OTHER_TROUBLE_S = 60.0
+"""Seconds for which another trouble of a row has to last before it replaces an alert."""
 TITLE_NAMES_CHARS = 70
 """Length of a title with the names of missing nodes, which leaves room for `over: `."""
 
@@ -87,7 +76,7 @@ class Evaluator:
             known_alerts, lambda key, began_ms: new_alert_id(seat.mesh, key, began_ms, seat.node)
         )
         self._groups = MatchGroups(self.evaluation, self._place)
-        self._starts = RecentStarts(start_timeouts_s)
+        self._start_timeouts_s = start_timeouts_s
         self.rules: dict[str, AlertRule] = {}
         self.state = AdminState()
         self.views: dict[str, ViewRows] = {}
@@ -121,7 +110,10 @@ class Evaluator:
             if key[0] in elsewhere:  # the rule now uses another view
                 self.evaluation.clear(key, now)
         self._matchers = {each.name: each for each in matchers}
-        self.views = {view: ViewRows(view, matchers) for view in {"fleet", *(each.view for each in matchers)}}
+        self.views = {
+            view: ViewRows(view, matchers, self._start_timeouts_s)
+            for view in {"fleet", *(each.view for each in matchers)}
+        }
         self._first_read_ms.clear()
         self.wants_every_row = True
         return unreadable
@@ -194,12 +186,8 @@ class Evaluator:
     def put_rows(self, view: ViewRows, rows: Iterable[Any], silent: Collection[str], now: Now) -> None:
         """Evaluates all rows of a view other than the fleet. `silent`: names of the nodes that didn't answer."""
         names = {alert.name for alert in view.alerts}
-        view.rows.clear()
-        for row in rows:
-            view.put(row, self._groups, now, starting=self._starts.may_be_well_soon(row, now.s))
+        view.put_all(rows, self._groups, now)
         self._first_read_ms.setdefault(view.view, now.ms)
-        if view.view == "daemons":
-            self._starts.forget_except(view.rows)
         if view.view == "meshes":
             return  # a mesh that is no longer listed has not recovered
         for key, match in list(self._groups.rows.items()):
@@ -210,7 +198,7 @@ class Evaluator:
             if alert.name in names and is_gone and alert.cause != CUT_OFF and self._has_answer(alert, silent):
                 self.evaluation.clear(alert.key, now)
 
-    def _has_answer(self, about: Alert | Match, silent: Collection[str]) -> bool:
+    def _has_answer(self, about: Alert | Trouble, silent: Collection[str]) -> bool:
         """Returns True if the node that knows this row has answered, or was forgotten and will never answer."""
         if about.node_id is None:
             return not silent
@@ -264,7 +252,7 @@ class Evaluator:
     def _changed_causes(self, leads: Container[str], now: Now) -> list[Alert]:
         """Returns the changes of alerts whose row still matches, but for another cause. One about a dead node ends when
         that is back. One that an operator has muted makes way for a new one: they can't have meant that. So does one
-        about a file system."""
+        that its trouble `replaces`."""
         muted = self.state.acks.keys() | {hush.alert_id for hush in self.muting.silences}
         changed, causes = [], {}
         for alert in self.known_alerts.all_firing():
@@ -273,9 +261,8 @@ class Evaluator:
                 continue
             cause = match.cause, match.node_id
             known = self._muted_causes.get(alert.id, cause)
-            is_other = (alert.id in muted and match.cause and cause != known) or has_other_trouble(
-                alert, match
-            )
+            is_other = alert.state in match.replaces and match.since_s >= OTHER_TROUBLE_S
+            is_other |= alert.id in muted and bool(match.cause) and cause != known
             if alert.cause == DEAD and match.cause != DEAD and self._sees(alert):
                 changed.append(self._ended(replace(alert, over_ms=now.ms), now))
             elif is_other and self._is_sure(match, now):
@@ -322,7 +309,7 @@ class Evaluator:
 
     # --- causes
 
-    def _place(self, key: AlertKey, match: Match, now: Now) -> tuple[AlertKey, Match] | None:
+    def _place(self, key: AlertKey, match: Trouble, now: Now) -> tuple[AlertKey, Trouble] | None:
         """Returns the alert that a matching row belongs to: its own, that of a dead node, or that of this node's own
         network. None if the row waits for news of a node, is a known boot, or is about this console or workstation."""
         if not self._seat.is_host and match.node_id == self._node_id:
@@ -348,21 +335,21 @@ class Evaluator:
             return (key[0], match.group), match
         if dead is None:
             return key, self._blamed_on_deaths(match) if match.cause == PAUSED else match
-        whole = match if own == key else make_match(dead, now.s)
+        whole = match if own == key else make_match(dead, troubles_of(dead, now.s)[0], now.s)
         return own, whole._replace(cause=DEAD if own[1] in (dead.id, death(dead.id)) else "")
 
-    def _blamed_on_deaths(self, pause: Match) -> Match:
+    def _blamed_on_deaths(self, pause: Trouble) -> Trouble:
         """Returns the match of a paused job with the dead hosts as its causes, if built-in alerts are in force."""
         dead = [row.id for row in self._fleet.values() if row.state == "dead" and row.is_host]
         if not dead or not any(rule.builtin for rule in self.rules.values()):
             return pause
-        return pause._replace(causes=tuple(map(death, dead[:DAEMONS_MAX])))
+        return pause._replace(causes=tuple(map(death, dead[:CAUSES_MAX])))
 
-    def _sees(self, about: Alert | Match) -> bool:
+    def _sees(self, about: Alert | Trouble) -> bool:
         """Returns True if a match is about a node that is present now."""
         return about.node_id is not None and self._peers.is_present(about.node_id)
 
-    def _is_sure(self, match: Match, now: Now) -> bool:
+    def _is_sure(self, match: Trouble, now: Now) -> bool:
         """Returns False while this node has to find out if its own network is the cause of a match."""
         is_seen = self._sees(match)
         if match.cause == DEAD:
@@ -371,7 +358,7 @@ class Evaluator:
             return True
         return self.sight.has_contact(now.s)
 
-    def _cut_off_match(self) -> Match:
+    def _cut_off_match(self) -> Trouble:
         sight, name = self.sight, self._seat.name
         names = list(sight.missing.values())
         text = (
@@ -380,8 +367,10 @@ class Evaluator:
         )
         titles = (f"{name} lost contact to {some_names(names, most)}" for most in range(8, 0, -1))
         title = next((each for each in titles if len(each) <= TITLE_NAMES_CHARS), f"{name} lost contact")
-        match = Match(name, name, self._node_id, shorten(text, 1000), sight.lasted_s, CUT_OFF)
-        return match._replace(title=title, causes=tuple(map(death, sight.missing))[:DAEMONS_MAX])
+        match = Trouble(
+            name, name, self._node_id, since_ms=sight.lasted_s * 1000, text=shorten(text, 1000), cause=CUT_OFF
+        )
+        return match._replace(title=title, causes=tuple(map(death, sight.missing))[:CAUSES_MAX])
 
     def _missed_by(self, alert: Alert) -> list[NodeRow]:
         """Returns the rows of the nodes of which an alert says that they don't answer."""
@@ -452,7 +441,7 @@ class Evaluator:
         return alert if is_same else replace(alert, **described_by(match))
 
     def lag_ms(self, alert: Alert) -> int:
-        """Returns `Match.lag_ms` of an alert's row."""
+        """Returns `Trouble.lag_ms` of an alert's row."""
         match = self.evaluation.matches.get(alert.key)
         return 0 if match is None else match.lag_ms
 
@@ -527,7 +516,7 @@ class Evaluator:
         is_check = name in self._matchers and self._matchers[name].view == "checks"
         return self.muting.is_planned(node_id) or (is_check and self.muting.has_turn(node_id))
 
-    def _is_muted(self, key: AlertKey, about: Alert | Match, now: Now) -> bool:
+    def _is_muted(self, key: AlertKey, about: Alert | Trouble, now: Now) -> bool:
         if self.is_planned(key[0], about.node_id):
             return True
         # the silence of one alert ends with it, so that its end is told
@@ -540,7 +529,7 @@ class Evaluator:
         """Returns the locator of the silence that mutes an alert; None if there is none."""
         return self.muting.locator_of(alert.name, self._rows_behind(alert.key, alert), alert.id, now_s)
 
-    def _rows_behind(self, key: AlertKey, about: Alert | Match) -> RowsBehind:
+    def _rows_behind(self, key: AlertKey, about: Alert | Trouble) -> RowsBehind:
         matcher = self._matchers.get(key[0])
         view = self.views.get(matcher.view) if matcher is not None else None
         found = []

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agent.alerts.alert_record import Alert, Match
+from agent.alerts.alert_record import Alert
+from agent.core.lists.trouble import Trouble
 from agent.host.host_events import CLOCK_WAIT_MS, FIRST_WAIT_MS
 from agent.programs.supervisor.supervisor import UNWATCHED_END
 from agent.views.failures import FailureRow
@@ -33,7 +34,7 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
     return [*first_failures([row for row in rows if not row.is_event]), *newest.values()]
 
 
-def is_part_of(outage: Alert, event: Match, now_ms: int) -> bool:
+def is_part_of(outage: Alert, event: Trouble, now_ms: int) -> bool:
     """Returns True for a boot that the alert about an outage has named. Its row stands alone while the host that was up
     first is away."""
     at_ms, until_ms = now_ms - event.since_s * 1000, min(outage.over_ms or 0, outage.began_ms + FIRST_WAIT_MS)
@@ -76,6 +77,6 @@ def _with_outages(boots: Sequence[FailureRow], now: float, everybody_here: bool)
         is_whole = everybody_here and min(map(age_ms, group.values())) >= 2 * REPORTED_MS
         if age_ms(first) >= FIRST_WAIT_MS or (is_whole and (lengths or age_ms(first) >= CLOCK_WAIT_MS)):
             hosts = [{"node": row.node, "node_id": row.node_id} for row in group.values()]
-            shared = {OUTAGE: hosts, "down_ms": min(lengths, default=None), "age_ms": age_ms(first)}
+            shared = {OUTAGE: hosts, "down_ms": min(lengths, default=None), "age_ms": round(age_ms(first))}
             found += [FailureRow({**row.data, **shared}, now) for row in group.values()]
     return found

@@ -9,30 +9,25 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_record import CUT_OFF, DAEMON, DAEMONS_MAX, DEAD, Alert, AlertKey, Match
+from agent.alerts.alert_record import Alert, AlertKey
 from agent.alerts.alert_silence import silenced_alert
-from agent.alerts.causes import same_row
-from agent.alerts.check_matches import match_of_certificate
-from agent.alerts.disk_alerts import disk_cause
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
-from agent.alerts.row_matches import end_text, lasted_text, make_match
+from agent.alerts.row_matches import end_text, lasted_text, make_match, troubles_of
 from agent.chain.admin.admin_state import Silence
 from agent.core import formatting
-from agent.core.lists.checks import PENDING, UNKNOWN
+from agent.core.lists.disks import DISKS, FULL
+from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Trouble, same_row
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
 from agent.views.alerts import AlertRow
-from agent.views.checks import CheckRow
-from agent.views.daemons import DaemonRow
-from agent.views.failures import FailureRow
 from agent.views.figure_columns import UNITS
 from agent.views.fleet import NodeRow
-from agent.views.jobs import JobRow
 from agent.views.locator import Field, Locator, Predicate, Schema, Term, compile_filter, figure_of, parse
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from discovery.lifecycle import CauseCode
@@ -72,8 +67,8 @@ FIRST_CHECKS_S = 30.0
 EVENT_NEWS_MS = 12 * 3_600_000
 """Age up to which an event causes an alert. Alerts are remembered for longer, so that none is sent twice."""
 FLEET_VIEWS = frozenset({"fleet", "map"})
-ALERT_SOURCE = "alert"
-"""Source of failures about notifications that could not be sent."""
+START_TIMEOUT_S = 90.0
+"""Seconds that a service may take to start, if the spec doesn't say."""
 
 
 def can_never_fire(alert: AlertRule) -> str:
@@ -127,7 +122,6 @@ class RuleMatcher:
         asked = [term.value for term in locator.terms if term.column == "state" and not term.negated]
         self._states = tuple(word.strip() for value in asked for word in value.split(",") if word.strip())
         self._condition = alert.when.removeprefix(str(locator.view)).strip()
-        self._failures = self.view == "failures"
         columns = {term.column for term in locator.terms if term.kind in ("match", "compare")}
         self._figures = {c: table.schema[c] for c in sorted(columns & FIGURE_COLUMNS)}
         """Figures in the condition, to be shown in the alert's text."""
@@ -141,7 +135,7 @@ class RuleMatcher:
         ]
         self._about = Locator(None, tuple(about)).filter_text()
         """The part of the condition that says what is wrong, and not where."""
-        self._asks_certificate = not columns.isdisjoint(("expiring", "cert_left", "cert_expires"))
+        self._columns = columns
         self._asks_load = bool(columns & LOAD_COLUMNS)
         self.needs_recheck = any(c in FIGURE_COLUMNS or table.schema[c].kind == "duration" for c in columns)
         """True if the result may change while the row doesn't."""
@@ -150,17 +144,17 @@ class RuleMatcher:
         """Returns True if the alert's condition matches this row."""
         if self._mesh is not None and row.mesh != self._mesh and row.mesh:
             return False
-        if self._failures and row.source == ALERT_SOURCE:
-            return False  # no alert about failed notifications: it could never end
-        if self._failures and row.is_event and not self._is_news(row, now):
+        if self._test is not None and not self._test(row, now):
             return False
-        if isinstance(row, JobRow) and row.is_report and not self._is_news(row, now):
-            return False
-        if self._asks_certificate and isinstance(row, CheckRow) and row.state == PENDING and row.has_expired:
-            return False  # it is about to be down for that reason, which says more
-        return self._test is None or self._test(row, now)
+        trouble = self.trouble_of(row, now)
+        return trouble.may_ring and (not trouble.is_event or self._is_news(row, now))
 
-    def _is_news(self, event: FailureRow | JobRow, now: float) -> bool:
+    def trouble_of(self, row: Any, now: float) -> Trouble:
+        """Returns the trouble of a row that the condition is about."""
+        first, *others = troubles_of(row, now)
+        return next((each for each in others if self._columns.intersection(each.columns)), first)
+
+    def _is_news(self, event: Any, now: float) -> bool:
         return (event.age_ms(now) or 0.0) <= EVENT_NEWS_MS and (event.at_ms or 0.0) >= self._since_ms
 
     def is_near(self, row: Any, now: float) -> bool:
@@ -171,18 +165,17 @@ class RuleMatcher:
         """Returns True if the condition names this node's state, so that the state alone is reason enough."""
         return isinstance(row, NodeRow) and row.state.startswith(self._states)
 
-    def make_match(self, row: Any, now: float) -> Match:
+    def make_match(self, row: Any, now: float) -> Trouble:
         """Returns the match of a row, with the figures that the condition uses."""
-        if self._asks_certificate and isinstance(row, CheckRow) and row.figure("cert_left_ms") is not None:
-            return match_of_certificate(row)
-        found, is_well = make_match(row, now), isinstance(row, NodeRow) and row.state == "alive"
-        if found.cause == DAEMON and not self._is_about_failure(row, now):
+        found = make_match(row, self.trouble_of(row, now), now)
+        is_well = isinstance(row, NodeRow) and row.state == "alive"
+        if found.cause == DAEMON and not (found.daemons and self._is_about_failure(row, now)):
             if isinstance(row, NodeRow):
                 found = found._replace(cause="", daemons=())
             else:  # only an alert with the same condition reports the same
                 found = found._replace(daemons=(f"{found.subject} {self._about or self._condition}"[:256],))
         if not found.cause and "disk" in self._figures and self._means_disk_full(row, now):
-            found = found._replace(causes=(disk_cause(f"{row.id}/{row.text('disk_mount')}"),))
+            found = found._replace(causes=(same_row(DISKS.name, f"{row.id}/{row.text('disk_mount')}", FULL),))
         if not found.cause and not found.causes:
             found = found._replace(causes=(same_row(self.view, row.id, self._about or found.state),))
         if figures := self._figures_text(row, now):
@@ -191,8 +184,8 @@ class RuleMatcher:
             )
         elif is_well and self._condition:
             found = found._replace(text=f"{found.text}, but {self._condition}")
-        has_failed = self._asks_failing and isinstance(row, DaemonRow) and row.state == "failed"
-        return found if self._has_state_age or has_failed or found.is_event else found._replace(since_s=0.0)
+        has_failed = self._asks_failing and row.text("state") == "failed"
+        return found if self._has_state_age or has_failed or found.is_event else found._replace(since_ms=None)
 
     def _means_disk_full(self, row: NodeRow, now: float) -> bool:
         """Returns True if the condition begins to match where a file system counts as full, as `disk>90` does."""
@@ -201,12 +194,8 @@ class RuleMatcher:
 
     def _is_about_failure(self, row: object, now: float) -> bool:
         """Returns False if the condition asks for something else than the failure of a daemon that the row shows."""
-        if self._asks_load or (
-            isinstance(row, DaemonRow) and row.state == "running" and not (row.is_unhealthy or row.is_failing)
-        ):
-            return False
-        if not isinstance(row, NodeRow):
-            return True
+        if self._asks_load or not isinstance(row, NodeRow):
+            return not self._asks_load
         return not self.matches(NodeRow({**row.data, "state": "alive", "reason": None}, row.received), now)
 
     def _figures_text(self, row: Any, now: float) -> str:
@@ -221,7 +210,7 @@ class RuleMatcher:
             and (figures := self._figures_text(row, now))
         ):
             return f"{alert.title or alert.subject}: {figures} after {lasted_text(alert)}"
-        return end_text(alert, row)
+        return end_text(alert, self.view, row and self.trouble_of(row, now))
 
 
 def figure_text(key: str, column: Field, row: Any, now: float) -> str:
@@ -244,7 +233,7 @@ def with_daemons(alert: Alert, names: list[str]) -> Alert:
         while len(listed) > 1 and len(", ".join(listed)) > room:
             listed.pop()
         text = f"{text}; its daemons: {some_names(names, len(listed))}"
-    return msgspec.structs.replace(alert, daemons=names[:DAEMONS_MAX], text=text[:1024])
+    return msgspec.structs.replace(alert, daemons=names[:CAUSES_MAX], text=text[:1024])
 
 
 def is_passing(row: NodeRow) -> bool:
@@ -253,10 +242,15 @@ def is_passing(row: NodeRow) -> bool:
 
 
 class ViewRows:
-    """Holds the rows of one view, and evaluates its alerts on them."""
+    """Holds the rows of one view, and evaluates its alerts on them. `start_timeouts_s`: time that each daemon of the spec
+    has to start."""
 
-    def __init__(self, view: str, alerts: Iterable[RuleMatcher]) -> None:
+    def __init__(
+        self, view: str, alerts: Iterable[RuleMatcher], start_timeouts_s: Mapping[str, float] = {}
+    ) -> None:
         self.view = view
+        self._start_timeouts_s = start_timeouts_s
+        self._waits_since_s: dict[str, float] = {}
         self.alerts = [alert for alert in alerts if alert.view == view]
         self.rechecked = [alert for alert in self.alerts if alert.needs_recheck]
         self.rows: dict[str, Any] = {}
@@ -265,9 +259,29 @@ class ViewRows:
         self._matched_s: dict[AlertKey, float] = {}
         """When a condition on the health of a service has last matched."""
 
+    def put_all(self, rows: Iterable[Any], due: MatchGroups, now: Now) -> None:
+        """Evaluates all rows of a list."""
+        self.rows.clear()
+        for row in rows:
+            self.put(row, due, now, starting=self._may_be_well_soon(row, now.s))
+        self._waits_since_s = {row: at_s for row, at_s in self._waits_since_s.items() if row in self.rows}
+
+    def _may_be_well_soon(self, row: Any, now_s: float) -> bool:
+        """Returns True for a row that shows a start, planned work, or a crash of a moment ago."""
+        trouble = troubles_of(row, now_s)[0]
+        wait_s = (
+            self._start_timeouts_s.get(trouble.subject, START_TIMEOUT_S)
+            if trouble.wait_s is None
+            else trouble.wait_s
+        )
+        if 0 < wait_s < inf:
+            return now_s - self._waits_since_s.setdefault(row.id, now_s) < wait_s
+        self._waits_since_s.pop(row.id, None)
+        return wait_s > 0
+
     def _may_not_know_yet(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
         """Returns True if a service may only seem well, because its agent has started since it was last seen in trouble."""
-        age_ms = row.figure("agent_age_ms") if alert.asks_health and isinstance(row, DaemonRow) else None
+        age_ms: float | None = row.figure("agent_age_ms") if alert.asks_health else None
         key = alert.name, row.id
         if age_ms is None or age_ms / 1000 >= FIRST_CHECKS_S or not due.is_firing(key):
             return False
@@ -309,14 +323,8 @@ class ViewRows:
 
 
 def has_current_state(row: Any) -> bool:
-    """Returns False for a node that is gone, and for a daemon on such a node: they may be down or well, nobody knows."""
-    if isinstance(row, NodeRow):
-        return row.present
-    if isinstance(row, CheckRow):
-        return row.state not in (PENDING, UNKNOWN)
-    if isinstance(row, FailureRow):
-        return not row.is_event  # the hosts of an outage share an id, and an event has no end
-    return not (isinstance(row, DaemonRow) and row.is_lost)
+    """Returns False if nobody knows how things are now, as for a node that is gone."""
+    return row.present if isinstance(row, NodeRow) else troubles_of(row, row.received)[0].is_current
 
 
 class SilenceMatcher:

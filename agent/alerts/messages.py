@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agent.alerts.alert_record import CUT_OFF, DEAD, REPORT, Alert
+from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
+from agent.core.lists.trouble import CUT_OFF, DEAD, REPORT
 from agent.core.safe_text import clean, elide, shorten
 from agent.process.system.textfiles import strip_colours
 from discovery.wording import counted, span_text

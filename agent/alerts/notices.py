@@ -12,12 +12,12 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from agent.alerts.alert_record import CUT_OFF, DEAD, LISTED_MAX, PAUSED, RECEIVERS_MAX, Alert
-from agent.alerts.causes import causes_of, death
+from agent.alerts.alert_record import LISTED_MAX, RECEIVERS_MAX, Alert, causes_of
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.receivers import Receiver
 from agent.core.lists.checks import DOWN
+from agent.core.lists.trouble import CUT_OFF, DEAD, PAUSED, death
 from agent.spec.alert_rules import AlertRule, reminder_ms
 
 SAME_TIME_MS = 15_000

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.core.lists.failures import KILLED
 from agent.core.quantities import size_text
 from agent.host.control_groups import CGROUPS
 from agent.process.event_log import wall_ms
@@ -44,7 +45,7 @@ class MemoryKill(NamedTuple):
     def text(self, *, named: bool = True) -> str:
         """Returns `the kernel killed java, which used 1.2G: the host had no memory left`."""
         if not self.program:
-            return "the kernel killed a process for want of memory"
+            return KILLED
         used = f", which used {size_text(self.used_bytes)}" if self.used_bytes else ""
         why = "its memory limit was reached" if self.at_limit else "the host had no memory left"
         return f"the kernel killed {self.program if named else 'a process'}{used}: {why}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import Iterable
 
@@ -17,11 +18,14 @@ from agent.alerts.alert_methods import alert_row
 from agent.checks.check_manager import CheckManager
 from agent.context.node_context import NodeContext
 from agent.core.lists.list_spec import Row
+from agent.core.lists.trouble import Trouble
 from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
 from agent.metrics.http_server import PageServer
 from agent.metrics.samples import Sample, build_samples
 from agent.process.event_log import wall_ms
+from agent.rpc.judged_rows import mesh_troubles
+from agent.rpc.lists import Lists
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_table import NodeTable
@@ -32,6 +36,9 @@ NODES_ASKED_MAX = 256
 """Most nodes with daemons that `/fleet` asks at each scrape. In a larger mesh it lists only the daemons of its own
 node.
 """
+
+TROUBLES_KEPT_S = 3.0
+"""Time for which the status page shows the same troubles: anybody may load it, and that asks every host."""
 
 VALUES_ON_LOOP_MAX = 1_500
 """Most values of a page that is rendered on the event loop. A larger page is rendered in a thread: 1,000 nodes take a third
@@ -108,6 +115,7 @@ class Exporter:
         missing_daemons: MissingDaemons,
         fanout: Fanout,
         checks: CheckManager,
+        lists: Lists,
     ) -> None:
         self._context = context
         self._alerts = alerts
@@ -116,6 +124,10 @@ class Exporter:
         self._missing_daemons = missing_daemons
         self._fanout = fanout
         self._checks = checks
+        self._lists = lists
+        self._troubles: dict[str, list[Trouble]] = {}
+        self._troubles_s = float("-inf")
+        self._gathering = asyncio.Lock()
         self._server = PageServer(
             {"/": self._status_page, "/metrics": self._node_page, "/fleet": self._fleet_page}
         )
@@ -148,7 +160,9 @@ class Exporter:
     async def _status_page(self, accepted: str) -> tuple[str, bytes]:
         from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
 
-        _, checks = await asyncio.gather(self._table.refresh_vitals(), self._checks.rows())
+        _, checks, troubles = await asyncio.gather(
+            self._table.refresh_vitals(), self._checks.rows(), self._mesh_troubles()
+        )
         seen = Snapshot(
             self._context.mesh,
             self._context.name,
@@ -157,9 +171,19 @@ class Exporter:
                 row for row in self._node_rows() if row["kind"] != "console" and not row.get("workstation")
             ],
             checks=checks,
+            troubles=troubles,
             alerts=[row for row in self._alert_rows() if row["state"] != "over"],
         )
         return CONTENT_TYPE, render_status(seen).encode()
+
+    async def _mesh_troubles(self) -> dict[str, list[Trouble]]:
+        async with self._gathering:
+            if time.monotonic() - self._troubles_s > TROUBLES_KEPT_S:
+                self._troubles = await mesh_troubles(
+                    self._lists.gather, self._context.mesh, "observe", brief=True
+                )
+                self._troubles_s = time.monotonic()
+        return self._troubles
 
     def _alert_rows(self) -> list[Row]:
         alerts, now_ms = self._alerts, wall_ms()

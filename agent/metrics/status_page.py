@@ -11,9 +11,9 @@ import html
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from agent.alerts.alert_record import CUT_OFF, DEAD
 from agent.core.formatting import age, load_share, number, rtt, zoned_date
-from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UP, ListedCheck
+from agent.core.lists.checks import CHECKS, UP, ListedCheck, check_troubles
+from agent.core.lists.trouble import CUT_OFF, DEAD, Rank, Trouble, worst
 from agent.core.safe_text import clean
 from agent.views.node_causes import causes_of, only_busy
 from discovery.lifecycle import State
@@ -29,7 +29,7 @@ NAME_MAX_CHARS = 128
 BAD, WARN, QUIET, GOOD = TONES = ("bad", "warn", "quiet", "good")
 """Classes of the style sheet, trouble first."""
 _HOST_TONES = {State.ALIVE.word: GOOD, State.DEAD.word: BAD, State.DEGRADED.word: WARN}
-_CHECK_TONES = {UP: GOOD, DOWN: BAD, PARTIAL: WARN, PENDING: QUIET}
+_TONES_OF_RANKS = {Rank.WELL: GOOD, Rank.NOTE: WARN, Rank.WARNING: WARN, Rank.FAILING: BAD}
 _BAR_TONES = {"u": GOOD, "d": BAD, "p": WARN}
 
 STYLE = f"""
@@ -75,6 +75,8 @@ class Snapshot(NamedTuple):
     checks: Sequence[ListedCheck]
     alerts: Sequence[Row]
     """Rows as in `qd alerts`, of those that haven't ended, each with `cause` and `planned` as in `Alert`."""
+    troubles: Mapping[str, Sequence[Trouble]] = {}
+    """The warnings and failures of each list."""
 
 
 class _Card(NamedTuple):
@@ -90,6 +92,12 @@ def render_status(seen: Snapshot) -> str:
     check_names = {check.name for check in seen.checks}
     sections = {
         "alert": [_alert_card(row, check_names) for row in _one_for_each_absence(seen.alerts)],
+        "problem": [
+            _Card(_TONES_OF_RANKS[each.rank], each.title, each.words, _since(each.since_ms))
+            for name, found in seen.troubles.items()
+            for each in found
+            if name != CHECKS.name or each.subject not in check_names
+        ],
         "host": [_host_card(row) for row in seen.hosts],
         "check": [_check_card(check, seen.at_ms) for check in seen.checks],
     }
@@ -122,7 +130,7 @@ def _summary(sections: Mapping[str, Sequence[_Card]]) -> tuple[str, str]:
     }
     parts = [counted(len(troubled[noun]), noun) for noun in ("host", "check") if troubled[noun]]
     words = [f"{' and '.join(parts)} in trouble"] if parts else []
-    words += [counted(len(troubled["alert"]), "alert")] if troubled["alert"] else []
+    words += [counted(len(troubled[noun]), noun) for noun in ("problem", "alert") if troubled[noun]]
     return min((GOOD, *(tone for each in troubled.values() for tone in each)), key=TONES.index), ", ".join(
         words
     ) or "no trouble"
@@ -172,7 +180,8 @@ def _host_card(row: Row) -> _Card:
 
 
 def _check_card(check: ListedCheck, now_ms: int) -> _Card:
-    tone, facts = _CHECK_TONES.get(check.state, WARN), _since(check.since_ms)
+    tone, facts = _TONES_OF_RANKS[worst(check_troubles(check)).rank], _since(check.since_ms)
+    tone = QUIET if tone == GOOD and check.state != UP else tone
     is_job = check.kind == "heartbeat"
     if check.took_ms is not None and not is_job:
         facts.append(rtt(check.took_ms))
@@ -181,7 +190,6 @@ def _check_card(check: ListedCheck, now_ms: int) -> _Card:
     if check.expiring and check.cert_expires_at_ms is not None:
         left_ms = check.cert_expires_at_ms - now_ms
         facts.append(f"certificate ends in {age(left_ms)}" if left_ms > 0 else "certificate has ended")
-        tone = min(tone, WARN, key=TONES.index)
     if ages := [result.age_ms for result in check.results if result.age_ms is not None]:
         facts.append(f"{'ran' if is_job else 'probed'} {age(min(ages))} ago")
     return _Card(tone, check.name, check.state, facts, check.recent)

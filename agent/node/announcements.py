@@ -6,48 +6,52 @@ fetches the lists often for a while (`agent.alerts.poll_schedule`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+import time
+from math import inf
 
-from agent.core.lists.disks import OK
+from agent.core.lists import LISTS
+from agent.core.lists.listing import Query
+from agent.core.lists.trouble import Rank
+from agent.node.parts import Parts
+from discovery.errors import QuarterdeckError
 
-if TYPE_CHECKING:
-    from agent.node.workload import Workload
-
-
-def _daemons(workload: Workload) -> object:
-    daemons = workload.engine.loop.snapshot.daemons
-    return (
-        [(name, each.intent, each.state, each.health, each.restarts) for name, each in daemons.items()],
-        workload.engine.loop.snapshot.recent_failures[-1:],
-        workload.failed_services.states(),
-    )
+APART_S = 60.0
+"""Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
 
 
-def _events(workload: Workload) -> object:
-    return workload.host_failures.last_event_ms()
+class Announcements:
+    """Compares the troubles of one node with those that it has announced last."""
 
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._announced: object = None
+        self._announced_s = -inf
 
-def _disks(workload: Workload) -> object:
-    return [(each.row.mount, each.row.state) for each in workload.disks.disks if each.row.state != OK]
+    async def check(self) -> None:
+        """Announces a change, if there is one and an alert is in force."""
+        parts, now = self._parts, time.monotonic()
+        alerts = parts.api.methods.alerts
+        if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
+            return
+        state = await self._own_troubles(), parts.workload.checks.verdicts()  # checks belong to no node
+        if state != self._announced:
+            self._announced, self._announced_s = state, now
+            parts.gossip.swim.update_self(now)
+            parts.gossip.pool.flush()
+            alerts.members_changed()
 
-
-def _hardware(workload: Workload) -> object:
-    return workload.hardware.states()
-
-
-def _checks(workload: Workload) -> object:
-    return workload.checks.verdicts()
-
-
-ANNOUNCED: Mapping[str, Callable[[Workload], object]] = {
-    "failures source:boot": _events,
-    "failures source:oom": _events,
-    "daemons failing:yes": _daemons,
-    "disks state:full,read_only,hanging": _disks,
-    "hardware state:failing": _hardware,
-    "checks state:down": _checks,
-    "checks expiring:yes": _checks,
-}
-"""For each condition, a value that changes whenever an alert about this node's rows may begin or end. A view with any other
-condition is fetched often all day."""
+    async def _own_troubles(self) -> set[object]:
+        found = set[object]()
+        for spec in (spec for spec in LISTS.values() if spec.watch and spec.asks != "nobody"):
+            try:
+                rows = await self._parts.api.methods.lists.own_rows(spec, Query(brief=True))
+            except QuarterdeckError:
+                found.add(spec.name)
+                continue
+            found.update(
+                (spec.name, spec.id_of(row), each.subject, each.rank, each.words)
+                for row in rows
+                for each in spec.troubles(row)
+                if each.rank > Rank.WELL
+            )
+        return found

@@ -36,7 +36,6 @@ from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
 from agent.mesh.network.ssh_join import answer_join
-from agent.node.announcements import ANNOUNCED
 from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.network import Network
@@ -106,7 +105,7 @@ class NodeMethods:
         self._resolver = NodeResolver(context, swim, federation, federation.inventory)
         self._forwarder = Forwarder(context, self._resolver, federation.directory_client, network.router)
         self._fanout = self._new_fanout()
-        self._lists = Lists(context, self._fanout)
+        self.lists = Lists(context, self._fanout)
         self._table = NodeTable(context.home, swim, federation, member_rows, federation.inventory)
         self._local_node = LocalNode(context, workload.engine, workload.assignments, self._name_of)
         self._missing_daemons = MissingDaemons(
@@ -203,7 +202,7 @@ class NodeMethods:
             context,
             swim,
             fanout,
-            self._lists,
+            self.lists,
             chains,
             name_of=name_of,
             host_services=workload.host_services,
@@ -214,7 +213,7 @@ class NodeMethods:
         self._fleet_methods = FleetMethods(
             context,
             fanout,
-            self._lists,
+            self.lists,
             local_node=self._local_node,
             missing_daemons=self._missing_daemons,
             past_loads=PastLoads(context, swim, chains, name_of),
@@ -242,7 +241,7 @@ class NodeMethods:
 
     def _serve_lists(self) -> None:
         """Says where the rows of each list come from."""
-        serve, fleet, workload = self._lists.serve, self._fleet_methods, self._workload
+        serve, fleet, workload = self.lists.serve, self._fleet_methods, self._workload
 
         async def unconfirmed(query: Query) -> Report[Row]:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
@@ -262,7 +261,7 @@ class NodeMethods:
         serve(DISKS, disks)
         serve(DU, workload.folders.report)
         usage = PastUsage(
-            self._context, self._gossip.swim, self._fanout, self._lists, workload.chains, self._name_of
+            self._context, self._gossip.swim, self._fanout, self.lists, workload.chains, self._name_of
         )
         serve(USAGE, usage.own, usage.gather)
         serve(HARDWARE, workload.hardware.rows)
@@ -299,7 +298,7 @@ class NodeMethods:
         self._alert_methods = AlertMethods(
             self._context, self.alerts, self._fanout, self._watch_methods.watch
         )
-        self._contact_methods = ContactMethods(self._context, self.alerts, self._fanout, self._lists)
+        self._contact_methods = ContactMethods(self._context, self.alerts, self._fanout, self.lists)
 
     def _make_search(self) -> None:
         workload = self._workload
@@ -332,8 +331,7 @@ class NodeMethods:
             chains=chains,
             name_conflicts=network.name_conflicts,
             alert_checks=self._contact_methods.doctor_checks,
-            failed_services=self._fleet_methods.failed_services,
-            lists=self._lists,
+            lists=self.lists,
         )
 
     def _remote_rows(self) -> RemoteRows:
@@ -348,13 +346,12 @@ class NodeMethods:
             member = swim.local if node == swim.local.id else swim.members.get(node)
             return await self._service_methods.last_line(member, name) if member and member.present else ""
 
-        sources = DetailSources(self._lists.gather, self._pages.last_seen, last_line)
+        sources = DetailSources(self.lists.gather, self._pages.last_seen, last_line)
         return RemoteRows(
             self._context.mesh,
             self._network.federation,
             sources,
             lambda: self.alerts.spec.values(),
-            ANNOUNCED,
         )
 
     def exporter(self) -> Exporter:
@@ -369,6 +366,7 @@ class NodeMethods:
             missing_daemons=self._missing_daemons,
             fanout=self._fanout,
             checks=self._workload.checks,
+            lists=self.lists,
         )
 
     def table(self) -> dict[str, Handler]:
@@ -442,7 +440,7 @@ class NodeMethods:
             "self_test": SelfTest(self._context).run,
             "keys": self._network.keys.serve_status,
             **self._load_history.methods(),
-            **self._lists.methods(),
+            **self.lists.methods(),
             **self._job_methods.methods(),
             **self._reach_methods.methods(),
             **self._service_methods.methods(),

@@ -9,9 +9,8 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from math import inf
 
-from agent.node.announcements import ANNOUNCED
+from agent.node.announcements import Announcements
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.process import heap
@@ -25,8 +24,6 @@ GREET_ALONE_S = 0.5
 GREET_S = 30.0
 UPKEEP_S = 5.0
 SAVE_MEMBERS_S = TRIM_S = 60.0
-APART_S = 60.0
-"""Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
 CLEAN_S = 3600.0
 
 
@@ -115,28 +112,6 @@ def stop_at_end_of_stdin(life: Shutdown) -> None:
         asyncio.get_running_loop().add_reader(0, readable)
     except (OSError, ValueError, PermissionError):
         life.request_stop("console_exit")
-
-
-class Announcements:
-    """Compares the state of one node with the one that it has announced last."""
-
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._announced: object = None
-        self._announced_s = -inf
-
-    def check(self) -> None:
-        """Announces a change, if there is one and an alert is in force."""
-        parts, now = self._parts, time.monotonic()
-        alerts = parts.api.methods.alerts
-        if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
-            return
-        state = {read: read(parts.workload) for read in set(ANNOUNCED.values())}
-        if state != self._announced:
-            self._announced, self._announced_s = state, now
-            parts.gossip.swim.update_self(now)
-            parts.gossip.pool.flush()
-            alerts.members_changed()
 
 
 def delete_expired(parts: Parts) -> None:

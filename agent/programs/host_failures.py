@@ -62,10 +62,6 @@ class HostFailures:
     async def close(self) -> None:
         await self._tasks.close()
 
-    def last_event_ms(self) -> int | None:
-        """Returns the time of the newest reboot or kill."""
-        return max((row["at_ms"] for row in self._events.rows()), default=None)
-
     async def rows(self, *, brief: bool = False) -> list[Row]:
         """Returns the rows of `qd failures` about this host; none if another node of the mesh reports it."""
         events = self._events.rows() if self._failed_services.is_reporter() else []

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.disks import DISKS, STATE_WORDS
-from agent.core.lists.hardware import FAILING, HARDWARE
+from agent.core.lists import LISTS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES
+from agent.core.lists.trouble import Trouble
+from agent.core.rights import role_of
 from agent.core.self_test_result import last_self_test
 from agent.host.services.containers import Containers
 from agent.host.services.systemd_services import NO_SYSTEMD, SystemdServices
@@ -30,20 +29,21 @@ from agent.process.installation import RunningCode, running_code
 from agent.process.system.interpreter import running_python
 from agent.programs.node_chains import NodeChains
 from agent.rpc.disk_check import disk_check
+from agent.rpc.judged_rows import mesh_troubles
 from agent.rpc.lists import Lists
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import unmatched_adoptions
-from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
 from discovery.swim import Swim
-from discovery.wording import counted
 
 PAGE_TIMEOUT_S = 3.0
 NO_ANSWER = ": no answer"
 """Part of each note on a service manager that is there and doesn't answer, also from older nodes."""
-SERVICES_NAMED = 10
-"""At most this many failed services are named."""
+TROUBLES_NAMED = 10
+"""At most this many troubles of one list are named."""
+_RELEASED_NAMES = {"disks": "file systems", "daemons": "services"}
+"""`what` of the checks about these lists."""
 
 
 class DoctorMethods:
@@ -60,7 +60,6 @@ class DoctorMethods:
         chains: NodeChains,
         name_conflicts: NameConflicts,
         alert_checks: Callable[[], Awaitable[list[dict[str, Any]]]],
-        failed_services: Callable[[], Awaitable[list[Row]]],
         lists: Lists,
     ) -> None:
         self._lists = lists
@@ -72,15 +71,13 @@ class DoctorMethods:
         self._chains = chains
         self._name_conflicts = name_conflicts
         self._alert_checks = alert_checks
-        self._failed_services = failed_services
 
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
-        way, failed, of_hosts, notes, of_alerts, pages = await asyncio.gather(
+        way, troubles, notes, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
-            self._failed_services(),
-            self._host_checks(),
+            mesh_troubles(self._lists.gather, self._swim.local.record.mesh, role_of(link.login), brief=False),
             self._service_notes(),
             self._alert_checks(),
             self._fanout.ask(
@@ -104,8 +101,7 @@ class DoctorMethods:
                 *self._adoption_checks(daemons, [note for note in notes if NO_ANSWER not in note]),
                 *of_alerts,
                 *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
-                *_service_checks(failed),
-                *of_hosts,
+                *(check for name, found in troubles.items() for check in _list_checks(name, found)),
             ],
             "hosts": hosts,
             **pages.missing.fields(),
@@ -127,30 +123,6 @@ class DoctorMethods:
         if any(daemon.container for daemon in unmatched):
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
-
-    async def _host_checks(self) -> list[dict[str, Any]]:
-        """Returns a warning for each file system, drive, array and pool of the mesh that is in trouble."""
-        query, disks, devices = Query(mesh=self._swim.local.record.mesh, brief=True), Listing(), Listing()
-        with contextlib.suppress(Refused):  # this node has just started
-            disks, devices = await asyncio.gather(
-                self._lists.gather(DISKS, query), self._lists.gather(HARDWARE, query)
-            )
-        texts = [
-            (
-                "file systems",
-                f"{row.node}: {row.mount} {STATE_WORDS.get(row.state, row.state)}: {row.reason}",
-                DISKS,
-            )
-            for row in DISKS.parse(disks.rows[:SERVICES_NAMED])
-        ] + [
-            ("hardware", f"{row.node}: {row.name} is failing: {row.reason}", HARDWARE)
-            for row in HARDWARE.parse(devices.rows)
-            if row.state == FAILING
-        ][:SERVICES_NAMED]
-        return [
-            {"what": what, "ok": None, "text": f"{text}; `qd {spec.name}` shows more"}
-            for what, text, spec in texts
-        ]
 
     async def _service_notes(self) -> list[str]:
         """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""
@@ -177,15 +149,14 @@ def _other_copies(code: RunningCode) -> list[dict[str, Any]]:
     return [{"what": "code", "ok": None, "text": text}]
 
 
-def _service_checks(failed: Sequence[Row]) -> list[dict[str, Any]]:
-    """Returns a warning for each service that has failed on a host."""
-    texts = []
-    for row in failed[:SERVICES_NAMED]:
-        node, name = row.get("node"), row.get("target")
-        texts.append(f"{node}: {name} failed: {row.get('reason')}; `qd logs {node}/{name}` shows more")
-    if (rest := len(failed) - SERVICES_NAMED) > 0:
-        texts.append(f"{counted(rest, 'more service')} failed; `qd failures` lists them")
-    return [{"what": "services", "ok": None, "text": text} for text in texts]
+def _list_checks(name: str, troubles: Sequence[Trouble]) -> list[dict[str, Any]]:
+    """Returns a warning for each trouble of a list."""
+    texts = [
+        each.text + f"; `{each.more}` shows more" * bool(each.more) for each in troubles[:TROUBLES_NAMED]
+    ]
+    if (rest := len(troubles) - TROUBLES_NAMED) > 0:
+        texts.append(f"and {rest} more; `qd {LISTS[name].command_name}` lists them")
+    return [{"what": _RELEASED_NAMES.get(name, name), "ok": None, "text": text} for text in texts]
 
 
 class SelfChecks:

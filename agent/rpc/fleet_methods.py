@@ -83,11 +83,6 @@ class FleetMethods:
             for row in rows
         ]
 
-    async def failed_services(self) -> list[Row]:
-        """Returns the units and containers that are failed now on the hosts of this mesh."""
-        found = await self._lists.ask(FAILURES, Query(mesh=self._context.mesh))
-        return [row for row in found.rows if row.get("source") in SERVICE_KINDS]
-
     async def dead_failures(self, link: Link, params: Any) -> Any:
         """Returns the failures of dead nodes. Only agents of 0.1.0 call this."""
         return {"rows": FAILURES.for_role(self._dead_failures(), role_of(link.login))}

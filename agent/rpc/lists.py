@@ -137,6 +137,9 @@ class Lists:
             found.notes += _notes(spec, query, node["node"], answer, len(rows) - len(valid))
         return found
 
+    async def own_rows(self, spec: ListSpec[Any], query: Query) -> list[Row]:
+        return rows_of(await self._own(self._readers[spec.name], query))
+
     async def _own(self, read: Read, query: Query) -> Row:
         """Returns this node's answer. `cut` has the number of listed rows for each node that has more."""
         report = await read(query)

@@ -1,6 +1,6 @@
 """The built-in alerts, and the rules that are in force for a spec and the contacts of its mesh. Pure.
 
-A built-in alert is an ordinary rule. To add one, give its view the column that its `when` needs, and add a row to `BUILTIN`.
+A built-in alert is an ordinary rule. Each list declares its own, in its `Watch`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from types import MappingProxyType
 
 import msgspec
 
+from agent.core.lists import LISTS
+from agent.core.lists.trouble import BuiltinAlert
 from agent.spec.alert_rules import AlertRule
 from agent.spec.spec_file import AlertSpec
 from discovery.errors import LocalError
@@ -18,16 +20,8 @@ from discovery.wording import some_names
 BUILTIN: Mapping[str, AlertRule] = {
     name: AlertRule(name=name, when=when, for_=lasting, builtin=True)
     for name, when, lasting in (
-        ("host down", "fleet state:dead", "30s"),
-        ("unplanned reboot", "failures source:boot", 0),
-        ("service failed", "daemons failing:yes", "1m"),
-        ("out of memory", "failures source:oom", 0),
-        ("disk full", "disks state:full,read_only,hanging", "1m"),
-        ("hardware failing", "hardware state:failing", "1m"),
-        ("check failed", "checks state:down", 0),
-        ("certificate expires", "checks expiring:yes", 0),
-        ("job failed", "jobs trouble:yes", "10s"),
-        ("patch report", "jobs report:yes", 0),
+        BuiltinAlert("host down", "fleet state:dead", "30s"),
+        *(alert for spec in LISTS.values() if spec.watch for alert in spec.watch.alerts),
     )
 }
 JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_majority:yes", for_="10s")

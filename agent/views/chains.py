@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import number
-from agent.core.lists.chains import CHAINS
+from agent.core.lists.chains import ADMIN_CHAIN, CHAINS, is_system_chain
 from agent.core.safe_text import clean, shorten, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, list_view
@@ -15,9 +15,6 @@ from agent.views.locator import Locator, Term
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden, text_cell, text_column
 
-ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
-"""Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""
-SYSTEM_PREFIXES = (NODE_CHAIN_PREFIX, "mesh/")
 FORECAST_FRESH_S = 15.0
 """Seconds for which an answer is fresh enough for a forecast."""
 NAMES_MAX = 64
@@ -43,6 +40,7 @@ class ChainRow(ReportedRow):
     """Shows one chain or artifact, with counts by the answering node. `settles` counts on by the viewer's clock."""
 
     __slots__ = ("desired", "held", "holders", "kind", "leader", "name", "pulls", "rank")
+    spec = CHAINS
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
@@ -71,7 +69,7 @@ class ChainRow(ReportedRow):
     @property
     def is_system(self) -> bool:
         """True for chains that the mesh keeps by itself: the admin chain and each node's action chain."""
-        return self.kind == "chain" and (self.name == ADMIN_CHAIN or self.name.startswith(SYSTEM_PREFIXES))
+        return is_system_chain(self.kind, self.name)
 
     @property
     def missing(self) -> int:

@@ -6,38 +6,30 @@ from collections.abc import Mapping
 from itertools import groupby
 from typing import Any
 
-import msgspec
-
 from agent.core import formatting
 from agent.core.formatting import mappings
 from agent.core.lists.checks import (
     CHECKS,
     DOWN,
-    LINE_DOWN,
     PARTIAL,
     PENDING,
     UNKNOWN,
     UP,
     CheckHost,
-    LineDown,
+    validity,
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
-from agent.core.lists.listing import Listing
 from agent.core.safe_text import clean, shorten
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, States, list_view
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden
-from discovery.wording import counted, some_names, span_text
 
 STATES = States(
     {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
     counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
 )
-DAY_MS = 86_400_000
-LINE = "(line)"
-"""Kind and id of the row that stands for a line which is down. No check can have this name."""
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 """Height and colour of each letter of a bar. The height alone tells them apart, too."""
 
@@ -46,6 +38,7 @@ class CheckRow(ReportedRow):
     """Shows one check. Its node is the first host that it belongs to, if there is any."""
 
     __slots__ = ("hosts", "name", "state")
+    spec = CHECKS
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
@@ -74,25 +67,15 @@ class CheckRow(ReportedRow):
         return None if since_ms is None else since_ms + (now - self.received) * 1000
 
     @property
-    def expiry(self) -> str:
-        return f"the certificate {self.validity}"
-
-    @property
     def validity(self) -> str:
         """Says when the first certificate of its chain ends."""
-        left_ms, at = (
-            self.figure("cert_left_ms") or 0.0,
-            formatting.date(self.figure("cert_expires_at_ms"))[:16],
-        )
-        for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
-            left_ms -= left_ms % unit_ms if left_ms >= 2 * unit_ms else 0
-        return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
+        return validity(self.figure("cert_left_ms") or 0.0, self.figure("cert_expires_at_ms"))
 
     def detail(self, now: float) -> str:
         """Returns the line that explains its trouble; empty without any."""
         if self.has_expired and self.state in (DOWN, PARTIAL):
             return self.reason  # mostly that is the reason, and the column `CERT` has it, too
-        return "; ".join(filter(None, (self.reason, self.expiry * self.is_expiring)))
+        return "; ".join(filter(None, (self.reason, f"the certificate {self.validity}" * self.is_expiring)))
 
     def paragraph(self, now: float) -> str:
         seen = ", ".join(
@@ -111,22 +94,6 @@ class CheckRow(ReportedRow):
             self.text("target"),
             *(host.node for host in self.hosts),
         ]
-
-
-def with_line_row(found: Listing) -> Listing:
-    """Adds one row for all hosts whose line is down, so that alerts and `qd status` report that as they do a check."""
-    try:
-        line = msgspec.convert(found.more.get(LINE_DOWN), LineDown)
-    except msgspec.ValidationError:
-        return found
-    hosts = some_names((host.node for host in line.hosts), 3)
-    reason = (
-        f"all checks of public addresses fail on {hosts} ({line.detail}), so the line is probably down. "
-        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
-    )
-    row = {"id": LINE, "kind": LINE, "name": f"line of {hosts}", "mesh": line.mesh, "state": DOWN}
-    found.rows = [*found.rows, {**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
-    return found
 
 
 def took_text(ms: float | None) -> str:

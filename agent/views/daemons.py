@@ -8,7 +8,8 @@ from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import number
-from agent.core.noisy_units import NOISY_UNITS, matches_any
+from agent.core.lists.daemons import DAEMONS, WAITING_STATES
+from agent.core.lists.trouble import Rank
 from agent.core.quantities import cores_text, size_text
 from agent.core.safe_text import clean
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
@@ -24,8 +25,6 @@ STATES = (
     "running",
 )
 """States of daemons, units and containers, trouble first."""
-WAITING_STATES = frozenset({"backing_off", "crash_looping"})
-"""States that end by themselves, at `until_ms`."""
 EXPLAINED_STATES = frozenset({"failed", "restarting"})
 """States of units and containers that are shown with their reason."""
 STATE_ROLES = {
@@ -57,6 +56,7 @@ class DaemonRow(ReportedRow):
     """Shows one daemon, unit or container on one node."""
 
     __slots__ = ("health", "held_back", "kind", "last_state", "name", "rank", "state", "wanted")
+    spec = DAEMONS
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
@@ -96,27 +96,10 @@ class DaemonRow(ReportedRow):
         return not self.state and bool(self.last_state)
 
     @property
-    def missing_nodes(self) -> tuple[str, ...]:
-        """Ids of the nodes whose absence may be the reason why it doesn't run."""
-        if self.is_lost:
-            return (self.node_id,)
-        return self._ids("absent_nodes")
-
-    @property
     def barred_nodes(self) -> tuple[str, ...]:
         """Ids of the nodes that can't run it now, if it runs nowhere."""
-        return self._ids("barred_nodes")
-
-    def _ids(self, key: str) -> tuple[str, ...]:
-        given = self.data.get(key)
+        given = self.data.get("barred_nodes")
         return tuple(clean(node) for node in given) if isinstance(given, list) else ()
-
-    @property
-    def is_starting(self) -> bool:
-        """True if it is being started or stopped, and nothing has failed yet."""
-        if self.state == "stopped":
-            return self.intent == "run" and not self.reason and not self.held_back
-        return self.state in ("starting", "stopping")
 
     @property
     def has_trouble(self) -> bool:
@@ -130,23 +113,7 @@ class DaemonRow(ReportedRow):
     @property
     def is_failing(self) -> bool:
         """True if it has failed, is unhealthy, crashes again and again, or runs nowhere, and isn't ignored."""
-        judged = self.data.get("failing")
-        is_ill = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
-        if self.kind == "daemon":
-            return judged is True or is_ill or self.runs_nowhere
-        # up to 0.3.0 a host doesn't judge its services
-        return is_ill and not matches_any(self.name, NOISY_UNITS) if judged is None else judged is True
-
-    @property
-    def held_for(self) -> str:
-        """`drain`, `start`, `daemon` or `done` if it doesn't run for a reason that is no failure; else empty."""
-        return clean(self.data.get("held_for"))
-
-    @property
-    def runs_nowhere(self) -> bool:
-        """True if it should run and no node runs it, although that isn't planned."""
-        unplaced = self.wanted is not None and not self.figure("placed")
-        return (unplaced or (self.is_waiting and self.data.get("nowhere") is True)) and not self.held_for
+        return self.troubles[0].rank >= Rank.FAILING
 
     @property
     def last_error(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core import formatting
-from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES
+from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, OK, READ_ONLY, STATES
 from agent.core.safe_text import shorten_reason
 from agent.views.du import folder_locator
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
@@ -36,17 +36,8 @@ class DiskRow(ListRow):
         """The used share of what runs out first."""
         return max(self.figure("used") or 0.0, self.figure("inodes_used") or 0.0)
 
-    @property
-    def sentence(self) -> str:
-        """Returns `/srv on web-1 is full: 95% used, 4.9G of 98.0G free`."""
-        size, free = (formatting.size(self.figure(key)) for key in ("size_bytes", "free_bytes"))
-        why = self.reason or f"{formatting.fill(self.figure('used'))} used, {free} of {size} free"
-        what = ", ".join(filter(None, dict.fromkeys((self.text("fstype"), self.text("device")))))
-        words = "" if self.state == OK else f" {STATE_WORDS.get(self.state, f'is {self.state}')}"
-        return f"{self.name} on {self.node} ({what}){words}: {why}"
-
     def paragraph(self, now: float) -> str:
-        return self.sentence
+        return self.troubles[0].text
 
     def opens(self) -> Locator | None:
         return folder_locator(self.node, self.text("mount")) if self.is_mounted else None

@@ -19,6 +19,7 @@ class FailureRow(ReportedRow):
     """Shows one failure. Its age is measured by its node's clock, and then by the viewer's."""
 
     __slots__ = ("action", "at_ms", "changed", "from_replica", "is_superseded", "key", "source", "target")
+    spec = FAILURES
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)

@@ -9,7 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core import formatting
+from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
+from agent.core.lists.trouble import Trouble
 from agent.core.safe_text import clean, elide
 from agent.views.locator import Locator
 from agent.views.spans import Line, line_width
@@ -30,7 +32,8 @@ class ReportedRow:
     Durations count on by the viewer's own clock.
     """
 
-    __slots__ = ("_search", "data", "id", "mesh", "node", "node_id", "reason", "received")
+    __slots__ = ("_search", "_troubles", "data", "id", "mesh", "node", "node_id", "reason", "received")
+    spec: ListSpec[Any]
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         self.data = data
@@ -41,6 +44,13 @@ class ReportedRow:
         self.reason = clean(data.get("reason"))
         self.id = ""
         self._search: str | None = None
+        self._troubles: list[Trouble] = []
+
+    @property
+    def troubles(self) -> list[Trouble]:
+        """What its list says of it, as of `received`."""
+        self._troubles = self._troubles or self.spec.troubles(self.data)
+        return self._troubles
 
     def figure(self, key: str) -> float | None:
         """Returns a number of the row; None if it is unknown or invalid."""

@@ -14,7 +14,6 @@ from agent.views.table import text_cell
 VERDICTS = States(
     {"failing": "dead", "warning": "degraded", "unknown": UNSEEN, "ok": "alive"}, ("failing", "warning")
 )
-_NOUNS = {"raid": "RAID array"}
 
 
 class HardwareRow(ListRow):
@@ -23,24 +22,12 @@ class HardwareRow(ListRow):
     __slots__ = ()
 
     @property
-    def subject(self) -> str:
-        """`drive /dev/sda`, `RAID array md0`."""
-        return f"{_NOUNS.get(self.text('kind'), self.text('kind'))} {self.name}"
-
-    @property
     def degrees(self) -> str:
         celsius = self.figure("temperature")
         return "" if celsius is None else f"{celsius:.0f} °C"
 
     def paragraph(self, now: float) -> str:
-        state = self.text("state")
-        verdict = {"warning": "has a warning", "unknown": "can't be judged"}.get(state, f"is {state}")
-        which = ", serial ".join(filter(None, (self.text("model"), self.text("serial"))))
-        return (
-            f"{self.subject} on {self.node} {verdict}"
-            + f": {self.reason}" * bool(self.reason)
-            + f" ({which})" * bool(which)
-        )
+        return self.troubles[0].text
 
 
 def hardware_key(row: HardwareRow) -> tuple[object, ...]:

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core import formatting
-from agent.core.formatting import mappings, number
-from agent.core.lists.jobs import JOBS
+from agent.core.formatting import number
+from agent.core.lists.jobs import JOBS, at_work, host_outcome, hosts_of, job_name, output_lines, stage_text
+from agent.core.lists.trouble import Rank
 from agent.core.safe_text import clean, shorten, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, list_view, or_blank
@@ -20,74 +21,29 @@ STATES = States(
     {"running": "updating", "paused": "degraded", "failed": "dead", "done": "alive", "cancelled": "leaving"},
     counted=("running", "paused", "failed"),
 )
-STAGES = {
-    "begin": "begins",
-    "drain": "draining",
-    "run": "running the command",
-    "reboot": "rebooting",
-    "check": "waiting for its services",
-    "done": "done",
-    "failed": "failed",
-}
-
-
-def hosts_of(job: Row) -> list[Row]:
-    """Returns the rows of a job's hosts."""
-    return mappings(job.get("hosts"))
-
-
-def stage_text(host: Row) -> str:
-    """Describes what a host does in a job."""
-    stage = clean(host.get("stage"))
-    return STAGES.get(stage, stage) or "waits for its turn"
-
-
-def output_lines(host: Row) -> list[str]:
-    """Returns the last lines of a host's command; none below the role admin, and from agents of 0.3.0."""
-    output = host.get("output")
-    return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
-
-
-def host_outcome(host: Row) -> str:
-    """Returns what a host has installed, and its remarks."""
-    return "; ".join(filter(None, (clean(host.get("packages")), clean(host.get("reason")))))
-
-
-def is_busy(host: Row) -> bool:
-    """Returns True for a host that is at work."""
-    return host.get("stage") not in (None, "done", "failed")
 
 
 class JobRow(ReportedRow):
     """Shows one job."""
 
     __slots__ = ("by", "command", "hosts", "state")
+    spec = JOBS
 
     def __init__(self, data: Row, now: float) -> None:
         super().__init__(data, now)
         self.id = clean(data.get("id"))
         self.state = clean(data.get("state"))
         self.by = clean(data.get("by"))
-        self.command = clean(data.get("command")) or clean(data.get("op"))
-        if window := clean(data.get("window")):
-            self.command += f" (window {window})"
+        self.command = job_name(self.text("op"), self.text("command"), self.text("window"))
         self.hosts = hosts_of(data)
 
     @property
-    def name(self) -> str:
-        """Returns what an alert about the job calls it."""
-        return self.command
-
-    @property
     def has_trouble(self) -> bool:
-        """True if it has failed, or waits because too few nodes can be reached."""
-        return self.state == "failed" or self.data.get("no_majority") is True
+        return self.troubles[0].rank >= Rank.FAILING
 
     @property
     def is_report(self) -> bool:
-        """True for a window that has ended well, and has changed a host."""
-        is_news = any(host.get("upgraded") or host.get("rebooted") for host in self.hosts)
-        return bool(self.text("window")) and self.state == "done" and not self.figure("failed") and is_news
+        return self.troubles[0].is_event
 
     @property
     def at_ms(self) -> float | None:
@@ -101,13 +57,7 @@ class JobRow(ReportedRow):
     @property
     def at_work(self) -> str:
         """Returns what the hosts at work do, as `web-2 rebooting`, and what they wait for."""
-        return ", ".join(
-            ": ".join(
-                filter(None, (f"{clean(host.get('node'))} {stage_text(host)}", clean(host.get("reason"))))
-            )
-            for host in self.hosts
-            if is_busy(host)
-        )
+        return at_work(self.hosts)
 
     @property
     def note(self) -> str:
@@ -119,25 +69,11 @@ class JobRow(ReportedRow):
         names = (clean(host.get("node")) for host in self.hosts)
         return Locator("fleet", (Term("compare", "\0".join(names), "name"),))
 
-    @property
-    def failed_output(self) -> list[tuple[str, list[str]]]:
-        """Returns the hosts that failed and have printed something, each with its last lines."""
-        failed = (host for host in self.hosts if host.get("failed"))
-        return [(clean(host.get("node")), lines) for host in failed if (lines := output_lines(host))]
-
-    def paragraph(self, now: float, *, last_line: bool = True) -> str:
-        """Returns the whole job as one paragraph. `last_line` is False for readers who may not be admins."""
-        left = [clean(host.get("node")) for host in self.hosts if host.get("stage") is None]
-        parts = [
-            f"{self.command}: {self.state}, {self.progress} hosts done",
-            self.reason,
-            self.at_work,
-            *(f"last line on {node}: {lines[-1]}" for node, lines in self.failed_output if last_line),
-            f"not started: {', '.join(left)}" if left else "",
-            f"started by {self.by} at {formatting.date(self.figure('started_at_ms'))}",
-            f"job {self.id}",
-        ]
-        return "; ".join(part for part in parts if part)
+    def paragraph(self, now: float) -> str:
+        """Returns the whole job as one paragraph."""
+        printed = (host for host in self.hosts if host.get("failed") and output_lines(host))
+        last = (f"last line on {clean(host.get('node'))}: {output_lines(host)[-1]}" for host in printed)
+        return "; ".join((self.troubles[0].text, *last))
 
     def search_words(self) -> list[str]:
         nodes = [clean(host.get("node")) for host in self.hosts]

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from agent.core import formatting
-from agent.core.lists.list_spec import FieldKind, ListField, ListSpec
+from agent.core.lists.list_spec import NAMES, FieldKind, ListField, ListSpec
 from agent.core.safe_text import clean, elide
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.locator import Kind, Value
@@ -27,8 +27,6 @@ FIGURES: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
 """For each kind of figure: its kind in filters, its width, and its text."""
 AGES = ("age_ms", "since_ms")
 """Fields that count on by the viewer's clock."""
-NAMES = ("name", "subject", "comment", "id")
-"""Fields that name a row; the first that it has is used."""
 IDS = ("node_id", "boot", "machine")
 """Fields that mean nothing to a reader."""
 

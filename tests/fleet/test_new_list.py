@@ -12,8 +12,11 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.fleet import calm_agent
+from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import ROOT, Agent, Fleet, copy_code, wait_for
 from tests.fleet.terminal import Terminal
+from tests.fleet.test_metrics import fetch
 from tests.fleet.test_ssh_console import run_over_ssh
 from tests.fleet.test_upgrade import released_agent, run_released_qd
 from tests.needs import need
@@ -25,6 +28,7 @@ NEW_FILES = {
     "agent/core/lists/toys.py": """
 from typing import Annotated
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch
 
 class ListedToy(Listed, frozen=True, kw_only=True):
     node: Node = None
@@ -35,15 +39,24 @@ class ListedToy(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     mesh: Mesh = None
 
-TOYS = ListSpec("toys", ListedToy, "the toys of all hosts", identity=("node_id", "name"), for_alerts=True)
+def toy_troubles(toy):
+    if toy.state == "broken":
+        yield Trouble(toy.name, toy.node, toy.node_id, Rank.FAILING, "broken", "its string tore", more="qd toys")
+
+TOYS = ListSpec(
+    "toys", ListedToy, "the toys of all hosts", identity=("node_id", "name"), for_alerts=True,
+    watch=Watch(toy_troubles, (BuiltinAlert("toy broken", "toys state:broken"),)),
+)
 """,
     "agent/host/toys.py": """
+import os
 from agent.core.lists.listing import Report
 from agent.core.lists.toys import ListedToy
 
 async def read_toys(query):
     ball = ListedToy(name="ball", state="whole", size_bytes=2048, hiding_place="attic")
-    return Report([ball, ListedToy(name="kite", state="broken", size_bytes=5)], ["the cellar is locked"])
+    state = "whole" if os.path.exists(os.environ.get("MENDED", "")) else "broken"
+    return Report([ball, ListedToy(name="kite", state=state, size_bytes=5)], ["the cellar is locked"])
 """,
 }
 NEW_LINES = {
@@ -84,7 +97,10 @@ def toys(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Toys]:
         (code / name).write_text(text.replace(before, line + before).replace(future, future + imports))
     with Fleet(tmp_path_factory.mktemp("toys") / "home") as fleet:
         fleet.init()
-        agents = [released_agent(fleet, name, code).start() for name in ("a", "b")]
+        agents = [released_agent(fleet, name, code) for name in ("a", "b")]
+        for agent in agents:
+            agent.argv += ["--metrics", "0"]
+            agent.start()
         fleet.converged([*agents, fleet.agent("old").start()])
         yield Toys(code, fleet, agents[0])
 
@@ -153,18 +169,39 @@ def test_reference_has_its_keys_and_columns(toys: Toys) -> None:
     assert "| `state` | text, matched from its start | how it is: `whole`, `broken` |" in text
 
 
-def test_alert_fires_for_its_rows(toys: Toys, tmp_path: Path) -> None:
-    toys.fleet.agents["old"].stop()
-    toys.a.wait("node.evicted", node="old")
-    (tmp_path / "spec.toml").write_text(
-        '[[alert]]\nname = "toy broken"\nwhen = "toys state:broken"\nfor = "0s"\n'
+def test_status_doctor_and_status_page_name_its_trouble(toys: Toys) -> None:
+    status = toys.qd("status", "--via", "a")
+    assert status.returncode == 1 and "kite on a, b broken: its string tore" in status.stdout
+    assert (
+        "kite on b is broken: its string tore; `qd toys` shows more" in toys.qd("doctor", "--via", "a").stdout
     )
-    done = toys.qd("apply", str(tmp_path / "spec.toml"), "--via", "a")
-    assert done.returncode == 0, done.stderr
+    page = fetch(toys.a.wait("metrics.ready")["addr"], "/")
+    assert '<b>kite on b</b> <span class="state">broken</span>' in page and "string" not in page
 
-    def firing() -> set[tuple[str, str]]:
-        return {
-            (row["node"], row["subject"]) for row in toys.fleet.qd_json("alerts") if row["state"] == "firing"
-        }
 
-    wait_for(lambda: firing() == {("a", "kite"), ("b", "kite")}, "an alert for each broken toy", 60)
+def test_first_screen_and_page_of_the_host_name_its_trouble(toys: Toys) -> None:
+    with toys.console("console", "fleet name=b", "--attach", toys.fleet.addr(toys.a)) as terminal:
+        terminal.shows("kite on a, b broken: its string tore", timeout_s=60)
+        terminal.keys("Enter")
+        terminal.shows("kite on b is broken: its string tore")
+
+
+def test_its_built_in_alert_rings_after_an_announcement(toys: Toys, fleet: Fleet, tmp_path: Path) -> None:
+    for name in ("sender", "other"):  # the one that has run longest sends, and asks only after news
+        agent = released_agent(fleet, name, toys.code)
+        flags = agent.argv[len(argv("agent.cli")) :]
+        agent.argv = [sys.executable, "-P", calm_agent.__file__, str(tmp_path), *flags]
+        agent.env["MENDED"] = str(tmp_path / name)
+        (tmp_path / name).touch()
+        agent.start().wait("node.ready")
+    fleet.converged(list(fleet.agents.values()))
+    with AlertReceiver() as phone:
+        (tmp_path / "spec.toml").write_text(f'[[alert]]\nname = "toy broken"\nto = ["{phone.url}"]\n')
+        done = run_released_qd(toys.code, fleet, "apply", str(tmp_path / "spec.toml"), "--yes")
+        assert done.returncode == 0, done.stderr
+        wait_for((tmp_path / "calm").exists, "the sender stops asking", 120)
+        (tmp_path / "other").unlink()
+        message = phone.wait("kite on other is broken: its string tore")
+        assert message["title"] == "toy broken: kite on other"
+        (tmp_path / "other").touch()
+        phone.wait("kite on other: over after", "over")

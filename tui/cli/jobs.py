@@ -51,8 +51,9 @@ def show(scope: Scope, job: str) -> None:
 
 @retry_on_lost_link
 async def _show(scope: Scope, text: str) -> None:
+    from agent.core.lists.jobs import hosts_of, output_lines
     from agent.core.safe_text import clean
-    from agent.views.jobs import hosts_lines, hosts_of, output_lines
+    from agent.views.jobs import hosts_lines
     from tui.cli.text_table import table
     from tui.model.job_plan import summary
     from tui.ops.job_client import find_job, list_jobs

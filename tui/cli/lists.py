@@ -125,7 +125,7 @@ async def _select(
 
 async def daemons_and_trouble(client: Client, mesh: str | None) -> Listing:
     """Returns all daemons, and the units and containers that are in trouble, as the console's view shows them."""
-    from agent.views.services import gaps_of, with_services
+    from agent.core.lists.services import gaps_of, with_services
 
     found, services = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), Listing()
     with optional_answer():  # 0.1.0 knows only daemons

@@ -280,7 +280,7 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
 
 async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
     """Returns the programs that `qd services` lists on the selected nodes, or those of one name."""
-    from agent.views.services import gaps_of
+    from agent.core.lists.services import gaps_of
     from tui.cli.lists import say_missing
     from tui.ops.sender import target_of
 

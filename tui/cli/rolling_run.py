@@ -314,7 +314,7 @@ def _plan_text(
 
 async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Sequence[Target]) -> int:
     """Prints the progress and the output of each host until the end, then how to go on."""
-    from agent.views.jobs import hosts_of
+    from agent.core.lists.jobs import hosts_of
     from tui.model.job_plan import host_text, state_text, summary
     from tui.ops.exec_output import CollectedOutput, PrintedOutput
 
@@ -357,7 +357,7 @@ async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Seq
 
 def _result(target: Target, job_id: str, job: Mapping[str, Any]) -> dict[str, object]:
     """Returns the row of a host, as `qd run` has it."""
-    from agent.views.jobs import hosts_of
+    from agent.core.lists.jobs import hosts_of
 
     host = next(host for host in hosts_of(job) if host["node_id"] == target.id)
     facts = {key: host[key] for key in ("status", "took_ms", "drained", "rebooted", "reason")}

@@ -169,7 +169,7 @@ def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
 
 def _all_well(rows: Sequence[Row]) -> str:
     """Returns how many services run on hosts where none is in trouble."""
-    from agent.views.services import once_per_host
+    from agent.core.lists.services import once_per_host
 
     count = sum(row.get("state") == "running" for row in once_per_host(rows))
     if not count:

@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 import msgspec
 
+from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
-from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
-from agent.views.alerts import Alerts
-from agent.views.chains import Chains
-from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet
 from agent.views.plain_text import without_signs
 from agent.views.registry import LIST_VIEWS
@@ -32,8 +29,7 @@ from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
-from tui.model.list_troubles import WATCHED, dead_hosts
-from tui.model.overview import NOTED, WAITING, Trouble, notice, overview
+from tui.model.overview import NOTED, WAITING, TroubleLine, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
 from tui.ops.scope import Scope
@@ -48,12 +44,12 @@ LINES_MAX = 12
 
 class Status(NamedTuple):
     fleet: Fleet
-    troubles: list[Trouble]
+    troubles: list[TroubleLine]
 
 
 class MeshLists(NamedTuple):
     lists: dict[str, Listing]
-    unknown: list[Trouble]
+    unknown: list[TroubleLine]
     """A notice for each list that could not be read."""
 
 
@@ -110,23 +106,21 @@ async def read_status(scope: Scope) -> Status:
             *(_read_mesh(scope, client, mesh) for mesh in sorted(set(running.values())))
         )
 
-    def rows(name: str, complete: Callable[[Listing], Listing] = lambda found: found) -> list[Row]:
-        return [row for mesh in meshes for row in complete(mesh.lists.get(name, Listing())).rows]
+    def rows(name: str) -> list[Any]:
+        answers = [mesh.lists[name] for mesh in meshes if name in mesh.lists]
+        given = [row for found in answers for row in (*found.rows, *LISTS[name].more_rows(found.more))]
+        return LIST_VIEWS[name].items(given, 0.0)
 
     found = [trouble for mesh in meshes for trouble in mesh.unknown]
     silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
     if names := sorted(silent & running.keys()):
-        found.append(Trouble(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
-    for each in WATCHED:
-        items = LIST_VIEWS[each.spec.name].items(rows(each.spec.name, each.complete), 0.0)
-        found += each.troubles(items, 0.0, dead_hosts(fleet))
+        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
     troubles = overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
         meshes=fleet.directory.rows,
-        daemons=Daemons.read(rows(DAEMONS.name)),
-        chains=Chains.read(rows(CHAINS.name)),
-        alerts=Alerts.read(rows(ALERTS.name)),
+        lists={name: rows(name) for name in WATCHED},
+        alerts=rows(ALERTS.name),
         notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
     )
     return Status(fleet, troubles)
@@ -149,7 +143,7 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
                 notice(rank, "", f"{spec.name} of mesh {mesh} are unknown: {why}", spec.name)
             )
 
-    specs: list[ListSpec[Any]] = [DAEMONS, CHAINS, ALERTS, *(each.spec for each in WATCHED)]
+    specs = [LISTS[name] for name in (*WATCHED, ALERTS.name)]
     async with contextlib.AsyncExitStack() as stack:
         client = attached
         try:
@@ -164,11 +158,11 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
     return found
 
 
-def sentence(trouble: Trouble) -> str:
+def sentence(trouble: TroubleLine) -> str:
     return without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)))
 
 
-def _entries(troubles: list[Trouble]) -> Iterator[Entry]:
+def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:
     for trouble in troubles:
         if not trouble.cases:
             yield Entry(

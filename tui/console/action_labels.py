@@ -3,7 +3,8 @@ actions."""
 
 from __future__ import annotations
 
-from agent.views.daemons import WAITING_STATES, DaemonRow
+from agent.core.lists.daemons import WAITING_STATES
+from agent.views.daemons import DaemonRow
 from agent.views.fleet import NodeRow
 from agent.views.glyphs import UNSEEN
 from tui.console.keymap import Action

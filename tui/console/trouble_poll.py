@@ -13,25 +13,23 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
-from agent.core.lists.services import SERVICES
+from agent.core.lists.services import SERVICES, gaps_of, with_services
 from agent.views.alerts import Alerts
-from agent.views.chains import Chains, mesh_source
+from agent.views.chains import mesh_source
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.views.fleet import NodeRow
 from agent.views.fleet_answers import SILENT_KEPT_S
 from agent.views.logs import LogSource, item_text
 from agent.views.registry import LIST_VIEWS
-from agent.views.services import gaps_of, with_services
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.console.mesh_queries import ask_list
 from tui.model.last_seen import short_text
-from tui.model.list_troubles import WATCHED, WatchedList, dead_hosts
-from tui.model.overview import Trouble
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -39,10 +37,8 @@ if TYPE_CHECKING:
 
 EVERY, EVERY_OF_FEW, FEW = 5, 2, 30
 """Seconds from one question about daemons to the next; where so few nodes have to be asked, what is told is newer."""
-CHAINS_EVERY, ALERTS_EVERY = 20, 5
-"""Seconds from one question about chains and files to the next, and about alerts while some fire."""
-WATCHED_EVERY = 5
-"""Seconds from one question about disks, hardware, checks and jobs to the next."""
+ALERTS_EVERY = 5
+"""Seconds from one question about alerts to the next, while some fire."""
 SERVICES_EVERY_S = 15.0
 """Units and containers cost a host more to list."""
 A_NODE_S = 0.1
@@ -116,17 +112,16 @@ class TroublePoll:
         self.daemons = Daemons()
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
         self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY)
-        self.chains = Chains()
-        self._chain_poll = FleetPoll(app, view, self.chains, self._ask_chains, fresh, CHAINS_EVERY)
         self.alerts = Alerts()
         self._alert_poll = FleetPoll(
             app, view, self.alerts, lambda client: client.fetch(ALERTS), fresh, ALERTS_EVERY
         )
-        self._watched = {each: LIST_VIEWS[each.spec.name].model() for each in WATCHED}
-        self._list_polls = [
-            FleetPoll(app, view, model, partial(self._ask_watched, each), fresh)
-            for each, model in self._watched.items()
-        ]
+        self._models = {name: LIST_VIEWS[name].model() for name in WATCHED} | {DAEMONS.name: self.daemons}
+        self._list_polls = {
+            name: FleetPoll(app, view, model, partial(self._ask_watched, name), fresh)
+            for name, model in self._models.items()
+            if model is not self.daemons
+        }
         self._elder: asyncio.Task[None] | None = None
         self._client: Any = None
 
@@ -134,10 +129,8 @@ class TroublePoll:
         """Called every second, and when the fleet has changed."""
         self.poll.beats = EVERY_OF_FEW if len(self._app.fleet.rows) <= FEW else EVERY
         self.poll.beat()
-        self._chain_poll.beats = CHAINS_EVERY + round(A_NODE_S * len(self._app.fleet.rows))
-        self._chain_poll.beat()
-        for poll in self._list_polls:
-            poll.beats = WATCHED_EVERY + round(A_NODE_S * len(self._app.fleet.rows))
+        for name, poll in self._list_polls.items():
+            poll.beats = WATCHED[name].every_s + round(A_NODE_S * len(self._app.fleet.rows))
             poll.beat()
         if self._app.fleet.firing:
             self._alert_poll.beat()
@@ -148,50 +141,44 @@ class TroublePoll:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
-    async def _ask_watched(self, watched: WatchedList, client: Any) -> Listing:
-        return watched.complete(await ask_list(self._app, client, watched.spec, Query()))
+    async def _ask_watched(self, name: str, client: Any) -> Listing:
+        found = await ask_list(self._app, client, LISTS[name], Query())
+        return Listing.join(found, Listing(LISTS[name].more_rows(found.more)))
 
-    def list_troubles(self, mesh: str | None, now: float) -> list[Trouble]:
-        """Returns the troubles of disks, hardware, checks and jobs in one mesh, or in all."""
-        dead = dead_hosts(self._app.fleet)
-        return [
-            trouble
-            for each, model in self._watched.items()
-            for trouble in each.troubles(
-                (row for row in model.rows.values() if mesh in (None, row.mesh)), now, dead
-            )
-        ]
+    def lists(self, mesh: str | None) -> dict[str, list[Any]]:
+        """Returns the rows of the watched lists in one mesh, or in all."""
+        return {
+            name: [row for row in model.rows.values() if mesh in (None, row.mesh)]
+            for name, model in self._models.items()
+        }
 
     @property
     def is_complete(self) -> bool:
-        """True if every node has answered for its services, disks, hardware, checks and jobs."""
-        models = (self.daemons, *self._watched.values())
+        """True if every node has answered for all watched lists."""
         return self.services.has_answer and all(
-            model.answered_at is not None and not model.error and not model.silent for model in models
+            model.answered_at is not None and not model.error and not model.silent
+            for model in self._models.values()
         )
 
     def filled_views(self) -> set[str]:
         """Returns the views that have something to show."""
         nodes = self._app.fleet.rows.values()
         rows = {
-            **{each.spec.name: bool(model.rows) for each, model in self._watched.items()},
+            **{name: bool(self._models[name].rows) for name in self._list_polls},
             "patches": any(row.figure("patches") or row.flag("reboot_needed") for row in nodes),
-            "chains": any(not chain.is_system for chain in self.chains.rows.values()),
+            "chains": any(not chain.is_system for chain in self._models[CHAINS.name].rows.values()),
             "failures": any(row.figure("failures") for row in nodes),
         }
         return {view for view, is_filled in rows.items() if is_filled}
 
     def stop(self) -> None:
-        for poll in (self.poll, self._chain_poll, self._alert_poll, self.services, *self._list_polls):
+        for poll in (self.poll, self._alert_poll, self.services, *self._list_polls.values()):
             poll.stop()
         if self._elder is not None:
             self._elder.cancel()
 
     async def _ask(self, client: Any) -> Any:
         return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows))
-
-    async def _ask_chains(self, client: Any) -> Any:
-        return await ask_list(self._app, client, CHAINS, Query())
 
     def _on_answer(self) -> None:
         app = self._app

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.core.formatting import number
+from agent.core.lists.jobs import hosts_of, is_busy, stage_text
 from agent.core.safe_text import clean
-from agent.views.jobs import hosts_of, is_busy, stage_text
 from discovery.wording import counted
 
 ENDED = ("done", "failed", "cancelled")

@@ -7,6 +7,8 @@ from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import mappings, number
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.trouble import Rank, Trouble, worst
 from agent.core.safe_text import clean, elide, pad, shorten, shorten_reason, width, wrap
 from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, daemon_key, resources_text
@@ -16,13 +18,11 @@ from agent.views.fleet import Fleet, NodeRow, node_marks
 from agent.views.fleet_columns import load_role, node_detail
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.views.graph import load_graph, load_graphs, read_shares
-from agent.views.registry import LIST_VIEWS
 from agent.views.spans import Line, line_width
 from tui.model import disk_section, engine_sections, hardware_section, node_sections, service_sections
 from tui.model.change_section import changes_before
 from tui.model.check_page import checks_of_node
 from tui.model.last_seen import last_seen, section_title
-from tui.model.list_troubles import WATCHED
 from tui.model.page_parts import LABEL_CELLS, fact, section
 from tui.model.page_rows import RowLine
 from tui.model.patch_section import patch_lines
@@ -280,19 +280,24 @@ def _host_sections(
         ("services", "units and containers", service_sections.services(document, cells, glyphs)),
         ("checks", "checks", checks_of_node(document, row.id, row.name, cells, glyphs)),
     )
-    troubled = _lists_in_trouble(document)
+    troubled = _troubles(document)
     first = (
         ("changed shortly before, perhaps the cause", changes_before(document, cells)),
         ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
         ("what it will do next", node_sections.wants(document, passed_ms, cells)),
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
-        *((title, lines) for name, title, lines in parts if name in troubled),
+        *((title, lines) for name, title, lines in parts if troubled.get(name)),
+        *(
+            (name, [[(f"   {part}", "text")] for each in found for part in wrap(each.text, cells - 4)])
+            for name, found in troubled.items()
+            if name not in {name for name, _, _ in parts}
+        ),
         ("busiest processes", [] if is_well else busiest),
     )
     deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
     then = (
-        *((title, lines) for name, title, lines in parts if name not in troubled),
+        *((title, lines) for name, title, lines in parts if not troubled.get(name)),
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_well else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
@@ -308,16 +313,17 @@ def _host_sections(
     return (trouble, rest + led) if is_well else (trouble + led, rest)
 
 
-def _lists_in_trouble(document: Mapping[str, Any]) -> set[str]:
-    """Returns the names of the lists in which the page has a row with trouble."""
-    found = {
-        each.spec.name
-        for each in WATCHED
-        if any(map(each.find, LIST_VIEWS[each.spec.name].items(mappings(document.get(each.spec.name)), 0.0)))
+def _troubles(document: Mapping[str, Any]) -> dict[str, list[Trouble]]:
+    """Returns the troubles in each list of the page. Daemons always stand first, in a section of their own."""
+    return {
+        name: [
+            found
+            for row in mappings(document.get(name))
+            if (found := worst(spec.troubles(row))).rank > Rank.WELL
+        ]
+        for name, spec in LISTS.items()
+        if name == "services" or (name in WATCHED and name != "daemons")
     }
-    return found | (
-        {"services"} if any(one.has_trouble for one in service_sections.host_services(document)) else set()
-    )
 
 
 def _titled(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from agent.core import formatting
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.trouble import Rank, Trouble, place, worst
 from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
-from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
 from agent.views.fleet import NodeRow
@@ -20,15 +22,16 @@ from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
 
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""
-SERVICE_LINES_MAX = 2
-"""Number of daemons with the same trouble that get a line each."""
+LINES_MAX = 2
+"""Number of names with the same trouble that get a line each."""
 SAMPLED_NODES = 200
 """Number of nodes that are read to find out for how long the fleet has been observed."""
 LONG_AWAY_MS = 24 * 3_600_000
 """Milliseconds after which a node that is away is no news."""
-IMPOSTOR, DEAD, EXPIRED, DOWN, CRASHED, FIRING, LAST_COPY, DEGRADED, UNWELL, FAILING, WAITING = range(11)
-AWAY, BUSY, NOTED, RECOVERED = range(11, 15)
-"""Ranks of troubles, the worst first."""
+IMPOSTOR, DEAD, EXPIRED, DOWN, FIRING, DEGRADED, WAITING, AWAY, BUSY, NOTED, RECOVERED = range(11)
+"""Ranks of lines, the worst first."""
+_RANKS = {Rank.FAILING: (DOWN, "dead"), Rank.WARNING: (WAITING, "degraded"), Rank.NOTE: (NOTED, "degraded")}
+"""Rank and colour role of the line for each rank of a trouble."""
 
 
 class Case(NamedTuple):
@@ -45,11 +48,11 @@ class Case(NamedTuple):
 
     @property
     def title(self) -> str:
-        return self.subject if self.node in ("", self.subject) else f"{self.subject} on {self.node}"
+        return place(self.subject, self.node)
 
 
 @dataclass(frozen=True)
-class Trouble:
+class TroubleLine:
     """Describes one trouble, of one or several nodes or services."""
 
     rank: int
@@ -87,9 +90,9 @@ class Trouble:
         return 0 if looked_ms is None else sum(ms is not None and ms < looked_ms for ms in self.since_ms)
 
 
-def notice(rank: int, view: str, sentence: str, brief: str = "") -> Trouble:
+def notice(rank: int, view: str, sentence: str, brief: str = "") -> TroubleLine:
     """Returns a trouble that is about no row."""
-    return Trouble(rank, "", (), sentence, view=view, brief=brief)
+    return TroubleLine(rank, "", (), sentence, view=view, brief=brief)
 
 
 def overview(
@@ -97,17 +100,15 @@ def overview(
     now: float,
     *,
     meshes: Mapping[str, MeshRow] = {},
-    daemons: Iterable[DaemonRow] = (),
-    chains: Iterable[ChainRow] = (),
+    lists: Mapping[str, Sequence[Any]] = {},
     alerts: Iterable[AlertRow] = (),
-    notes: Iterable[Trouble] = (),
-) -> list[Trouble]:
-    """Returns all troubles, the worst first. `notes`: troubles beyond rows."""
-    services = list(daemons)
-    found = list(notes)
-    found += _nodes(list(rows), now, meshes, services)
-    found += _services(services, now)
-    found += _copies(chains, now)
+    notes: Iterable[TroubleLine] = (),
+) -> list[TroubleLine]:
+    """Returns all troubles, the worst first. `lists`: rows of the watched lists. `notes`: troubles beyond rows."""
+    nodes = list(rows)
+    dead = {row.id for row in nodes if row.state == "dead"}
+    found = [*notes, *_nodes(nodes, now, meshes, lists.get("daemons", ()))]
+    found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead)]
     listed = {case.subject for trouble in found if trouble.rank < AWAY for case in trouble.cases}
     listed.update(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
     found += _alerts(alerts, listed, now)
@@ -116,9 +117,9 @@ def overview(
 
 def _nodes(
     rows: Sequence[NodeRow], now: float, meshes: Mapping[str, MeshRow], daemons: Sequence[DaemonRow]
-) -> list[Trouble]:
+) -> list[TroubleLine]:
     kinds: dict[tuple[int, str, str], list[NodeRow]] = {}
-    with_unwell_daemons = {daemon.node_id for daemon in daemons if _unwell(daemon) is not None}
+    with_unwell_daemons = {daemon.node_id for daemon in daemons if daemon.troubles[0].rank > Rank.NOTE}
     for row in rows:
         if row.rank >= RANK["alive"] or (row.rank >= RANK["draining"] and not row.away):
             continue
@@ -142,7 +143,9 @@ def _nodes(
             Case(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
             for row in of
         )
-        found.append(Trouble(rank, role, tuple(row.name for row in of), what, "nodes", why, "fleet", cases))
+        found.append(
+            TroubleLine(rank, role, tuple(row.name for row in of), what, "nodes", why, "fleet", cases)
+        )
     return found
 
 
@@ -185,105 +188,53 @@ SETTLING_MS = 5_000
 """Milliseconds in which a node that has joined learns the earlier states of others."""
 
 
-def _services(daemons: Iterable[DaemonRow], now: float) -> list[Trouble]:
-    """Returns troubles of daemons, units and containers. Equal names in equal states share a line, and so do
-    many names."""
-    kinds: dict[tuple[int, str, str], dict[str, list[DaemonRow]]] = {}
-    daemons = list(daemons)
-    missing = {daemon.name for daemon in daemons if daemon.wanted is not None}
-    for daemon in daemons:
-        if daemon.is_waiting and daemon.name in missing:
+def _of_list(name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str]) -> list[TroubleLine]:
+    """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are many.
+    `dead`: ids of the dead hosts, which have their own lines."""
+    kinds: dict[tuple[Rank, str], list[tuple[Trouble, Case]]] = {}
+    for row in rows:
+        found, passed_ms = worst(row.troubles), (now - row.received) * 1000
+        if found.rank == Rank.WELL:
             continue
-        if (rank := _unwell(daemon)) is not None:
-            word = (
-                "does not run"
-                if daemon.wanted is not None
-                else daemon.health
-                if daemon.is_unhealthy
-                else "logs errors"
-                if daemon.last_error
-                else daemon.word
-            )
-            kinds.setdefault((rank, daemon.role, word), {}).setdefault(daemon.name, []).append(daemon)
-    found = []
-    for (rank, role, word), names in kinds.items():
-        groups = (
-            list(names.values())
-            if len(names) <= SERVICE_LINES_MAX
-            else [[d for of in names.values() for d in of]]
-        )
-        found += [_service(rank, role, word, of, now) for of in groups]
-    return found
+        if found.node_id in dead and all(host in dead for host in found.missing):
+            found = found._replace(rank=Rank.NOTE, words=f"{found.words} with a dead host")
+        if found.retry_ms is not None:
+            found = found._replace(retry_ms=found.retry_ms - passed_ms)
+        node = found.node if LISTS[name].asks != "nobody" else None
+        since_ms = None if found.since_ms is None else found.since_ms + passed_ms
+        case = Case(row.id, found.label, node or "", row.mesh, found.reason or "", since_ms)
+        kinds.setdefault((found.rank, found.plural or found.words), []).append((found, case))
+    lines = []
+    for of_kind in kinds.values():
+        groups: dict[tuple[str, str], list[tuple[Trouble, Case]]] = {}
+        for found, case in of_kind:
+            groups.setdefault((case.subject, case.reason), []).append((found, case))
+        lines += [
+            _line(name, *zip(*of, strict=True))
+            for of in (groups.values() if len(groups) <= LINES_MAX else [of_kind])
+        ]
+    return lines
 
 
-def _unwell(daemon: DaemonRow) -> int | None:
-    if daemon.wanted is not None:
-        return DOWN if not daemon.figure("placed") else UNWELL
-    if daemon.is_lost or not daemon.state:
-        return None  # its node has a line of its own
-    if daemon.state in ("crash_looping", "failed"):
-        return CRASHED
-    if daemon.is_unhealthy:
-        return UNWELL if daemon.health == "unhealthy" else WAITING
-    if daemon.last_error:
-        return FAILING
-    return WAITING if daemon.state in ("backing_off", "restarting") or daemon.is_waiting else None
-
-
-def _service(rank: int, role: str, word: str, of: list[DaemonRow], now: float) -> Trouble:
-    first = of[0]
-    names = list(dict.fromkeys(daemon.name for daemon in of))
-    why, retry = first.reason or first.held_back, ""
-    if first.last_error:
-        why = f"{first.figure('errors_per_min') or 0:.0f} a minute: {first.last_error}"
-    if len(names) > 1:
-        shown_names, why = tuple(names), ""
-        word = "do not run" if first.wanted is not None else word
-    elif first.wanted is not None:
-        shown_names, word = (first.name,), f"runs on {first.word} nodes"
-        why = clean(first.data.get("obstacle")) or why
-    else:
-        on = first.node if len(of) == 1 else f"{len(of)} nodes"
-        shown_names = (f"{first.name} on {on}",)
-        wait = first.restart_text(now)
-        retry = f"retry {wait}" if wait and len(of) == 1 else ""
-    cases = tuple(
-        Case(one.id, one.name, one.node, one.mesh, one.last_error, None)
-        if one.last_error
-        else _case(one, one.name, now)
-        for one in of
+def _line(name: str, troubles: Sequence[Trouble], cases: tuple[Case, ...]) -> TroubleLine:
+    first, noun = troubles[0], WATCHED[name].noun or name
+    if len({(case.subject, case.reason) for case in cases}) > 1 or (len(cases) > 1 and not cases[0].node):
+        names = tuple(case.title for case in cases)
+        return TroubleLine(*_RANKS[first.rank], names, first.plural or first.words, noun, "", name, cases)
+    nodes = (
+        ", ".join(sorted(case.node for case in cases)) if len(cases) <= LINES_MAX else f"{len(cases)} nodes"
     )
-    return Trouble(rank, role, shown_names, word, "services", why, "daemons", cases, retry)
+    title, wait = place(first.label, nodes), ""
+    if first.retry_ms is not None and len(cases) == 1:
+        wait = f"retry in {formatting.countdown(first.retry_ms)}" if first.retry_ms > 0 else "retry now"
+    return TroubleLine(*_RANKS[first.rank], (title,), first.words, noun, cases[0].reason, name, cases, wait)
 
 
 def _case(row: ReportedRow, subject: str, now: float) -> Case:
     return Case(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
 
 
-def _copies(chains: Iterable[ChainRow], now: float) -> list[Trouble]:
-    """Returns chains and stored files that have lost all copies but one, or all."""
-    kinds: dict[tuple[int, str, str], list[ChainRow]] = {}
-    for chain in chains:
-        if chain.missing and not chain.is_system and not chain.pulls and (chain.held or 0) <= 1:
-            kind = (
-                (LAST_COPY, "degraded", "down to one copy")
-                if chain.held
-                else (DOWN, "dead", "without any copy")
-            )
-            kinds.setdefault(kind, []).append(chain)
-    found = []
-    for (rank, role, word), of in kinds.items():
-        why = of[0].repair_text(now) if len(of) == 1 else ""
-        cases = tuple(
-            Case(chain.id, chain.name, "", chain.mesh, chain.repair_text(now), None) for chain in of
-        )
-        found.append(
-            Trouble(rank, role, tuple(chain.name for chain in of), word, "files", why, "chains", cases)
-        )
-    return found
-
-
-def _alerts(alerts: Iterable[AlertRow], listed: Container[str], now: float) -> list[Trouble]:
+def _alerts(alerts: Iterable[AlertRow], listed: Container[str], now: float) -> list[TroubleLine]:
     """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles, which aren't repeated.
     Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
@@ -299,13 +250,13 @@ def _alerts(alerts: Iterable[AlertRow], listed: Container[str], now: float) -> l
         if len(of) > 1:
             word, why = f"fires {len(of)} times", name_list([alert.subject for alert in of], NAMES_MAX)
         cases = tuple(_case(alert, f"alert {name}", now) for alert in of)
-        found.append(Trouble(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", cases))
+        found.append(TroubleLine(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", cases))
     return found
 
 
 def recovered(
     events: Iterable[EventRow], rows: Mapping[str, NodeRow], wall_ms: float, looked_ms: float
-) -> Trouble | None:
+) -> TroubleLine | None:
     """Returns the nodes that were dead or degraded since the user last looked, and are well again."""
     found: dict[str, str] = {}
     for event in events:
@@ -321,7 +272,7 @@ def recovered(
     names = tuple(
         f"{name} (was {word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
     )
-    return Trouble(RECOVERED, "alive", names, "healthy again", "nodes", view="events")
+    return TroubleLine(RECOVERED, "alive", names, "healthy again", "nodes", view="events")
 
 
 def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 from agent.core import formatting
 from agent.core.formatting import mappings, number
 from agent.core.lists.listing import Listing
+from agent.core.lists.services import with_services
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.views import daemon_columns
@@ -15,7 +16,6 @@ from agent.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.plumbing import is_plumbing
-from agent.views.services import with_services
 from agent.views.spans import Line
 from tui.model import page_rows
 

@@ -13,7 +13,7 @@ from agent.views.meshes import MeshRow, impostor_text
 from agent.views.spans import Line
 from agent.views.table import Table
 from discovery.wording import counted
-from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, Trouble, notice
+from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
 
 NOTICE_MS = 600_000
 """Milliseconds for which an incompatible peer or refused input is shown."""
@@ -94,7 +94,9 @@ def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.
     return [each.what for each in ranked_notices(fleet, wall_ms, update_key, now)]
 
 
-def ranked_notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0) -> list[Trouble]:
+def ranked_notices(
+    fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0
+) -> list[TroubleLine]:
     """Returns the same notices as troubles."""
     found = []
     meshes = sorted(fleet.directory.rows.values(), key=lambda m: m.name)

@@ -10,7 +10,7 @@ from agent.core import formatting
 from agent.core.safe_text import elide, shorten, shorten_reason, width
 from agent.views.glyphs import RANK, UNICODE, Glyphs
 from agent.views.spans import Line, fit, line_text, line_width
-from tui.model.overview import NAMES_MAX, Trouble, name_list
+from tui.model.overview import NAMES_MAX, TroubleLine, name_list
 
 LINES_MAX = 5
 REASON_CELLS_MIN = 8
@@ -18,7 +18,7 @@ REASON_CELLS_MIN = 8
 INDENT = "   "
 
 
-def trouble_sentence(trouble: Trouble, cells: int, ellipsis: str = "…") -> Line:
+def trouble_sentence(trouble: TroubleLine, cells: int, ellipsis: str = "…") -> Line:
     """Returns `web-3 dead 12s: process gone` or `3 nodes dead: web-3, db-1, +1 more`, in at most `cells`."""
     names, why = trouble.names, trouble.reason
     if not names:
@@ -41,7 +41,7 @@ def trouble_sentence(trouble: Trouble, cells: int, ellipsis: str = "…") -> Lin
     )
 
 
-def trouble_words(trouble: Trouble) -> str:
+def trouble_words(trouble: TroubleLine) -> str:
     """Returns a trouble in a few words, for the last line."""
     if not trouble.names:
         return trouble.brief or trouble.what
@@ -52,14 +52,14 @@ def trouble_words(trouble: Trouble) -> str:
 
 
 def trouble_lines(
-    troubles: Sequence[Trouble],
+    troubles: Sequence[TroubleLine],
     cells: int,
     most: int = LINES_MAX,
     *,
     looked_ms: float | None = None,
     key_of: Callable[[str], str] = str,
     glyphs: Glyphs = UNICODE,
-) -> list[tuple[Line, Trouble]]:
+) -> list[tuple[Line, TroubleLine]]:
     """Returns at most `most` lines, each with its trouble; further troubles are named in the last one. While lines are
     left over, a reason that doesn't fit gets a line of its own.
 

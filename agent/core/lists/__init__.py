@@ -26,6 +26,7 @@ from agent.core.lists.processes import PROCESSES, USAGE
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
+from agent.core.lists.trouble import Watch
 from agent.core.lists.unconfirmed import UNCONFIRMED
 
 LISTS: dict[str, ListSpec[Any]] = {
@@ -53,3 +54,7 @@ LISTS: dict[str, ListSpec[Any]] = {
         SECRETS,
     )
 }
+WATCHED: dict[str, Watch] = {
+    name: spec.watch for name, spec in LISTS.items() if spec.watch and spec.watch.is_shown
+}
+"""The lists whose trouble screens and commands show."""

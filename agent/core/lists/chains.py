@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
+from agent.core.lists.trouble import (
+    Rank,
+    Trouble,
+    Watch,
+)
+
+ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
+"""Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""
 
 
 class ListedChain(Listed, frozen=True, kw_only=True):
@@ -24,6 +33,27 @@ class ListedChain(Listed, frozen=True, kw_only=True):
     missing: Annotated[int | None, Doc("number of a chain's records that its holders lack")] = None
 
 
+def is_system_chain(kind: str, name: str) -> bool:
+    """Returns True for chains that the mesh keeps by itself."""
+    return kind == "chain" and (name == ADMIN_CHAIN or name.startswith((NODE_CHAIN_PREFIX, "mesh/")))
+
+
+def chain_troubles(chain: ListedChain) -> Iterator[Trouble]:
+    """Yields a trouble for a chain or stored file that has lost all copies but one, or all."""
+    is_short = chain.held is not None and chain.held < min(2, chain.desired or 0)
+    if is_short and not chain.pulls and not is_system_chain(chain.kind, chain.name):
+        yield Trouble(
+            chain.name,
+            None,
+            None,
+            Rank.WARNING if chain.held else Rank.FAILING,
+            "down to one copy" if chain.held else "without any copy",
+            chain.held_back or ("about to be made again" if chain.held else "no copy is being made"),
+            more="qd chains",
+            retry_ms=chain.stabilising_ms if chain.held and chain.stabilising_ms else None,
+        )
+
+
 CHAINS = ListSpec(
     "chains",
     ListedChain,
@@ -31,5 +61,6 @@ CHAINS = ListSpec(
     asks="nobody",
     other_meshes=None,
     for_alerts=True,
+    watch=Watch(chain_troubles, noun="files", every_s=20),
     single_key="rows",
 )

@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
 
 import msgspec
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
+from agent.core import formatting
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
+from agent.core.lists.trouble import (
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    last_lines,
+    same_row,
+    with_reason,
+)
+from agent.core.safe_text import shorten
+from discovery.wording import counted, some_names, span_text
 
 DOWN, PARTIAL, UNKNOWN, PENDING, UP = STATES = ("down", "partial", "unknown", "pending", "up")
 """States of a check, trouble first."""
@@ -15,6 +28,14 @@ CONNECT, TLS = "connect", "tls"
 """Values of `Fault.step`."""
 LINE_DOWN = "line_down"
 """Key of a `LineDown` in this list's answer."""
+LINE = "(line)"
+"""Kind and id of the row that stands for a line which is down. No check can have this name."""
+LINE_STATE, EXPIRING = "line down", "expiring"
+"""Values of `Trouble.state`, beside the states of checks."""
+LAG_PERIODS = 3
+"""Periods of a check within which its row shows a change: two failures in a row, or three sights of a new certificate."""
+DAY_MS = 86_400_000
+_RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, UNKNOWN: Rank.NOTE}
 
 
 class HostResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,6 +160,103 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     ] = None
 
 
+def validity(left_ms: float, expires_at_ms: float | None) -> str:
+    """Says when a certificate ends."""
+    at = formatting.date(expires_at_ms)[:16]
+    for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
+        left_ms -= left_ms % unit_ms if left_ms >= 2 * unit_ms else 0
+    return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
+
+
+def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
+    """Yields the trouble of its state, and that of its certificate. Its node is the first host that it belongs to."""
+    name, state, reason = check.name, check.state, check.reason or ""
+    host = min(check.hosts, key=lambda host: host.absent, default=None)
+    words = "partly down" if state == PARTIAL else state
+    why = reason.removeprefix(f"{words} ")
+    node, node_id = (host.node, host.node_id) if host else (None, None)
+    found = Trouble(name, node, node_id, _RANKS.get(state, Rank.WELL), words, why)
+    if check.kind == LINE:
+        yield found._replace(title=f"{name} is down", text=reason, more="qd checks", state=LINE_STATE)
+        return
+    named = name if check.kind == "heartbeat" else f"{name} ({shorten(check.target, 200)})"
+    found = found._replace(title=name, more=f"qd check {name}", is_current=state not in (PENDING, UNKNOWN))
+    lag_ms, left_ms = LAG_PERIODS * (check.every_ms or 0), check.cert_left_ms
+    same_certificate = (same_row("checks", EXPIRING, str(check.cert_expires_at_ms)),)
+    has_expired = left_ms is not None and left_ms <= 0
+    causes, others = _same_port(check)
+    if check.fault is not None and check.fault.step == TLS and has_expired:
+        causes = same_certificate
+    yield found._replace(
+        since_ms=check.since_ms,
+        text=f"{named} is {reason if reason.startswith(state) else with_reason(state, reason)}",
+        state=state,
+        details=others or _output(check),
+        end=(f"{name} works again", f"; the last probes failed {reason}")  # a host hasn't probed again yet
+        if state == PARTIAL
+        else (f"{name} is {state}", reason and f": {reason}"),
+        causes=causes,
+        missing=tuple(host.node_id for host in check.hosts) if host and host.absent else (),
+        lag_ms=lag_ms if causes else 0,
+    )
+    if left_ms is not None:
+        expiry = f"the certificate {validity(left_ms, check.cert_expires_at_ms)}"
+        yield found._replace(
+            node=None,  # no host's absence explains it
+            node_id=None,
+            rank=Rank.FAILING if check.expiring else Rank.WELL,
+            words=EXPIRING,
+            reason=expiry,
+            text=f"{named}: {expiry}",
+            state=EXPIRING,
+            end=(f"{name}: over", f"; {expiry}"),
+            causes=same_certificate,
+            lag_ms=lag_ms,
+            columns=("expiring", "cert_left", "cert_expires"),
+            may_ring=not (state == PENDING and has_expired),  # it is about to be down, which says more
+        )
+
+
+def _output(check: ListedCheck) -> tuple[str, ...]:
+    """Returns the last lines of a heartbeat's job."""
+    head = "Last lines of the last good run:" if all(result.ok for result in check.results) else "Last lines:"
+    return last_lines(head, check.last_lines or []) if check.state == DOWN else ()
+
+
+def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns the cause that a port takes no connection, and the line that names its other checks. An HTTP status is about
+    one URL: a proxy has several programs behind it."""
+    if (fault := check.fault) is None or fault.step != CONNECT:
+        return (), ()
+    others = [name for name in fault.checks if name != check.name]
+    more = fault.count - 1 - len(others)
+    names = ", ".join(others) + f" and {more} more" * (more > 0)
+    line = shorten(f"Also at {fault.address}, with no message of their own: {names}", 1000)
+    return (same_row("checks", fault.address, fault.on),), (line,) if others else ()
+
+
+def _line_rows(more: Mapping[str, Any]) -> list[Row]:
+    """Returns one row for all hosts whose line is down, so that it is reported as a check is."""
+    try:
+        line = msgspec.convert(more.get(LINE_DOWN), LineDown)
+    except msgspec.ValidationError:
+        return []
+    hosts = some_names((host.node for host in line.hosts), 3)
+    reason = (
+        f"all checks of public addresses fail on {hosts} ({line.detail}), so the line is probably down. "
+        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
+    )
+    row = {
+        "id": LINE,
+        "kind": LINE,
+        "name": f"line of {hosts}",
+        "mesh": line.mesh,
+        "target": "",
+        "state": DOWN,
+    }
+    return [{**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
+
+
 CHECKS = ListSpec(
     "checks",
     ListedCheck,
@@ -146,4 +264,13 @@ CHECKS = ListSpec(
     identity=("mesh", "name"),
     asks="nobody",
     for_alerts=True,
+    watch=Watch(
+        check_troubles,
+        (
+            BuiltinAlert("check failed", "checks state:down"),
+            BuiltinAlert("certificate expires", "checks expiring:yes"),
+        ),
+        ends={LINE_STATE: "the {subject} is back {after}"},
+        more_rows=_line_rows,
+    ),
 )

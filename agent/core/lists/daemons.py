@@ -2,12 +2,35 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterator
+from math import inf
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
+from agent.core.lists.trouble import (
+    DAEMON,
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    failing,
+    ignore_advice,
+    place,
+    same_row,
+    with_reason,
+)
+from agent.core.noisy_units import NOISY_UNITS, matches_any
+from discovery.wording import counted
 
 STATES = ("starting", "running", "stopping", "stopped", "backing_off", "crash_looping")
 HEALTHS = ("healthy", "degraded", "unhealthy")
+WAITING_STATES = frozenset({"backing_off", "crash_looping"})
+"""States that end by themselves, at `until_ms`."""
+PLACING_S = 10.0
+"""Time for which a daemon may run nowhere, because nodes are still agreeing on its place."""
+FIRST_CHECKS_MS = 20_000
+"""Time after a start in which one failed health check says nothing: the program may not listen yet."""
 
 
 class ListedDaemon(Listed, frozen=True, kw_only=True):
@@ -50,6 +73,127 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     ] = None
 
 
+class AnyService(ListedDaemon, frozen=True, kw_only=True):
+    """A daemon, unit or container, as `with_services` lists it."""
+
+    kind: str = "daemon"
+    failing: bool | None = None
+    """The verdict of its host. Up to 0.3.0 a host gives none."""
+    nowhere: bool = False
+    """True if it is held back here, and no other node runs it."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """True if it should run, doesn't, and nothing is being done about it."""
+        return self.state == "stopped" and (bool(self.held_back) or self.intent == "run")
+
+    @property
+    def runs_nowhere(self) -> bool:
+        """True if it should run and no node runs it, although that isn't planned."""
+        is_unplaced = self.wanted is not None and not self.placed
+        return (is_unplaced or (self.is_waiting and self.nowhere)) and not self.held_for
+
+    @property
+    def is_failing(self) -> bool:
+        is_ill = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
+        if self.kind == "daemon":
+            return self.failing is True or is_ill or self.runs_nowhere
+        return is_ill and not matches_any(self.name, NOISY_UNITS) if self.failing is None else self.failing
+
+
+def logs_command(node: str | None, name: str | None) -> str:
+    return f"qd logs {shlex.quote(f'{node}/{name}')}"
+
+
+def service_troubles(row: AnyService) -> Iterator[Trouble]:
+    """Yields the trouble of a daemon, unit or container. One that its host ignores is a note."""
+    title, is_lost = place(row.name, row.node), not row.state and bool(row.last_state)
+    is_unhealthy = row.state == "running" and row.health in ("degraded", "unhealthy")
+    last_error = row.last_error if row.state == "running" else None
+    words, verb = _words(row, is_unhealthy)
+    why = (row.is_waiting and row.held_back) or row.reason or last_error
+    found = Trouble(
+        row.name,
+        row.node,
+        row.node_id,
+        Rank.WELL if is_lost else _rank(row, is_unhealthy or bool(last_error)),
+        words,
+        row.obstacle or why,
+        row.age_ms,
+        text=with_reason(f"{title} {verb}", why),
+        more="qd daemons",
+        plural="do not run" if row.wanted is not None else "",
+        retry_ms=row.until_ms if row.state in WAITING_STATES else None,
+        end=(f"{title} runs again", "")
+        if row.state == "running" and row.health != "unhealthy"
+        else (f"{title} is stopped now,", "")
+        if row.state == "stopped"
+        else None,
+        causes=(same_row("daemons", f"{row.mesh}/{row.name}"),),
+        missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
+        is_current=not is_lost,
+        wait_s=_wait_s(row),
+    )
+    if last_error and not is_unhealthy and not row.is_failing:
+        errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
+        found = found._replace(words="logs errors", reason=errors, since_ms=None)
+    if found.missing or not row.node_id:
+        yield found
+        return
+    details = []
+    if row.is_failing and row.restarts and row.health != "unhealthy":
+        details.append(f"It was restarted {counted(row.restarts, 'time')}")
+    if row.is_failing and row.kind != "daemon":
+        details.append(ignore_advice("ignore_services", row.name.removesuffix(".service"), row.node))
+    runs_well = row.state == "running" and not is_unhealthy and not row.is_failing
+    yield found._replace(
+        more=found.more if row.is_waiting else logs_command(row.node, row.name),
+        details=tuple(details),
+        causes=found.causes if row.runs_nowhere else (),
+        cause=DAEMON,
+        daemons=() if runs_well else (failing(row.name, is_unhealthy and row.kind == "daemon"),),
+    )
+
+
+def _rank(row: AnyService, is_ailing: bool) -> Rank:
+    if row.is_failing:
+        return Rank.FAILING
+    if row.state == "failed" or row.health == "unhealthy":
+        return Rank.NOTE
+    is_ailing |= row.wanted is not None or row.state == "restarting" or row.is_waiting
+    return Rank.WARNING if is_ailing else Rank.WELL
+
+
+def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
+    """Returns `Trouble.words`, and the words that follow the name of a service in a message."""
+    state = (row.state or row.last_state or "unknown").replace("_", " ")
+    if row.wanted is not None:
+        share = f"{row.placed or 0} of {row.wanted} nodes"
+        return f"runs on {share}", f"runs on only {share}" if row.placed else "runs nowhere"
+    if is_unhealthy and not (row.is_failing and row.health != "unhealthy"):
+        return str(row.health), f"is {row.health}"
+    is_again = row.state in ("running", "starting") or (row.state == "restarting" and (row.restarts or 0) > 1)
+    if row.state == "crash_looping" or (row.is_failing and is_again):
+        return "crash looping", "is in a crash loop"
+    verbs = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
+    return state, verbs.get(row.state or "", f"was {state}" if row.last_state else f"is {state}")
+
+
+def _wait_s(row: AnyService) -> float | None:
+    """A service that is being placed or started, or is held back as planned, is no failure yet."""
+    if row.wanted is not None and (row.held_for or not row.absent_nodes):
+        return inf if row.held_for else PLACING_S
+    is_young = (row.age_ms or 0) < FIRST_CHECKS_MS and not row.restarts
+    if (row.kind, row.state, row.health) == ("daemon", "running", "degraded") and is_young:
+        return inf
+    is_due = row.state == "stopped" and row.intent == "run" and not row.reason and not row.held_back
+    return (
+        None
+        if is_due or row.state in ("starting", "stopping") or row.held_for in ("start", "daemon")
+        else 0.0
+    )
+
+
 DAEMONS = ListSpec(
     "daemons",
     ListedDaemon,
@@ -59,4 +203,10 @@ DAEMONS = ListSpec(
     other_meshes="observe",
     timeout_s=1.0,
     for_alerts=True,
+    watch=Watch(
+        service_troubles,
+        (BuiltinAlert("service failed", "daemons failing:yes", "1m"),),
+        "services",
+        row=AnyService,
+    ),
 )

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterator
 from typing import Annotated
 
+from agent.core import formatting
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
+from agent.core.lists.trouble import (
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    ignore_advice,
+    same_row,
+)
 
 STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
 """States of a file system, the worst first."""
-STATE_WORDS = {
-    HANGING: "hangs",
-    READ_ONLY: "has turned read-only",
-    FULL: "is full",
-    FILLING: "is filling up",
-    OK: "is well",
-}
+STATE_WORDS = {HANGING: "hangs", READ_ONLY: "has turned read-only", FULL: "is full", FILLING: "is filling up"}
 """The words for each state that follow the name of a file system."""
+_WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
+_TITLES = {READ_ONLY: " is read-only", HANGING: " hangs"}
+"""Words for the states that the name of the built-in alert doesn't say."""
+_FAILING = (FULL, READ_ONLY, HANGING)
 ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
 WALK_LIMIT_S = 20
 """Time for which a host adds up the sizes in a folder."""
@@ -47,6 +56,36 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     machine: Machine = None
 
 
+def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
+    """All hosts that have a network share, and all nodes of one machine, have one alert."""
+    state, where = "" if disk.state == OK else disk.state, f"{disk.mount} on {disk.node}"
+    group = f"{disk.machine or disk.node_id}/{disk.mount}"
+    if disk.share:
+        server, colon, folder = (disk.device or "").partition(":")
+        group = f"share {server.rpartition('@')[2]}{colon}{folder}".rstrip("/")
+    free = f"{formatting.size(disk.free_bytes)} of {formatting.size(disk.size_bytes)} free"
+    what = ", ".join(filter(None, dict.fromkeys((disk.fstype, disk.device))))
+    verb = state and f" {STATE_WORDS.get(state, f'is {state}')}"
+    looks_inside = state not in (READ_ONLY, HANGING) and disk.mount.startswith("/")
+    yield Trouble(
+        disk.mount,
+        disk.node,
+        disk.node_id,
+        Rank.FAILING if state in _FAILING else Rank.WARNING if state else Rank.WELL,
+        _WORDS.get(state, state),
+        disk.reason,
+        disk.since_ms,
+        title=where + _TITLES.get(state, ""),
+        text=f"{where} ({what}){verb}: {disk.reason or f'{formatting.fill(disk.used)} used, {free}'}",
+        more=f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}" if looks_inside else f"qd disks {disk.node}",
+        state=state,
+        details=(ignore_advice("ignore_disks", disk.mount, disk.node),),
+        group=group,
+        causes=(same_row("disks", group, state),) if state else (),
+        replaces=tuple(other for other in _FAILING if other != state and state in _FAILING),
+    )
+
+
 DISKS = ListSpec(
     "disks",
     ListedDisk,
@@ -54,6 +93,16 @@ DISKS = ListSpec(
     identity=("node_id", "mount"),
     other_meshes="observe",
     for_alerts=True,
+    watch=Watch(
+        disk_troubles,
+        (BuiltinAlert("disk full", f"disks state:{','.join(_FAILING)}", "1m"),),
+        ends={
+            FULL: "{subject} on {node} is no longer full, {after}",
+            FILLING: "{subject} on {node} is no longer filling up, {after}",
+            READ_ONLY: "{subject} on {node} is no longer read-only, {after}",
+            HANGING: "{subject} on {node} no longer hangs, {after}",
+        },
+    ),
 )
 
 

@@ -2,9 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from math import inf
 from typing import Annotated
 
+import msgspec
+
+from agent.core.lists.daemons import logs_command
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
+from agent.core.lists.trouble import (
+    CAUSES_MAX,
+    DAEMON,
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    ailment,
+    death,
+    failing,
+    place,
+    same_row,
+    with_reason,
+)
+from discovery.wording import some_names, span_text
 
 
 def _quotes(row: Row) -> bool:
@@ -37,8 +57,65 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     first_up: Annotated[bool | None, Doc("of a `boot`: true if no other host had been up for longer")] = None
 
 
+class AnyFailure(ListedFailure, frozen=True, kw_only=True):
+    outage: list[dict[str, str]] = msgspec.field(default_factory=list)
+    """Of a boot after an outage of all hosts: `node` and `node_id` of each."""
+
+
 EVENT_SOURCES = ("boot", "oom")
 """Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory."""
+FAILED = "failed"
+"""`Trouble.state` of a unit or container."""
+KILLED = "the kernel killed a process for want of memory"
+LISTED_MS = 7_000
+"""Time after which a crash is known to alerts on daemons, too. These say more, and end when all is well."""
+
+
+def failure_troubles(row: AnyFailure) -> Iterator[Trouble]:
+    """Yields the trouble of a failure. Without `text` a message has all fields of its row."""
+    subject, down = row.target or row.node or "", failing(row.target)
+    title, row_id = place(subject, row.node), f"{row.node_id or row.node}/{float(row.at_ms)}"
+    found = Trouble(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
+    if row.source in EVENT_SOURCES:  # it has no end, and the hosts of an outage share an id
+        found = found._replace(rank=Rank.FAILING, is_event=True, is_current=False)
+    if row.source == "boot":
+        yield _of_boot(row, found)
+    elif row.source == "oom":
+        cause = ailment(row.node_id, down) if row.target else same_row("failures", f"{row.node_id}/oom/")
+        text = f"{title}: {row.reason or KILLED}"  # a host at `observe` gives no reason
+        yield found._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
+    elif row.source in ("unit", "container"):
+        text, more = with_reason(f"{title} failed", row.reason), logs_command(row.node, row.target)
+        yield found._replace(text=text, more=more, state=FAILED, causes=(ailment(row.node_id, down),))
+    elif row.source == "daemon":
+        more, wait_s = logs_command(row.node, row.target), inf if (row.age_ms or 0) < LISTED_MS else 0.0
+        yield found._replace(more=more, cause=DAEMON, daemons=(down,), wait_s=wait_s)
+    else:
+        yield found._replace(
+            title=f"a change on {row.node}" if row.source == "unconfirmed" else title,  # not its command line
+            causes=(same_row("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
+            may_ring=row.source != "alert",  # an alert about failed messages could never end
+        )
+
+
+def _of_boot(row: AnyFailure, found: Trouble) -> Trouble:
+    """Returns the trouble of a reboot, or that of the outage of all hosts to which it belongs."""
+    hosts = row.outage or [{"node": row.node or "", "node_id": row.node_id or ""}]
+    names, reason = sorted(host["node"] for host in hosts), row.reason or ""
+    lasted = "" if row.down_ms is None else f" for about {span_text(row.down_ms)}"
+    found = found._replace(causes=tuple(death(host["node_id"]) for host in hosts[:CAUSES_MAX]))
+    if len(hosts) == 1:
+        text = f"{row.node} {reason}" + (lasted and f"; it was down{lasted}")
+        return found._replace(subject=names[0], text=text, more=f"qd changes {row.node}")
+    text = f"All hosts were down{lasted}. {some_names(names)} {reason}"
+    if not lasted:
+        text += ". How long is not known, because no clock was synchronised"
+    title = f"all hosts were down ({some_names(names, 3)})"
+    return found._replace(
+        subject=some_names(names), node=None, node_id=None, title=title, text=text, more="qd nodes"
+    )
+
+
 FAILURES = ListSpec(
     "failures",
     ListedFailure,
@@ -48,4 +125,14 @@ FAILURES = ListSpec(
     other_meshes="observe",
     timeout_s=1.0,
     for_alerts=True,
+    watch=Watch(
+        failure_troubles,
+        (
+            BuiltinAlert("unplanned reboot", "failures source:boot"),
+            BuiltinAlert("out of memory", "failures source:oom"),
+        ),
+        ends={FAILED: "{subject} on {node} is well again {after}"},
+        row=AnyFailure,
+        is_shown=False,
+    ),
 )

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
+from agent.core.lists.trouble import (
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    ignore_advice,
+    same_row,
+    with_reason,
+)
 
 KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
@@ -30,6 +40,31 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
     machine: Machine = None
 
 
+def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
+    """All nodes of one machine have one alert. A drive goes by its serial number: a boot may give it another name."""
+    name, state = f"{'RAID array' if device.kind == 'raid' else device.kind} {device.name}", device.state
+    verdict = {"warning": "has a warning", "unknown": "can't be judged"}.get(state, f"is {state}")
+    which = ", serial ".join(filter(None, (device.model, device.serial)))
+    identity = f"{device.serial} {device.model or ''}" if device.serial else name
+    group = f"{device.machine or device.node_id}/{identity}"
+    yield Trouble(
+        device.name,
+        device.node,
+        device.node_id,
+        {FAILING: Rank.FAILING, "warning": Rank.WARNING}.get(state, Rank.WELL),
+        "with a warning" if state == "warning" else state,
+        device.reason,
+        device.since_ms,
+        title=f"{name} on {device.node}",
+        text=with_reason(f"{name} on {device.node} {verdict}", device.reason) + f" ({which})" * bool(which),
+        more=f"qd hardware {device.node}",
+        state=state,
+        details=(ignore_advice("ignore_hardware", device.serial or device.name, device.node),),
+        group=group,
+        causes=(same_row("hardware", group, state),),
+    )
+
+
 HARDWARE = ListSpec(
     "hardware",
     ListedHardware,
@@ -38,4 +73,12 @@ HARDWARE = ListSpec(
     other_meshes="observe",
     refresh_s=READ_LIMIT_S,
     for_alerts=True,
+    watch=Watch(
+        device_troubles,
+        (BuiltinAlert("hardware failing", "hardware state:failing", "1m"),),
+        "devices",
+        {
+            FAILING: "{title} is no longer listed as failing, {after}; `qd hardware` shows whether it is still there"
+        },
+    ),
 )

@@ -2,11 +2,37 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any
 
+from agent.core import formatting
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
+from agent.core.lists.trouble import (
+    PAUSED,
+    REPORT,
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    last_lines,
+    same_row,
+    with_reason,
+)
+from agent.core.safe_text import clean, elide, shorten
+from discovery.wording import counted, some_names
 
 STATES = ("running", "paused", "failed", "done", "cancelled")
+STAGES = {
+    "begin": "begins",
+    "drain": "draining",
+    "run": "running the command",
+    "reboot": "rebooting",
+    "check": "waiting for its services",
+    "done": "done",
+    "failed": "failed",
+}
+COMMAND_CHARS, LABEL_CELLS = 120, 30
+REPORT_LINES, REPORT_CHARS = 7, 240
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
@@ -40,6 +66,111 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     age_ms: Annotated[int | None, Doc("time since it was done")] = None
 
 
+def hosts_of(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns the rows of a job's hosts."""
+    return formatting.mappings(job.get("hosts"))
+
+
+def stage_text(host: Mapping[str, Any]) -> str:
+    """Describes what a host does in a job."""
+    stage = clean(host.get("stage"))
+    return STAGES.get(stage, stage) or "waits for its turn"
+
+
+def output_lines(host: Mapping[str, Any]) -> list[str]:
+    """Returns the last lines of a host's command; none below the role admin, and from agents of 0.3.0."""
+    output = host.get("output")
+    return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
+
+
+def host_outcome(host: Mapping[str, Any]) -> str:
+    """Returns what a host has installed, and its remarks."""
+    return "; ".join(filter(None, (clean(host.get("packages")), clean(host.get("reason")))))
+
+
+def is_busy(host: Mapping[str, Any]) -> bool:
+    """Returns True for a host that is at work."""
+    return host.get("stage") not in (None, "done", "failed")
+
+
+def at_work(hosts: Sequence[Mapping[str, Any]]) -> str:
+    """Returns what the hosts at work do, as `web-2 rebooting`, and what they wait for."""
+    return ", ".join(
+        with_reason(f"{clean(host.get('node'))} {stage_text(host)}", clean(host.get("reason")))
+        for host in filter(is_busy, hosts)
+    )
+
+
+def job_name(op: str, command: str | None, window: str | None) -> str:
+    return (command or op) + (f" (window {window})" if window else "")
+
+
+def _names(hosts: Iterable[Row]) -> list[str]:
+    return [clean(host.get("node")) for host in hosts]
+
+
+def job_troubles(job: ListedJob) -> Iterator[Trouble]:
+    """Yields the trouble of a job, or the report of a window. No title has a command line: everybody may read it."""
+    name, hosts, progress = (
+        job_name(job.op, job.command, job.window),
+        job.hosts,
+        f"{job.done}/{job.total} hosts done",
+    )
+    rank = Rank.FAILING if job.state == "failed" or job.no_majority else Rank.WELL
+    found = Trouble(name, None, None, rank, job.state, job.reason, job.age_ms, more=f"qd jobs show {job.id}")
+    found = found._replace(causes=(same_row("jobs", job.id, job.state),))
+    changed = [host for host in hosts if host.get("upgraded") or host.get("rebooted")]
+    if job.window and job.state == "done" and not job.failed and changed:
+        yield _report(job, changed, found)
+        return
+    failed = _names(host for host in hosts if host.get("stage") == "failed")
+    names = some_names(
+        failed or _names(host for host in hosts if host.get("stage") != "done") or _names(hosts), 3
+    )
+    left = _names(host for host in hosts if host.get("stage") is None)
+    parts = (
+        f"{shorten(name, COMMAND_CHARS)}: {job.state}, {progress}",
+        job.reason,
+        at_work(hosts),
+        left and f"not started: {', '.join(left)}",
+        f"started by {job.by} at {formatting.date(job.started_at_ms)}; job {job.id}",
+    )
+    printed = next((host for host in hosts if host.get("failed") and output_lines(host)), {})
+    yield found._replace(
+        title=f"{job.op} paused before {names}"
+        if job.state == "paused" and not failed
+        else f"{job.op} on {names}",
+        text="; ".join(part for part in parts if part),
+        label=f"job {elide(name, LABEL_CELLS)}",
+        details=last_lines(f"Last lines on {printed.get('node')}:", output_lines(printed)),
+        end=(f"job {job.id} is {job.state} now,", f"; {progress}"),
+        cause=PAUSED if job.no_majority else "",
+    )
+
+
+def _report(job: ListedJob, changed: list[Row], found: Trouble) -> Trouble:
+    """Returns the report of a window that has ended well, and has changed these hosts."""
+    rebooted = sum(host.get("rebooted") is True for host in changed)
+    counts = f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
+    same = _names(host for host in job.hosts if host.get("stage") and host not in changed)
+    lines = [
+        f"{host.get('node')}{', rebooted' * bool(host.get('rebooted'))}: {host_outcome(host) or 'no upgrade'}"
+        for host in job.hosts
+        if host in changed or (host.get("stage") and host.get("status") != 0)
+    ]
+    if len(lines) > REPORT_LINES:
+        lines[REPORT_LINES:] = [f"and {len(lines) - REPORT_LINES} more"]
+    parts = (f"{job.window}: {counts}", same and f"unchanged: {some_names(same)}", job.reason)
+    return found._replace(
+        subject=job.window or "",
+        title=f"{job.window}, {counts}",
+        text="; ".join(part for part in parts if part),
+        state=REPORT,
+        details=tuple(shorten(line, REPORT_CHARS) for line in lines),
+        is_event=True,
+    )
+
+
 JOBS = ListSpec(
     "jobs",
     ListedJob,
@@ -47,5 +178,12 @@ JOBS = ListSpec(
     asks="nobody",
     other_meshes=None,
     for_alerts=True,
+    watch=Watch(
+        job_troubles,
+        (
+            BuiltinAlert("job failed", "jobs trouble:yes", "10s"),
+            BuiltinAlert("patch report", "jobs report:yes"),
+        ),
+    ),
     single_key="rows",
 )

@@ -9,10 +9,13 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_ar
 
 import msgspec
 
+from agent.core.lists.trouble import Rank, Trouble, Watch
 from agent.core.ops.message import role_suffices
 
 Row = dict[str, Any]
 """A row as it travels. It may have keys that only a later version knows; they are passed on."""
+NAMES = ("name", "subject", "comment", "id", "mount")
+"""Fields that name a row; the first that it has is used."""
 FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
 
 
@@ -90,6 +93,8 @@ class ListSpec(Generic[R]):
     """Further time for a node's answer with `Query.refresh`."""
     for_alerts: bool = False
     """True if `when` of an alert may name it: its rows are states that last, or events that are reported once."""
+    watch: Watch | None = None
+    """What counts as trouble in it, and its built-in alerts."""
     rest: str = ""
     """Says how to get the rows of a `{node}` beyond the `{count}` that were listed."""
     command: str | None = None
@@ -121,6 +126,21 @@ class ListSpec(Generic[R]):
             return msgspec.convert(row, self.row)
         except msgspec.ValidationError:
             return None
+
+    def troubles(self, row: Mapping[str, Any]) -> list[Trouble]:
+        """Returns the troubles of a row; at least one, which may say that it is well."""
+        about = Trouble(next(filter(None, map(row.get, NAMES)), ""), row.get("node"), row.get("node_id"))
+        try:
+            watch = self.watch
+            found = watch and list(watch.troubles(msgspec.convert(row, watch.row or self.row, strict=False)))
+        except msgspec.ValidationError as why:
+            found = [
+                about._replace(rank=Rank.NOTE, words="not understood", reason=str(why), is_current=False)
+            ]
+        return [trouble.completed() for trouble in found or [about]]
+
+    def more_rows(self, more: Row) -> list[Row]:
+        return self.watch.more_rows(more) if self.watch else []
 
     def complete(self, row: Row) -> Row:
         """Returns a row with every declared key, first and in their order."""

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Annotated, Any
 
-from agent.core.lists.daemons import HEALTHS
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from agent.core.lists.daemons import HEALTHS, AnyService, service_troubles
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId, Row
+from agent.core.lists.listing import UNPLACED, Listing
+from agent.core.lists.trouble import Watch
+from agent.core.safe_text import clean
+from agent.core.unanswered import Unanswered
 
 STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """States of a service, trouble first."""
@@ -50,4 +56,69 @@ SERVICES = ListSpec(
     ListedService,
     "daemons, systemd units and containers on each host",
     rest="without --all those in trouble are listed, and they come first",
+    watch=Watch(service_troubles, row=AnyService, is_shown=False),
 )
+
+
+def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
+    """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host. `failing`
+    and `nowhere` are set on the daemons of which that is true."""
+    distinct = once_per_host(services)
+    usage: dict[tuple[Any, Any], Row] = {}
+    for row in distinct:
+        if row.get("kind") == "daemon":
+            usage.setdefault((clean(row.get("node_id")), clean(row.get("name"))), row)
+        elif row.get("wanted_as"):
+            usage[clean(row.get("node_id")), clean(row.get("wanted_as"))] = row
+    failing = {
+        (clean(row.get("node_id")), clean(row.get("wanted_as") or row.get("name")))
+        for row in distinct
+        if row.get("failing") and (row.get("kind") == "daemon" or row.get("wanted_as"))
+    }
+    up = {
+        (clean(row.get("mesh")), clean(row.get("name")))
+        for row in daemons.rows
+        if row.get("state") not in (None, "stopped")
+    }
+    rows = []
+    for row in daemons.rows:
+        key = clean(row.get("node_id")), clean(row.get("name"))
+        more: Row = {"failing": True} if key in failing else {}
+        if row.get("held_back") and (clean(row.get("mesh")), key[1]) not in up and not daemons.missing.names:
+            more["nowhere"] = True
+        if found := usage.get(key):
+            more |= {"cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")}
+        rows.append({**row, **more} if more else row)
+    rows += [
+        {**row, "age_ms": row.get("since_ms")}
+        for row in distinct
+        if row.get("kind") in ("unit", "container") and not row.get("wanted_as")
+    ]
+    return replace(daemons, rows=rows)
+
+
+def gaps_of(services: Listing) -> Listing:
+    """Returns what is missing in the services, for a view that has the daemons, too. Refusals are left out: a node of
+    another mesh may keep its units to itself."""
+    notes = [note for note in services.notes if note.code != UNPLACED]
+    return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes)
+
+
+def once_per_host(rows: Sequence[Row]) -> list[Row]:
+    """Returns the rows without units and containers that another agent on the same host reports too. The one that adopts
+    them stays, or else one that runs as root and so can act on them."""
+
+    def node_of(row: Row) -> str:
+        return clean(row.get("node_id") or row.get("node"))
+
+    def place_of(row: Row) -> tuple[str, ...]:
+        return tuple(clean(row.get(key)) for key in ("boot", "host", "kind", "name"))
+
+    nodes: dict[tuple[str, ...], str] = {}
+    for row in sorted(rows, key=lambda row: (not row.get("wanted_as"), row.get("root") is not True)):
+        nodes.setdefault(place_of(row), node_of(row))
+    return [
+        row
+        for row in rows
+        if row.get("kind") == "daemon" or row.get("boot") is None or nodes[place_of(row)] == node_of(row)
+    ]

@@ -140,10 +140,6 @@ class HardwareMonitor:
     def _is_old(self) -> bool:
         return time.monotonic() - self._hardware.tried_at >= FRESH_S
 
-    def states(self) -> list[tuple[str, str]]:
-        """Returns the name and state of each device, as of the last reading."""
-        return [(each.name, each.state) for each in self._found.devices]
-
     def trouble_began_ms(self) -> int | None:
         """Returns when the latest of the failing devices was first seen failing."""
         return max((each.since_ms for each in self._found.devices if each.state == "failing"), default=None)

@@ -81,10 +81,6 @@ class FailedServices:
             return [Unread("services", "its services are still being read; ask again")]
         return self._host_services.unread() if self.is_reporter() else []
 
-    def states(self) -> list[object]:
-        """Returns what alerts look at in the failed services, as of the last check."""
-        return [(row.kind, row.name, row.state, row.health, row.restarts) for row in self._services or ()]
-
     async def rows(self, *, brief: bool = False) -> list[dict[str, Any]]:
         """Returns a row of `qd failures` for each failed service, the oldest first. `brief`: as of the last check."""
         if not brief or self._services is None:

@@ -6,10 +6,9 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.check_matches import owned_lines
+from agent.alerts.alert_details import owned_lines
 from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
 from agent.core.lists.listing import Listing
-from agent.views.checks import with_line_row
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import START_MS, Mesh
 
@@ -163,9 +162,9 @@ def test_line_that_is_down_is_one_message_for_all_its_hosts_and_checks() -> None
     line = LineDown(
         [CheckHost(f"n{node}", id_text(node)) for node in (1, 2)], ["shop", "api"], "502", "alpha"
     )
-    mesh.checks = with_line_row(Listing(rows, more={LINE_DOWN: msgspec.to_builtins(line)})).rows
+    mesh.checks = rows + CHECKS.more_rows({LINE_DOWN: msgspec.to_builtins(line)})
     ((_, message),) = mesh.notifications()
     assert message.title == "check failed: line of n1, n2 is down" and "2 checks: shop, api" in message.text
     assert "fail on n1, n2 (502)" in message.text
-    mesh.checks = with_line_row(Listing(rows)).rows
+    mesh.checks = rows
     assert mesh.messages() == [("a", "over", "the line of n1, n2 is back after 20 s")]

@@ -218,7 +218,8 @@ def test_job_that_a_dead_host_has_paused_is_part_of_its_message() -> None:
     mesh = Mesh(contacts="a", size=2)
     mesh.run(5)
     mesh.change("dead", 2)
-    mesh.jobs = [{"id": "j1", "op": "reboot", "state": "paused", "no_majority": True, "mesh": "alpha"}]
+    job = {"id": "j1", "op": "reboot", "by": "op", "done": 0, "total": 2, "failed": 0, "started_at_ms": 0}
+    mesh.jobs = [{**job, "hosts": [], "state": "paused", "no_majority": True, "mesh": "alpha"}]
     ((_, message),) = mesh.notifications(100)
     assert message.title == "host down: n2" and "paused" in message.text
     mesh.change("alive", 2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.alerts.disk_alerts import largest_lines
+from agent.alerts.alert_details import largest_lines
 from agent.core.lists.disks import DU
 from tests.agent.alerts.one_sender import Mesh, about, rule
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.alerts.alert_record import Alert, KnownAlerts, Match, new_alert_id
+from agent.alerts.alert_record import Alert, KnownAlerts, new_alert_id
 from agent.alerts.evaluation import AGAIN_AFTER_S, FIRING, FLAPPING_CALM_S, OVER, Evaluation, Now, Rule
+from agent.core.lists.trouble import Trouble
 
 DOWN = ("host down", "n1")
-ROW = Match("web-1", "web-1", "n1", "web-1 is dead")
+ROW = Trouble("web-1", "web-1", "n1", text="web-1 is dead")
 START_MS = 1_750_000_000_000
 
 
@@ -31,10 +32,10 @@ class Play:
         return Now(self.now_s, START_MS + round(self.now_s * 1000))
 
     def dead(self, since_s: float = 0.0) -> None:
-        self.due.add_match(DOWN, ROW._replace(since_s=since_s), self.now)
+        self.due.add_match(DOWN, ROW._replace(since_ms=since_s * 1000), self.now)
 
     def happened(self, since_s: float) -> None:
-        self.due.add_match(DOWN, ROW._replace(since_s=since_s, is_event=True), self.now)
+        self.due.add_match(DOWN, ROW._replace(since_ms=since_s * 1000, is_event=True), self.now)
 
     def back(self) -> None:
         self.due.clear(DOWN, self.now)

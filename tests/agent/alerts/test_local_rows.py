@@ -13,7 +13,6 @@ from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
 from agent.core.lists.listing import Listing, Note, Query
-from agent.node.announcements import ANNOUNCED
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
@@ -64,7 +63,7 @@ def test_failed_container_stays_while_its_engine_does_not_answer() -> None:
         return Listing([failed]) if is_known else Listing([], notes=[Note("web-1", "podman: no answer yet")])
 
     rule = AlertRule(name="any", when="daemons trouble:yes")
-    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [rule], ())  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [rule])  # type: ignore[arg-type]
     assert [row.name for row in asyncio.run(others.rows("daemons"))[0]] == ["db"]
 
 
@@ -82,7 +81,7 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
         return Listing([] if spec.name == "daemons" else [ailing, well] if query.all else [ailing])
 
     spec = AlertRule(name="web", when="daemons node:web !state:running")
-    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [spec], ())  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [spec])  # type: ignore[arg-type]
     speaks = RuleMatcher(spec, "alpha")
     rows, _ = asyncio.run(others.rows("daemons"))
     assert [row.name for row in rows if speaks.matches(row, 0.0)] == ["backup.service"]
@@ -94,6 +93,6 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
 )
 def test_view_is_announced_only_if_all_its_conditions_are(when: str, is_announced: bool) -> None:
     rules = [*BUILTIN.values(), AlertRule(name="own", when=when)]
-    others = RemoteRows("alpha", None, DetailSources(None, None, None), lambda: rules, ANNOUNCED)  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(None, None, None), lambda: rules)  # type: ignore[arg-type]
     assert others.is_announced("daemons") == is_announced and others.is_announced("disks")
     assert not others.is_announced("jobs") and not others.is_announced("meshes")

@@ -6,9 +6,7 @@ from math import inf
 
 from agent.alerts.poll_schedule import CALM_AFTER_S, PollSchedule
 from agent.host.host_events import FIRST_WAIT_MS
-from agent.node.announcements import ANNOUNCED
-from agent.node.upkeep import APART_S
-from agent.spec.builtin_alerts import BUILTIN
+from agent.node.announcements import APART_S
 
 CALM_S = 1000.0
 
@@ -51,12 +49,6 @@ def test_standby_node_fetches_at_once_when_it_takes_over() -> None:
     assert polls.take_due(2.0, lambda view: True) == ["checks"]
     polls.fetched("checks", 2.0, notifies=True, awaits_news=True)
     assert not polls.old_views
-
-
-def test_every_built_in_condition_for_which_hosts_are_asked_is_announced() -> None:
-    """Else its view is fetched every few seconds, which wakes every host. Each node knows the fleet and the jobs itself."""
-    asked = {rule.when for rule in BUILTIN.values() if rule.when.split()[0] not in ("fleet", "jobs")}
-    assert asked == ANNOUNCED.keys()
 
 
 def test_calm_begins_after_all_that_comes_unannounced() -> None:

@@ -5,20 +5,21 @@ from __future__ import annotations
 import tomllib
 import unicodedata
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.alerts.alert_details import change_lines, kill_lines, report_lines
-from agent.alerts.alert_record import Alert, Match
-from agent.alerts.causes import causes_of, death
+from agent.alerts.alert_record import Alert, causes_of
 from agent.alerts.evaluation import Now
 from agent.alerts.event_rows import failures_for_alerts
 from agent.alerts.matchers import RuleMatcher, ViewRows
 from agent.alerts.messages import make_digest, make_notification
-from agent.alerts.recent_starts import RecentStarts
 from agent.core.lists.listing import Listing
+from agent.core.lists.services import with_services
+from agent.core.lists.trouble import Trouble, death
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN, rules_in_force
 from agent.spec.parser import read_spec
@@ -26,20 +27,20 @@ from agent.views.daemons import DaemonRow
 from agent.views.failures import FailureRow
 from agent.views.fleet import NodeRow
 from agent.views.jobs import JobRow
-from agent.views.services import with_services
 from tui.ops.alert_rules import rules_toml
 
 WEB = {"node": "web-1", "node_id": "01", "mesh": "lab"}
+JOB = {"id": "J1", "op": "run", "by": "op", "done": 0, "total": 2, "failed": 1, "started_at_ms": 0}
 UNIT = {**WEB, "kind": "unit", "name": "shop.service", "state": "failed", "reason": "exit status 1: no disk"}
 
 
-def match_of(rule: str, row: Any) -> Match | None:
+def match_of(rule: str, row: Any) -> Trouble | None:
     """Returns the match of a built-in alert, or of a condition."""
     matcher = RuleMatcher(BUILTIN.get(rule) or AlertRule(name="own", when=rule), "lab")
     return matcher.make_match(row, 0.0) if matcher.matches(row, 0.0) else None
 
 
-def alert_of(name: str, match: Match | None, **more: Any) -> Alert:
+def alert_of(name: str, match: Trouble | None, **more: Any) -> Alert:
     assert match is not None
     keys = ("subject", "node", "node_id", "text", "title", "more", "cause", "state", "is_event")
     fields = {key: getattr(match, key) for key in keys} | {
@@ -101,7 +102,7 @@ def test_message_about_a_unit_that_systemd_restarts_has_the_count_and_no_colours
 def test_daemon_that_is_held_back_on_all_hosts_is_one_cause() -> None:
     held = {**WEB, "name": "api", "state": "stopped", "intent": "run", "held_back": "no secret db"}
 
-    def matches(*rows: dict[str, Any]) -> list[Match]:
+    def matches(*rows: dict[str, Any]) -> list[Trouble]:
         found = (
             match_of("service failed", DaemonRow(row, 0.0))
             for row in with_services(Listing([*rows]), []).rows
@@ -149,7 +150,7 @@ def test_message_about_a_unit_has_place_cause_setting_and_command() -> None:
 def test_message_about_a_job_has_the_last_lines_of_the_host_but_its_row_has_not() -> None:
     output = "\n".join(f"line {number}" for number in range(20))
     host = {"node": "web-2", "stage": "failed", "failed": True, "output": output}
-    job = JobRow({"id": "J1", "op": "run", "state": "failed", "hosts": [host]}, 0.0)
+    job = JobRow({**JOB, "state": "failed", "hosts": [host]}, 0.0)
     alert = alert_of("job failed", match_of("job failed", job))
     assert "line 19" not in alert.text, "operators who are no admins may read this text"
     assert "Last lines on web-2:\nline 14\n" in make_notification(alert, "firing", "lab", 0).text
@@ -157,7 +158,7 @@ def test_message_about_a_job_has_the_last_lines_of_the_host_but_its_row_has_not(
 
 def test_title_about_a_job_names_the_host_and_no_command_line() -> None:
     hosts = [{"node": "web-1", "stage": "done"}, {"node": "web-2", "stage": "failed"}]
-    job = {"id": "J1", "op": "run", "state": "failed", "command": "echo " + "secret " * 99, "hosts": hosts}
+    job = {**JOB, "state": "failed", "command": "echo " + "secret " * 99, "hosts": hosts}
     message = make_notification(
         alert_of("job failed", match_of("job failed", JobRow(job, 0.0))), "firing", "lab", 0
     )
@@ -221,7 +222,7 @@ def test_event_from_before_the_first_contact_or_from_yesterday_is_no_news() -> N
     assert match_of("out of memory", failure("oom", 24 * 3600)) is None
 
 
-def reboots(rows: list[FailureRow], *, everybody_here: bool = True) -> dict[str, Match | None]:
+def reboots(rows: list[FailureRow], *, everybody_here: bool = True) -> dict[str, Trouble | None]:
     found = failures_for_alerts(rows, 0.0, everybody_here=everybody_here)
     return {row.id: match_of("unplanned reboot", row) for row in found}
 
@@ -255,7 +256,7 @@ class OneAlert:
     def is_firing(self, key: object) -> bool:
         return self.changes[-1:] == ["firing"]
 
-    def add_match(self, key: object, match: Match, now: Now) -> None:
+    def add_match(self, key: object, match: Trouble, now: Now) -> None:
         self.changes += ["firing"] * (not self.is_firing(key))
 
     def clear(self, key: object, now: Now) -> None:
@@ -297,13 +298,17 @@ def test_figure_that_swings_around_its_threshold_is_one_alert(
             {"state": "stopped", "intent": "run", "held_back": "waits for db", "held_for": "daemon"},
             [True, False],
         ),
-        ({"state": "running", "health": "degraded", "age_ms": 900}, [True, False]),
-        ({"state": "running", "health": "degraded", "age_ms": 900, "restarts": 2}, [False, False]),
+        ({"state": "running", "health": "degraded"}, [True, False]),
+        ({"state": "running", "health": "degraded", "restarts": 2}, [False, False]),
     ],
 )
 def test_planned_work_and_first_starts_are_no_trouble(fields: dict[str, Any], waits: list[bool]) -> None:
-    starts, row = RecentStarts({}), DaemonRow({**WEB, "name": "api", **fields}, 0.0)
-    assert [starts.may_be_well_soon(row, now_s) for now_s in (0.0, 100.0)] == waits
+    view, alerts = ViewRows("daemons", [RuleMatcher(AlertRule(name="all", when="daemons"), "lab")]), Mock()
+    for now_s, age_ms, is_waiting in zip((0.0, 100.0), (900, 100_900), waits, strict=True):
+        view.put_all(
+            [DaemonRow({**WEB, "name": "api", **fields, "age_ms": age_ms}, now_s)], alerts, Now(now_s, 0)
+        )
+        assert alerts.add_match.called != is_waiting
 
 
 def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:

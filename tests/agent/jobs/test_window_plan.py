@@ -6,7 +6,6 @@ import pytest
 from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, described_by
 from agent.alerts.messages import make_notification
-from agent.alerts.row_matches import make_match
 from agent.chain.admin.admin_state import Job
 from agent.chain.admin.windows import window_id
 from agent.chain.hlc import Position
@@ -166,13 +165,13 @@ def test_window_goes_on_without_a_host_that_is_away_at_its_turn_unless_that_has_
 
 def test_closed_window_begins_no_host_and_its_report_names_those_left_out():
     hosts, row = run_window(START + 3 * HOUR, UPGRADED, AWAY)
-    report = make_match(row, 0.0)
+    report = row.troubles[0]
     assert hosts == [] and report.is_event and report.details == ("a, rebooted: web 1 → 2",)
     assert report.text == "night: 1 host patched, 1 rebooted; left out: b (away), c (the window had closed)"
 
 
 def test_report_does_not_ring_as_a_failure():
-    report = make_match(run_window(START + 3 * HOUR, UPGRADED)[1], 0.0)
+    report = run_window(START + 3 * HOUR, UPGRADED)[1].troubles[0]
     alert = Alert(id="a", name="patch report", row=JOB, began_ms=START, **described_by(report))
     assert make_notification(alert, FIRING, "lab", START).type == "info"
 

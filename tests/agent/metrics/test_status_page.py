@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.lists.checks import HostResult, ListedCheck
+from agent.core.lists.disks import DISKS
 from agent.metrics.status_page import Snapshot, render_status
 from tests.needs import needs
 
@@ -47,6 +48,7 @@ SEEN = Snapshot(
             took_ms=43.0,
             recent="-" * 4 + "u" * 20,
             expiring=True,
+            cert_left_ms=4 * 10**8,
             cert_expires_at_ms=NOW_MS + 4 * 10**8,
         ),
         check("shop", "down", recent="u" * 20 + "pudd"),
@@ -80,11 +82,19 @@ def test_page_has_states_figures_and_ages_with_trouble_first() -> None:
         "check failed: shop firing | for 5m",
         "nas dead | for 2m · last heard 2m ago",
         "web-1 alive | CPU 12% · memory 40% · disk 71% · 3s ago",
-        "shop down | for 5m · 99.99% up · probed 12s ago",
         "blog up | for 5m · 43ms · 99.99% up · certificate ends in 4d · probed 12s ago",
+        "shop down | for 5m · 99.99% up · probed 12s ago",
         "backup up | for 5m · 99.99% up · ran 12s ago",
     ]
     assert "lab: no trouble" in render_status(SEEN._replace(hosts=SEEN.hosts[:1], checks=[], alerts=[]))
+
+
+def test_trouble_of_a_list_shows_only_its_title_and_state() -> None:
+    disk = {"node": "nas", "mount": "/data", "device": "PRIVATE", "state": "full", "reason": "PRIVATE"}
+    page = render_status(
+        SEEN._replace(hosts=[], checks=[], alerts=[], troubles={"disks": DISKS.troubles(disk)})
+    )
+    assert words_of(page) == ["/data on nas full | "] and "lab: 1 problem" in page and "PRIVATE" not in page
 
 
 def test_busy_host_is_no_trouble_and_a_lost_contact_is_one_alert() -> None:

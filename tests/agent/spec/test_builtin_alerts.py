@@ -85,5 +85,5 @@ def test_enabled_false_turns_any_alert_off() -> None:
 
 
 def test_alert_without_when_is_refused_with_the_built_in_names() -> None:
-    with pytest.raises(LocalError, match=r"alert host dwon: no `when`; .* host down, unplanned reboot"):
+    with pytest.raises(LocalError, match=r"alert host dwon: no `when`; .* host down, service failed"):
         read_spec('[[alert]]\nname = "host dwon"\nenabled = false')

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agent.core.lists.listing import Listing
+from agent.core.lists.checks import CHECKS
+from agent.views.fleet import NodeRow
 from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
 from tui.cli.status import sentence
-from tui.model.list_troubles import WATCHED
+from tui.model.overview import overview
 
 ON_NAS = {"node": "nas", "node_id": f"{1:016x}", "mesh": "alpha"}
 
@@ -19,9 +20,19 @@ def disk(mount: str, state: str, reason: str | None = None) -> dict[str, Any]:
     return {**ON_NAS, "mount": mount, "state": state, "reason": reason, "since_ms": 120_000}
 
 
+REQUIRED = {
+    "checks": {"kind": "http", "target": "https://example.org"},
+    "jobs": {"op": "run", "by": "op", "done": 0, "total": 1, "failed": 0, "started_at_ms": 0, "hosts": []},
+}
+
+
+def lines_of(name: str, *rows: dict[str, Any], nodes: Any = ()) -> list[Any]:
+    items = LIST_VIEWS[name].items([REQUIRED.get(name, {}) | each for each in rows], 0.0)
+    return [line for line in overview(nodes, 0.0, lists={name: items}) if line.view == name]
+
+
 def sentences(name: str, *rows: dict[str, Any]) -> list[str]:
-    (watched,) = (each for each in WATCHED if each.spec.name == name)
-    return [sentence(each) for each in watched.troubles(LIST_VIEWS[name].items(list(rows), 0.0), 0.0)]
+    return [sentence(each) for each in lines_of(name, *rows)]
 
 
 def test_each_trouble_is_named_with_its_place_and_reason() -> None:
@@ -46,29 +57,30 @@ def test_each_trouble_is_named_with_its_place_and_reason() -> None:
 
 def test_check_that_nobody_probes_is_noted() -> None:
     unknown = {"name": "api", "mesh": "alpha", "state": "unknown", "reason": "secret tok is missing"}
-    [checks] = [each for each in WATCHED if each.noun == "checks"]
-    [found] = checks.troubles(LIST_VIEWS["checks"].items([unknown], 0.0), 0.0)
+    [found] = lines_of("checks", unknown)
     assert found.is_note and sentence(found) == "api unknown: secret tok is missing"
 
 
 def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:
-    [checks] = [each for each in WATCHED if each.noun == "checks"]
     rows = [
-        {"name": name, "state": "down", "hosts": [{"node": each, "node_id": each} for each in hosts]}
+        {
+            "name": name,
+            "state": "down",
+            "hosts": [{"node": each, "node_id": each, "absent": each == "a"} for each in hosts],
+        }
         for name, hosts in (("files", "a"), ("shop", "ab"), ("far", ""))
     ]
-    found = checks.troubles(LIST_VIEWS["checks"].items(rows, 0.0), 0.0, dead={"a"})
+    found = lines_of("checks", *rows, nodes=[NodeRow({"id": "a", "state": "dead"}, 0.0)])
     assert [(sentence(each), each.is_note) for each in found] == [
-        ("files down with a dead host", True),
         ("shop down", False),
         ("far down", False),
+        ("files down with a dead host", True),
     ]
 
 
 def test_line_that_is_down_is_one_trouble() -> None:
-    [checks] = [each for each in WATCHED if each.noun == "checks"]
     line = {"hosts": [ON_NAS], "checks": ["api", "shop"], "detail": "502", "mesh": "alpha"}
-    [said] = sentences("checks", *checks.complete(Listing(more={"line_down": line})).rows)
+    [said] = sentences("checks", *CHECKS.more_rows({"line_down": line}))
     assert said.startswith("line of nas down: all checks of public addresses fail on nas (502)")
 
 
@@ -97,3 +109,16 @@ def test_full_disk_is_on_the_first_screen_and_its_key_leads_to_it() -> None:
             await here.until(lambda: "/data" in (here.app.view_shown().cursor_id() or ""), "the disk's row")
 
     asyncio.run(main())
+
+
+def test_service_counts_as_its_alert_judges_it() -> None:
+    unit = {**ON_NAS, "kind": "unit", "name": "shop.service"}
+    [ignored] = lines_of("daemons", {**unit, "state": "failed", "failing": False})
+    assert ignored.is_note and sentence(ignored) == "shop.service on nas failed"
+    [between_crashes] = lines_of("daemons", {**unit, "state": "running", "failing": True})
+    assert not between_crashes.is_note and sentence(between_crashes) == "shop.service on nas crash looping"
+
+
+def test_row_that_is_not_understood_is_never_taken_for_well() -> None:
+    [said] = sentences("disks", {**disk("/data", "full"), "used": "all of it"})
+    assert said.startswith("/data on nas not understood")

@@ -16,7 +16,8 @@ from agent.views.spans import line_text, line_width
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
-from tui.model.overview import NOTED, Trouble, notice, overview, recovered
+from tui.model import overview as model
+from tui.model.overview import NOTED, TroubleLine, notice, recovered
 from tui.model.trouble_text import trouble_lines, trouble_words
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
@@ -24,6 +25,10 @@ DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": []
 
 def rows(*given: dict[str, Any]) -> list[NodeRow]:
     return [NodeRow(data, 0.0) for data in given]
+
+
+def overview(nodes: Any, now: float, daemons: Any = (), chains: Any = (), **more: Any) -> list[TroubleLine]:
+    return model.overview(nodes, now, lists={"daemons": daemons, "chains": chains}, **more)
 
 
 def overview_lines(*given: dict[str, Any], cells: int = 100, **more: Any) -> list[str]:
@@ -70,9 +75,9 @@ def test_cause_is_on_a_narrow_screen_without_a_key() -> None:
     assert [line[:72].strip() for line in reported] == [
         "✕ late runs on 0 of 1 nodes 2h: web-1 is cordoned, web-2 is cordoned",
         "✕ lost.tar without any copy: no copy is being made",
-        "◐ backup.tar down to one copy: no other node has room",
         "◐ web-3 still out of service: maintenance",
         "◐ noisy on web-1 logs errors: 118 a minute: ERROR db-1 refused",
+        "◐ backup.tar down to one copy: no other node has room",
     ]
 
 
@@ -144,8 +149,8 @@ def test_worst_trouble_comes_first_and_names_lost_daemons() -> None:
     assert reported[0].startswith(" ✕ web-3 dead 12s: ran ledger; process gone") and reported[0].endswith(
         "  fleet "
     )
-    assert reported[1].startswith(" ✕ redis runs on 0 of 1 nodes") and "no node has 4G memory" in reported[1]
-    assert "billing on web-1 crash looping" in reported[2] and "exit status 3; retry in 1:00" in reported[2]
+    assert reported[2].startswith(" ✕ redis runs on 0 of 1 nodes") and "no node has 4G memory" in reported[2]
+    assert "billing on web-1 crash looping" in reported[1] and "exit status 3; retry in 1:00" in reported[1]
     assert "web-2 degraded" in reported[3] and "disk 97 % full" in reported[3]
     assert reported[4].strip() == "and web-4 busy, 1 node runs stale code"
 
@@ -157,7 +162,7 @@ def test_many_in_the_same_trouble_are_one_line_with_as_many_names_as_fit() -> No
         reported = overview_lines(*given, cells=cells, daemons=Daemons.read(looping))
         assert len(reported) == 2 and all(len(line) <= cells for line in reported)
         assert reported[0].startswith(" ✕ 40 nodes dead: web-1, web-10") and "more" in reported[0]
-        assert "3 services crash looping: a, b, c" in reported[1]
+        assert "3 services crash looping: a on web-50, " in reported[1]
 
 
 def test_several_services_that_run_nowhere_are_told_in_the_plural() -> None:
@@ -272,5 +277,5 @@ def test_short_words_of_a_note_keep_its_countdown() -> None:
 
 
 def test_nodes_that_have_left_are_not_worded_as_remaining() -> None:
-    trouble = Trouble(0, "leaving", ("web-1", "web-2"), "left", "nodes")
+    trouble = TroubleLine(0, "leaving", ("web-1", "web-2"), "left", "nodes")
     assert trouble_words(trouble) == "2 nodes have left"

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from agent.core.lists.listing import Listing, Query
-from agent.views.services import distinct_services, with_services
+from agent.core.lists.services import with_services
+from agent.views.services import distinct_services
 from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tui.cli.text_table import list_table

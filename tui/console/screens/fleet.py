@@ -20,7 +20,7 @@ from tui.console.trouble_poll import PanePoll, TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
-from tui.model.overview import Trouble, overview, recovered
+from tui.model.overview import TroubleLine, overview, recovered
 from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
 from tui.model.trouble_text import trouble_lines
 
@@ -59,8 +59,8 @@ class FleetView(PanedTable):
         self.grid.me = lambda: app.fleet.my_id
         self.grid.holders = lambda: app.fleet.publishers
         self.grid.glyphs = app.glyphs
-        self.troubles: list[Trouble] = []
-        self._trouble_of_line: list[Trouble] = []
+        self.troubles: list[TroubleLine] = []
+        self._trouble_of_line: list[TroubleLine] = []
         self._looked_at = float("-inf")
         self.lookout = TroublePoll(app, self, self._look)
         self.peek = PanePoll(app, lambda: self.pane.remake())
@@ -89,13 +89,9 @@ class FleetView(PanedTable):
             (row for row in self.table.items.values() if mesh in (None, row.mesh)),
             now,
             meshes=fleet.directory.rows,
-            daemons=(d for d in self.lookout.daemons.rows.values() if mesh in (None, d.mesh)),
-            chains=(c for c in self.lookout.chains.rows.values() if mesh in (None, c.mesh)),
+            lists=self.lookout.lists(mesh),
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
-            notes=[
-                *ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
-                *self.lookout.list_troubles(mesh, now),
-            ],
+            notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
         app.filled_views |= self.lookout.filled_views()
         looked_ms = app.looks.ago_ms

@@ -6,15 +6,12 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
 from textual.app import ComposeResult
 
-from agent.core.lists.checks import CHECKS
-from agent.core.lists.disks import DISKS
-from agent.core.lists.hardware import HARDWARE
+from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import AWAY, Listing, Query
-from agent.core.lists.patches import PATCHES
-from agent.core.lists.processes import PROCESSES, USAGE
-from agent.core.lists.services import SERVICES
+from agent.core.lists.processes import USAGE
 from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
@@ -211,20 +208,19 @@ class NodeView(ConsoleView):
         if (row := self.row()) is not None:
             with contextlib.suppress(QuarterdeckError):
                 client = await client_for(self.app, client, row.mesh)
-        found = await asyncio.gather(
-            client.fetch(SERVICES, Query(nodes=(node,), all=True)),
-            client.fetch(PROCESSES, Query(nodes=(node,), limit=PROCESSES_SHOWN)),
-            client.fetch(PATCHES, Query(nodes=(node,), brief=True)),
-            client.fetch(DISKS, Query(nodes=(node,))),
-            client.fetch(HARDWARE, Query(nodes=(node,))),
-            client.fetch(CHECKS, Query(nodes=(node,))),
-            return_exceptions=True,
-        )
+        query = Query(nodes=(node,))
+        queries = {name: query for name in WATCHED if LISTS[name].asks == "hosts"} | {
+            "services": replace(query, all=True),
+            "processes": replace(query, limit=PROCESSES_SHOWN),
+            "patches": replace(query, brief=True),
+            "checks": query,
+        }
+        asking = (client.fetch(LISTS[name], each) for name, each in queries.items())
+        found = await asyncio.gather(*asking, return_exceptions=True)
         if node == self._node:
-            keys = ("services", "processes", "patches", "disks", "hardware", "checks")
             self._host_rows = {
                 key: answer.rows
-                for key, answer in zip(keys, found, strict=True)
+                for key, answer in zip(queries, found, strict=True)
                 if isinstance(answer, Listing)
             }
             self.sheet.remake()

@@ -1,0 +1,186 @@
+"""What is wrong with a row of a list, in the one form that alerts, screens and commands read. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from agent.core.safe_text import clean, shorten
+
+DEAD, CUT_OFF, DAEMON, PAUSED = "dead", "cut off", "daemon", "paused"
+"""Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, daemons fail, or a job waits
+for a majority of the nodes."""
+REPORT = "report"
+"""`Trouble.state` of news that tells of nothing wrong."""
+KEY_CHARS, TEXT_CHARS, LINE_CHARS = 256, 900, 1024
+CAUSES_MAX = 256
+OUTPUT_LINES, OUTPUT_CHARS = 6, 140
+"""Output of a program that fits into a message beside its text."""
+
+
+class Rank(IntEnum):
+    WELL = 0
+    """Nothing is wrong. The words are for alerts that people write themselves."""
+    NOTE = 1
+    WARNING = 2
+    """From here on `qd status` counts a problem."""
+    FAILING = 3
+    """The built-in alerts ring for this."""
+
+
+class Trouble(NamedTuple):
+    """One trouble of one row. Most lists need only the fields up to `more`."""
+
+    subject: str
+    """Name of the thing."""
+    node: str | None
+    node_id: str | None
+    rank: Rank = Rank.WELL
+    words: str = ""
+    """What follows its name, as `full` or `crash looping`. Everybody may read them."""
+    reason: str | None = None
+    since_ms: float | None = None
+    """Time in this state."""
+    title: str = ""
+    """Where the trouble is, by default `SUBJECT on NODE`. Everybody may read it, so it has only names and states."""
+    text: str = ""
+    """The first line of a message, by default `TITLE is WORDS: REASON`."""
+    more: str = ""
+    """The command that shows more."""
+
+    # --- on screens
+    label: str = ""
+    """Its name in a list of troubles, if that isn't `subject`."""
+    plural: str = ""
+    """The words behind a count, if `words` don't fit there."""
+    retry_ms: float | None = None
+    """Time until it is tried again."""
+
+    # --- in messages
+    state: str = ""
+    """The state of which `text` speaks. An alert stores it."""
+    details: tuple[str, ...] = ()
+    """Further lines. They may quote logs and name processes."""
+    end: tuple[str, str] | None = None
+    """If an alert ends while the row is like this: the words before and behind `after 5 min`."""
+
+    # --- what it shares with other troubles
+    group: str = ""
+    """Rows with the same group are one alert, as those of all hosts about one network share are."""
+    causes: tuple[str, ...] = ()
+    """Keys that are only ever compared. A receiver gets one message for a cause, whichever alerts have it."""
+    cause: str = ""
+    """DEAD, CUT_OFF, DAEMON or PAUSED."""
+    daemons: tuple[str, ...] = ()
+    """With DAEMON: what fails, as `failing` words it."""
+    missing: tuple[str, ...] = ()
+    """Ids of the nodes that may cause it by being dead."""
+    lag_ms: int = 0
+    """Time by which its row may show the beginning and the end of a cause later than other rows do."""
+
+    # --- when alerts begin and end
+    columns: tuple[str, ...] = ()
+    """For a second trouble of a row: an alert is about it if its `when` names one of these."""
+    is_event: bool = False
+    """True if it happened once and doesn't last: one message, and none for an end."""
+    is_current: bool = True
+    """False if the row doesn't say how things are now, so that it ends no alert."""
+    may_ring: bool = True
+    wait_s: float | None = 0.0
+    """Time for which it has to be seen before it counts, as it may be well soon. None: the time that it has to start."""
+    replaces: tuple[str, ...] = ()
+    """States of an alert on this row that are another trouble, so that this one gets a new message."""
+
+    @property
+    def since_s(self) -> float:
+        return max(0.0, (self.since_ms or 0.0) / 1000)
+
+    def completed(self) -> Trouble:
+        """Returns it with the defaults filled in, and with texts that are clean and fit into the record of an alert."""
+        subject, node, reason = clean(self.subject), clean(self.node), clean(self.reason)
+        title = clean(self.title) or place(subject, node)
+        text = clean(self.text) or (self.words and with_reason(f"{title} is {clean(self.words)}", reason))
+        return self._replace(
+            subject=subject[:KEY_CHARS],
+            node=node or None,
+            node_id=clean(self.node_id) or None,
+            words=clean(self.words),
+            reason=reason,
+            title=title[:KEY_CHARS],
+            text=text[:TEXT_CHARS],
+            more=clean(self.more) if len(self.more) <= KEY_CHARS else "",
+            label=clean(self.label) or subject,
+            state=clean(self.state),
+            details=tuple(clean(line)[:LINE_CHARS] for line in self.details),
+            end=self.end and (clean(self.end[0]), clean(self.end[1])),
+            group=clean(self.group)[:KEY_CHARS],
+        )
+
+
+class BuiltinAlert(NamedTuple):
+    name: str
+    when: str
+    for_: str | int = 0
+
+
+class Watch(NamedTuple):
+    """Declares the trouble of a list."""
+
+    troubles: Callable[[Any], Iterable[Trouble]]
+    """A pure function that yields the troubles of a row; first the one about its state."""
+    alerts: tuple[BuiltinAlert, ...] = ()
+    """Together they match the rows whose rank is FAILING."""
+    noun: str = ""
+    """Several of its rows, if the name of the list doesn't fit."""
+    ends: Mapping[str, str] = {}
+    """For a `Trouble.state`: the sentence about its end, with `{subject}`, `{node}`, `{title}` and `{after}`."""
+    row: type | None = None
+    """The type that `troubles` takes, if rows get further keys before they are judged."""
+    more_rows: Callable[[Mapping[str, Any]], list[dict[str, Any]]] = lambda more: []
+    """Returns rows for the trouble that an answer has beside its rows."""
+    every_s: int = 5
+    """Time between two questions of the first screen."""
+    is_shown: bool = True
+    """False for rows that are past, or that another list has too: only alerts read their trouble."""
+
+
+def worst(troubles: Iterable[Trouble]) -> Trouble:
+    return max(troubles, key=lambda trouble: trouble.rank)
+
+
+def place(subject: str, node: str | None) -> str:
+    return f"{subject} on {node}" if node and node != subject else subject
+
+
+def with_reason(trouble: str, why: str | None) -> str:
+    return f"{trouble}: {why}" if why and why not in trouble else trouble
+
+
+def ignore_advice(setting: str, name: str, node: str | None) -> str:
+    return f'If it doesn\'t matter: {setting} = ["{name}"] in config.toml on {node}'
+
+
+def last_lines(head: str, lines: list[str]) -> tuple[str, ...]:
+    """Returns the end of a program's output for `Trouble.details`."""
+    return (head, *(shorten(clean(line), OUTPUT_CHARS) for line in lines[-OUTPUT_LINES:])) if lines else ()
+
+
+def failing(name: str | None, is_unhealthy: bool = False) -> str:
+    """Returns what fails, so that troubles of different lists agree: `api down` or `api unhealthy`."""
+    return f"{clean(name)} {'unhealthy' if is_unhealthy else 'down'}"[:KEY_CHARS]
+
+
+def death(node_id: str) -> str:
+    """Returns the cause that a host is or was down. It also explains its next boot, and jobs that wait for it."""
+    return f"{DEAD} {node_id}"
+
+
+def ailment(node_id: str | None, what: str) -> str:
+    """Returns the cause that something is wrong on a node. `what` is from `failing`."""
+    return clean(f"{DAEMON} {node_id} {what}")[:KEY_CHARS]
+
+
+def same_row(view: str, row_id: str, condition: str = "") -> str:
+    """Returns the cause of rules that match the same row: for the same condition, or whichever they have."""
+    return clean(f"{view} {row_id} {condition}")[:KEY_CHARS]

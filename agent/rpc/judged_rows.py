@@ -1,0 +1,84 @@
+"""Gathers the rows of a mesh in the form in which their trouble is judged: for alerts, `qd doctor` and the status page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.services import SERVICES, with_services
+from agent.core.lists.trouble import Rank, Trouble, worst
+from agent.core.unanswered import Unanswered
+from discovery.errors import QuarterdeckError
+
+Gather = Callable[[ListSpec[Any], Query], Awaitable[Listing]]
+
+
+async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: bool) -> Listing:
+    """Returns a list of one mesh. Units and containers stand among the daemons, unless they are stopped: most hosts have
+    dozens of those, and they are no trouble."""
+    found = await gather(spec, Query(mesh=mesh, all=spec is DAEMONS, brief=brief))
+    if spec is DAEMONS:
+        services, starts = await _services(gather, mesh, brief), found.more.get("starts", {})
+        unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
+        rows = with_absent_nodes(with_services(found, services.rows).rows)
+        found = Listing.join(found, Listing(missing=services.missing))
+        found.missing.silent.update(name for name, start in starts.items() if start.get("incomplete"))
+        found.rows = [
+            {**row, "agent_age_ms": starts.get(row.get("node"), {}).get("agent_age_ms")}
+            for row in rows
+            if row.get("node") not in unjudged or row["state"] != "running"
+        ]
+    found.rows += spec.more_rows(found.more)
+    return found
+
+
+async def mesh_troubles(
+    gather: Gather, mesh: str, role: str | None, *, brief: bool
+) -> dict[str, list[Trouble]]:
+    """Returns the warnings and failures of each watched list, as this role may see them. A list that can't be gathered has
+    a warning that says so."""
+
+    async def of_list(spec: ListSpec[Any]) -> list[Trouble]:
+        try:
+            rows = spec.for_role((await judged_rows(gather, spec, mesh, brief=brief)).rows, role)
+        except QuarterdeckError as why:
+            return [
+                Trouble(f"the list of {spec.name}", None, None, Rank.WARNING, "unknown", str(why)).completed()
+            ]
+        return [found for row in rows if (found := worst(spec.troubles(row))).rank >= Rank.WARNING]
+
+    return dict(zip(WATCHED, await asyncio.gather(*(of_list(LISTS[name]) for name in WATCHED)), strict=True))
+
+
+async def _services(gather: Gather, mesh: str, brief: bool) -> Listing:
+    """Returns the services of all hosts. Only the brief list keeps the failed ones while systemd or a container engine
+    doesn't answer, so it fills the gaps of the other."""
+    found = await gather(SERVICES, Query(mesh=mesh, brief=brief))
+    gaps = {note.node for note in found.notes}
+    if gaps and not brief:
+        known = await gather(SERVICES, Query(mesh=mesh, brief=True))
+        listed = {(row["node"], row["kind"], row["name"]) for row in found.rows}
+        found.rows += [
+            r for r in known.rows if r["node"] in gaps and (r["node"], r["kind"], r["name"]) not in listed
+        ]
+        found.missing = Unanswered.read(found.missing.fields(), known.missing.fields())
+    return found
+
+
+def with_absent_nodes(rows: list[Row]) -> list[Row]:
+    """Returns the rows of daemons. Those that run nowhere name the dead nodes that had them, if no others are known."""
+    had: dict[Any, list[Any]] = {}
+    for row in rows:
+        if row.get("last_state"):
+            had.setdefault(row.get("name"), []).append(row.get("node_id"))
+    return [
+        {**row, "absent_nodes": row.get("absent_nodes") or had.get(row.get("name"), [])}
+        if row.get("wanted")
+        else row
+        for row in rows
+    ]
