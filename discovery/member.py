@@ -174,26 +174,6 @@ _encode = msgspec.msgpack.Encoder()
 _decode_record = msgspec.msgpack.Decoder(Record)
 
 
-FIXED = frozenset(
-    [
-        "pub",
-        "mesh",
-        "name",
-        "kind",
-        "state",
-        "addrs",
-        "build",
-        "wire",
-        "host",
-        "tags",
-        "millicores",
-        "memory_mib",
-        "workstation",
-        "level",
-        "limit",
-    ]
-)
-"""Fields of a record that keep their length while the node runs."""
 LONGEST: dict[str, object] = {
     "incarnation": LONGEST_INT,
     "version": MOST_VERSIONS,

@@ -11,12 +11,12 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import UNREAD, Query
 from agent.core.lists.services import SERVICES
 from agent.core.lists.trouble import Trouble
 from agent.core.rights import role_of
 from agent.core.self_test_result import last_self_test
-from agent.host.services.containers import Containers
-from agent.host.services.systemd_services import NO_SYSTEMD, SystemdServices
+from agent.host.services.systemd_services import NO_SYSTEMD
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts
@@ -38,8 +38,6 @@ from discovery.links import Link
 from discovery.swim import Swim
 
 PAGE_TIMEOUT_S = 3.0
-NO_ANSWER = ": no answer"
-"""Part of each note on a service manager that is there and doesn't answer, also from older nodes."""
 TROUBLES_NAMED = 10
 """At most this many troubles of one list are named."""
 _RELEASED_NAMES = {"disks": "file systems", "daemons": "services"}
@@ -74,11 +72,11 @@ class DoctorMethods:
 
     async def doctor(self, link: Link, params: Any) -> Any:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
-        others = self._fanout.live_members()
-        way, troubles, notes, of_alerts, pages = await asyncio.gather(
+        others, mesh = self._fanout.live_members(), self._swim.local.record.mesh
+        way, troubles, services, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
-            mesh_troubles(self._lists.gather, self._swim.local.record.mesh, role_of(link.login), brief=False),
-            self._service_notes(),
+            mesh_troubles(self._lists.gather, mesh, role_of(link.login), brief=False),
+            self._lists.gather(SERVICES, Query(mesh=mesh)),
             self._alert_checks(),
             self._fanout.ask(
                 others, "node", lambda member: {"id": id_text(member.id)}, PAGE_TIMEOUT_S, needs="daemons"
@@ -93,14 +91,22 @@ class DoctorMethods:
             if "self_test" not in page:
                 pages.missing.old.add(member.record.name)
         daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
+        notes = {
+            code: [
+                f"{note.node}: {note.text}"
+                for note in services.notes
+                if note.code == code and note.text != NO_SYSTEMD
+            ]
+            for code in (None, UNREAD)
+        }
         return {
             "checks": [
                 *with_host_text(await self._self_checks.run()),
                 way,
                 *self._name_conflicts.checks(),
-                *self._adoption_checks(daemons, [note for note in notes if NO_ANSWER not in note]),
+                *self._adoption_checks(daemons, notes[None]),
                 *of_alerts,
-                *({"what": "services", "ok": None, "text": note} for note in notes if NO_ANSWER in note),
+                *({"what": "services", "ok": None, "text": note} for note in notes[UNREAD]),
                 *(check for name, found in troubles.items() for check in _list_checks(name, found)),
             ],
             "hosts": hosts,
@@ -123,19 +129,6 @@ class DoctorMethods:
         if any(daemon.container for daemon in unmatched):
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
-
-    async def _service_notes(self) -> list[str]:
-        """Returns the notes of all hosts on units and containers that can't be read, each after its node's name."""
-        units, containers, answers = await asyncio.gather(
-            SystemdServices(dict).rows(every=False),
-            Containers(dict, lambda name: None).rows(),
-            self._fanout.ask(self._fanout.live_members(), "own_services", {}, SERVICES.timeout_s),
-        )
-        found = [(self._swim.local.record.name, [*units.lines(), *containers.lines()])]
-        for member, answer in answers.given:
-            remote = answer.get("notes")
-            found.append((member.record.name, remote if isinstance(remote, list) else []))
-        return [f"{node}: {note}" for node, notes in found for note in notes if note != NO_SYSTEMD]
 
 
 def _other_copies(code: RunningCode) -> list[dict[str, Any]]:

@@ -27,7 +27,6 @@ from discovery.links import Link
 
 LOADS_PER_FRAME = 20
 CHANGED_BEFORE_MS = 3_600_000
-SERVICE_KINDS = ("unit", "container")
 
 
 class FleetMethods:

@@ -12,7 +12,6 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES, with_services
 from agent.core.lists.trouble import Rank, Trouble, worst
-from agent.core.unanswered import Unanswered
 from discovery.errors import QuarterdeckError
 
 Gather = Callable[[ListSpec[Any], Query], Awaitable[Listing]]
@@ -23,10 +22,13 @@ async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: 
     dozens of those, and they are no trouble."""
     found = await gather(spec, Query(mesh=mesh, all=spec is DAEMONS, brief=brief))
     if spec is DAEMONS:
-        services, starts = await _services(gather, mesh, brief), found.more.get("starts", {})
+        services, starts = await gather(SERVICES, Query(mesh=mesh, brief=brief)), found.more.get("starts", {})
         unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
         rows = with_absent_nodes(with_services(found, services.rows).rows)
-        found = Listing.join(found, Listing(missing=services.missing))
+        found = Listing.join(found, Listing(missing=services.missing, unread=services.unread))
+        found.missing.silent.update(
+            each.node for each in services.unread if not each.is_absent and each.age_ms is None
+        )
         found.missing.silent.update(name for name, start in starts.items() if start.get("incomplete"))
         found.rows = [
             {**row, "agent_age_ms": starts.get(row.get("node"), {}).get("agent_age_ms")}
@@ -53,21 +55,6 @@ async def mesh_troubles(
         return [found for row in rows if (found := worst(spec.troubles(row))).rank >= Rank.WARNING]
 
     return dict(zip(WATCHED, await asyncio.gather(*(of_list(LISTS[name]) for name in WATCHED)), strict=True))
-
-
-async def _services(gather: Gather, mesh: str, brief: bool) -> Listing:
-    """Returns the services of all hosts. Only the brief list keeps the failed ones while systemd or a container engine
-    doesn't answer, so it fills the gaps of the other."""
-    found = await gather(SERVICES, Query(mesh=mesh, brief=brief))
-    gaps = {note.node for note in found.notes}
-    if gaps and not brief:
-        known = await gather(SERVICES, Query(mesh=mesh, brief=True))
-        listed = {(row["node"], row["kind"], row["name"]) for row in found.rows}
-        found.rows += [
-            r for r in known.rows if r["node"] in gaps and (r["node"], r["kind"], r["name"]) not in listed
-        ]
-        found.missing = Unanswered.read(found.missing.fields(), known.missing.fields())
-    return found
 
 
 def with_absent_nodes(rows: list[Row]) -> list[Row]:

@@ -13,7 +13,6 @@ from discovery.identity import Identity, verify
 from discovery.lifecycle import Cause, CauseCode, State
 from discovery.member import (
     DROPPABLE,
-    FIXED,
     LONGEST,
     RECORD_CONTEXT,
     RECORD_MAX_BYTES,
@@ -28,6 +27,26 @@ from discovery.member import (
 
 ONE = Identity.from_seed(bytes(31) + b"\1")
 TWO = Identity.from_seed(bytes(31) + b"\2")
+FIXED = frozenset(
+    [
+        "pub",
+        "mesh",
+        "name",
+        "kind",
+        "state",
+        "addrs",
+        "build",
+        "wire",
+        "host",
+        "tags",
+        "millicores",
+        "memory_mib",
+        "workstation",
+        "level",
+        "limit",
+    ]
+)
+"""Fields of a record that keep their length while the node runs."""
 
 
 def record(**changes: Any) -> Record:
@@ -72,7 +91,9 @@ def test_every_field_of_a_record_has_its_room_reserved_or_may_be_left_out() -> N
     """A field that is in none of the lists would take the room of others without a word."""
     limits = {field.name: field.type for field in msgspec.inspect.type_info(Record).fields}  # type: ignore[union-attr]
     named = FIXED | LONGEST.keys() | set(DROPPABLE) | {"reason", "causes"}
-    assert limits.keys() - named == set(), "say in discovery/member.py: FIXED, LONGEST or DROPPABLE"
+    assert limits.keys() - named == set(), (
+        "add it to FIXED, or to LONGEST or DROPPABLE in discovery/member.py"
+    )
     assert named - limits.keys() == set()
     for name, longest in LONGEST.items():
         if isinstance(longest, bytes | str):
