@@ -1,6 +1,6 @@
 """Decides when the rows of each view are fetched. Pure.
 
-A fetch wakes every host. So a view whose changes the hosts announce (`agent.node.announcements`) is fetched often only for a
+A fetch wakes every host. So a view whose changes the hosts announce (`Announcements`) is fetched often only for a
 while after news, and otherwise rarely, in case that something changed unannounced.
 """
 

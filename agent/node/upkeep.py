@@ -9,8 +9,11 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
+from math import inf
 
-from agent.node.announcements import Announcements
+from agent.core.lists import LISTS
+from agent.core.lists.listing import Query
+from agent.core.lists.trouble import Rank
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.process import heap
@@ -18,6 +21,7 @@ from agent.process.shutdown import Shutdown
 from agent.process.tasks import contained
 from agent.process.ticker import tick
 from agent.programs.supervisor import failed_commands
+from discovery.errors import QuarterdeckError
 from discovery.wording import counted
 
 GREET_ALONE_S = 0.5
@@ -25,6 +29,47 @@ GREET_S = 30.0
 UPKEEP_S = 5.0
 SAVE_MEMBERS_S = TRIM_S = 60.0
 CLEAN_S = 3600.0
+APART_S = 60.0
+"""Least time between two announcements. The sender still fetches often then, and finds what changes in between."""
+
+
+class Announcements:
+    """Announces that this node's troubles have changed, so that the sender of alerts needn't ask all day.
+    The announcement is a new version of the node's record, which gossip brings to every member."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._announced: object = None
+        self._announced_s = -inf
+
+    async def check(self) -> None:
+        """Announces a change, if there is one and an alert is in force."""
+        parts, now = self._parts, time.monotonic()
+        alerts = parts.api.methods.alerts
+        if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
+            return
+        state = await self._own_troubles(), parts.workload.checks.verdicts()  # checks belong to no node
+        if state != self._announced:
+            self._announced, self._announced_s = state, now
+            parts.gossip.swim.update_self(now)
+            parts.gossip.pool.flush()
+            alerts.members_changed()
+
+    async def _own_troubles(self) -> set[object]:
+        found = set[object]()
+        for spec in (spec for spec in LISTS.values() if spec.watch and spec.asks != "nobody"):
+            try:
+                rows = await self._parts.api.methods.lists.own_rows(spec, Query(brief=True))
+            except QuarterdeckError:
+                found.add(spec.name)
+                continue
+            found.update(
+                (spec.name, spec.id_of(row), each.subject, each.rank, each.words)
+                for row in rows
+                for each in spec.troubles(row)
+                if each.rank > Rank.WELL
+            )
+        return found
 
 
 def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[], Awaitable[None]]]:

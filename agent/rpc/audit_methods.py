@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import msgspec
 
 from agent.chain.admin.audit_rows import AuditEntry
+from agent.chain.replication.rendezvous import REPLICAS_PER_CHAIN
+from agent.chain.verify import NODE_CHAIN
 from agent.context.node_context import NodeContext
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.list_spec import Row
@@ -18,13 +20,79 @@ from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import limit_of, mapping
 from agent.programs.copies.data_service import DataService
+from agent.programs.copies.user_chains import is_user_chain
 from agent.programs.node_chains import NodeChains
-from agent.rpc import chain_rows
 from agent.rpc.lists import ONLY_COPIES
 from discovery.links import Link
 
 AUDIT_MAX = 10_000_000
 REFUSALS_MAX = 2000
+Kept = tuple[str, int | None, int, int]
+"""Name, bytes, records and missing records of a chain that a node keeps."""
+
+
+def kept_chains(rows: Sequence[Row]) -> list[Kept]:
+    """Returns the chains that this node keeps, from the rows of its replicas."""
+    return [
+        (row["chain"], row["bytes"], row["records"], row["missing"])
+        for row in rows
+        if row["kept"] and row["records"]
+    ]
+
+
+def mesh_rows(
+    kept_by_node: Mapping[int, Sequence[Kept]], mesh: str, name_of: Callable[[int], str], hosts: Set[int]
+) -> list[Row]:
+    """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users'
+    chains see `with_size`."""
+    live = set(kept_by_node)
+    found: dict[str, dict[int, Kept]] = {}
+    for holder, chains in kept_by_node.items():
+        for chain in chains:
+            found.setdefault(chain[0], {})[holder] = chain
+    shown = []
+    for name, holders in sorted(found.items()):
+        if is_user_chain(name):
+            continue
+        writer = int(name.removeprefix(NODE_CHAIN), 16) if name.startswith(NODE_CHAIN) else None
+        desired = len(live)
+        if writer is not None:
+            desired = min(REPLICAS_PER_CHAIN, len((live & hosts) - {writer})) + (writer in live)
+        shown.append(
+            _row(
+                name if writer is None else f"{NODE_CHAIN}{name_of(writer)}",
+                mesh,
+                len(holders),
+                desired,
+                leader=None if writer is None or writer not in live else name_of(writer),
+                holders=sorted(name_of(holder) for holder in holders),
+                size=max((size for _, size, _, _ in holders.values() if size is not None), default=None),
+                records=max(records for _, _, records, _ in holders.values()),
+                missing=sum(missing for _, _, _, missing in holders.values()),
+            )
+        )
+    return shown
+
+
+def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
+    """Returns the rows for chains of the spec that have no holder. `unheld`: their replica counts and the reasons."""
+    return [_row(name, mesh, 0, count, held_back=why) for name, (count, why) in unheld.items()]
+
+
+def with_size(row: Row, kept_by_node: Mapping[int, Sequence[Kept]]) -> Row:
+    """Returns a row from `agent.programs.copies`, with the sizes that the holders reported if the row is a chain."""
+    if row["kind"] != "chain":
+        return row
+    found = [chain for chains in kept_by_node.values() for chain in chains if chain[0] == row["name"]]
+    size = max((size for _, size, _, _ in found if size is not None), default=0)
+    records = max((records for _, _, records, _ in found), default=0)
+    return {**row, "size": size, "records": records, "missing": sum(chain[3] for chain in found)}
+
+
+def _row(name: str, mesh: str, held: int, desired: int, **more: Any) -> Row:
+    row = {"name": name, "kind": "chain", "mesh": mesh, "held": held, "desired": desired, "leader": None}
+    row |= {"holders": [], "size": None, "hash": None, "stabilising_ms": 0, "pulls": []}
+    return row | {"records": 0, "missing": 0} | more
 
 
 class AuditMethods:
@@ -110,24 +178,22 @@ class AuditMethods:
         """Returns every artifact and chain of this mesh with its holders, as each live node reports them."""
         mesh, members = self._context.mesh, self._fanout.live_members()
         answers = await self._fanout.ask(members, "own_chains", {})
-        kept = {self._context.id: chain_rows.kept_chains(self._chains.replicas.rows())}
+        kept = {self._context.id: kept_chains(self._chains.replicas.rows())}
         for member, answer in answers.given:
             try:
-                kept[member.id] = msgspec.convert(answer["rows"], list[chain_rows.Kept])
+                kept[member.id] = msgspec.convert(answer["rows"], list[Kept])
             except msgspec.ValidationError:
                 answers.missing.silent.add(member.record.name)
         artifacts = await self._data.requests.chains()
-        rows = [chain_rows.with_size(row, kept) for row in artifacts]
+        rows = [with_size(row, kept) for row in artifacts]
         known_chains = {row["name"] for row in rows if row["kind"] == "chain"}
-        unheld = chain_rows.unheld_rows(self._chains.users.unheld(), mesh)
+        unheld = unheld_rows(self._chains.users.unheld(), mesh)
         rows += [row for row in unheld if row["name"] not in known_chains]
-        rows += chain_rows.mesh_rows(
-            kept, mesh, self._name_of, kept.keys() - self._chains.replicas.non_hosts()
-        )
+        rows += mesh_rows(kept, mesh, self._name_of, kept.keys() - self._chains.replicas.non_hosts())
         return Listing([CHAINS.complete(row) for row in rows], answers.missing)
 
     async def own_chains(self, link: Link, params: Any) -> Any:
-        return {"rows": chain_rows.kept_chains(self._chains.replicas.rows())}
+        return {"rows": kept_chains(self._chains.replicas.rows())}
 
 
 def _by_time(row: AuditEntry | Row) -> tuple[int, str]:

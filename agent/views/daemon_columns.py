@@ -12,7 +12,7 @@ from agent.core.safe_text import elide, shorten_reason
 from agent.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
-from agent.views.list_view import Fields, list_view
+from agent.views.list_view import Fields, is_failing, list_view
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, text_column
 
@@ -121,7 +121,7 @@ VIEW = list_view(
         of_service.hidden("name", "daemon"),
         hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
         hidden("trouble", "flag", "whether it is in trouble", lambda d, now: d.has_trouble),
-        hidden("failing", "flag", "whether the alert `service failed` is about it", lambda d, now: d.is_failing),
+        hidden("failing", "flag", "whether the alert `service failed` is about it", is_failing),
     ),
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
     model=Daemons,

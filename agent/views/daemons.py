@@ -9,7 +9,6 @@ from typing import Any
 from agent.core import formatting
 from agent.core.formatting import number
 from agent.core.lists.daemons import DAEMONS, WAITING_STATES
-from agent.core.lists.trouble import Rank
 from agent.core.quantities import cores_text, size_text
 from agent.core.safe_text import clean
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
@@ -109,11 +108,6 @@ class DaemonRow(ReportedRow):
     def is_unhealthy(self) -> bool:
         """True if it runs but reports that it is degraded or unhealthy."""
         return self.state == "running" and self.health in ("degraded", "unhealthy")
-
-    @property
-    def is_failing(self) -> bool:
-        """True if it has failed, is unhealthy, crashes again and again, or runs nowhere, and isn't ignored."""
-        return self.troubles[0].rank >= Rank.FAILING
 
     @property
     def last_error(self) -> str:

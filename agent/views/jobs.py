@@ -8,10 +8,9 @@ from typing import Any
 from agent.core import formatting
 from agent.core.formatting import number
 from agent.core.lists.jobs import JOBS, at_work, host_outcome, hosts_of, job_name, output_lines, stage_text
-from agent.core.lists.trouble import Rank
 from agent.core.safe_text import clean, shorten, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
-from agent.views.list_view import Fields, States, list_view, or_blank
+from agent.views.list_view import Fields, States, is_failing, list_view, or_blank
 from agent.views.locator import Locator, Term
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden, text_cell, text_column
@@ -36,10 +35,6 @@ class JobRow(ReportedRow):
         self.by = clean(data.get("by"))
         self.command = job_name(self.text("op"), self.text("command"), self.text("window"))
         self.hosts = hosts_of(data)
-
-    @property
-    def has_trouble(self) -> bool:
-        return self.troubles[0].rank >= Rank.FAILING
 
     @property
     def is_report(self) -> bool:
@@ -107,7 +102,7 @@ VIEW = list_view(
         cut=shorten, grows=(2,),
     )),
     hidden=(
-        hidden("trouble", "flag", "whether it has failed, or waits for a majority", lambda j, now: j.has_trouble),
+        hidden("trouble", "flag", "whether it has failed, or waits for a majority", is_failing),
         hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
     ),
     model=lambda: FleetAnswers(JobRow),

@@ -10,6 +10,7 @@ from typing import Any
 
 from agent.core import formatting
 from agent.core.lists.list_spec import NAMES, FieldKind, ListField, ListSpec
+from agent.core.lists.trouble import Rank
 from agent.core.safe_text import clean, elide
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.locator import Kind, Value
@@ -74,6 +75,10 @@ def value_of(field: ListField, row: ReportedRow, now: float) -> Value:
         return row.text(field.key) or None
     value = row.figure(field.key)
     return value + (now - row.received) * 1000 if value is not None and field.key in AGES else value
+
+
+def is_failing(row: ReportedRow, now: float) -> bool:
+    return row.troubles[0].rank >= Rank.FAILING
 
 
 def text_of(field: ListField, row: ReportedRow, now: float) -> str:

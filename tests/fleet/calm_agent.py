@@ -14,7 +14,7 @@ if __name__ == "__main__":
     from agent.alerts import alert_manager, candidacy, evaluator, poll_schedule
     from agent.checks import check_methods, probers
     from agent.cli import main
-    from agent.node import announcements, upkeep
+    from agent.node import upkeep
 
     marker, fetched = Path(sys.argv.pop(1)) / "calm", poll_schedule.PollSchedule.fetched
 
@@ -28,7 +28,7 @@ if __name__ == "__main__":
     poll_schedule.PollSchedule.fetched = note_calm  # type: ignore[method-assign, assignment]
     poll_schedule.CALM_AFTER_S, poll_schedule.CALM_EVERY_S = 2.0, 86_400.0
     poll_schedule.EVERY_S["checks"] = upkeep.UPKEEP_S = 0.5
-    announcements.APART_S = evaluator.ENDS_WAIT_S = 0.0
+    upkeep.APART_S = evaluator.ENDS_WAIT_S = 0.0
     alert_manager.SETTLE_S = candidacy.AGREE_S = 1.0
     check_methods.KEEPER_S = 60.0  # without an answer on a busy machine, the calm would begin too early
     probers.KEEPERS, probers._weight = 1, lambda subject, host: host.name.encode()

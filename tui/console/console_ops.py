@@ -17,7 +17,9 @@ from agent.core.quantities import DEADLINE_MAX_MS
 from agent.core.safe_text import clean
 from agent.views.chains import ChainRow, Chains
 from agent.views.fleet import NodeRow
+from agent.views.jobs import JobRow
 from discovery.errors import QuarterdeckError, Unreachable
+from discovery.wording import counted
 from tui.console.alert_ops import (
     SILENCE_FOR,
     ends_silences,
@@ -26,11 +28,11 @@ from tui.console.alert_ops import (
     ops_of,
     selected_alerts,
 )
-from tui.console.job_ops import forecast_jobs, selected_jobs
 from tui.console.keymap import OP_VERBS, Action
 from tui.console.mesh_queries import client_for
 from tui.console.widgets.dialogs import Confirm, Pick
 from tui.model.blast import Forecast, forecast
+from tui.model.job_plan import left_by_cancel
 from tui.model.op_list import OpEntry, SentOps
 from tui.model.replica_sections import chain_text, held_chains
 from tui.model.rolling_state import rolling_text
@@ -48,6 +50,38 @@ SIDE_BY_SIDE = 8
 """Ops that run at the same time; others wait and are shown as not sent."""
 LEARNT = 8
 """Targets whose daemons are asked for by name; beyond that they are counted."""
+
+
+def selected_jobs(app: QuarterdeckApp) -> list[JobRow]:
+    """Returns the marked jobs of the current view, or the selected one, without those that are over."""
+    view: Any = app.view_shown()
+    found: list[JobRow] = view.table.targets() if view.view == "jobs" else []
+    return [job for job in found if job.state not in ("done", "cancelled")]
+
+
+def forecast_jobs(verb: str, jobs: Sequence[JobRow], data_age_ms: float) -> Forecast:
+    """Returns the forecast of the op for each job."""
+    count = len(jobs)
+    return Forecast(
+        title=VERBS[verb].title.format(n=counted(count, "job")),
+        lines=tuple((f"{job.command}, {job.progress} done", _effect(verb, job)) for job in jobs),
+        warnings=(),
+        danger=False,
+        must_type_count=False,
+        data_age_ms=data_age_ms,
+        count=count,
+    )
+
+
+def _effect(verb: str, job: JobRow) -> str:
+    if verb == "job_resume":
+        failed = ", ".join(clean(host.get("node")) for host in job.hosts if host.get("failed"))
+        retry = f"to try again: `qd jobs resume {job.id} --retry`"
+        return f"continues without {failed}; {retry}" if failed else "continues"
+    ends = "; ".join(
+        ["no further host begins", *map(clean, left_by_cancel(job.data) if verb == "job_cancel" else ())]
+    )
+    return f"{ends}; {job.at_work} and finishes" if job.at_work else ends
 
 
 class ConsoleOps:

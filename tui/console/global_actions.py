@@ -2,22 +2,185 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from agent.core import formatting
+from agent.core.formatting import date
+from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.safe_text import clean
+from agent.rpc.search_hits import Hit
 from agent.views.fleet import FleetChange
 from agent.views.logs import sources_locator
 from agent.views.registry import VIEWS
+from discovery.errors import QuarterdeckError, Refused
 from tui.console.export import Export
-from tui.console.global_search import GlobalSearch
+from tui.console.fleet_poll import Poll
 from tui.console.suspend import Suspend
-from tui.console.unconfirmed_poll import UnconfirmedPoll
 from tui.console.widgets.dialogs import Choice, Help, OpList, Palette
+from tui.console.widgets.search_panel import SearchPanel
 from tui.model.op_list import OP_COLUMNS
+from tui.model.search_results import SearchResults
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
+    from tui.console.screens.base_view import ConsoleView
+
+EVERY_S = 10.0
+A_NODE_S = 0.1
+"""Added for each node, as all of them are asked."""
+VIEW_OF = {
+    "event": "events",
+    "failure": "failures",
+    "audit": "audit",
+    "alert": "alerts",
+    "daemon": "daemons",
+    "service": "daemons",
+    "log": "logs",
+    "change": "changes",
+}
+"""The view that has the rows of each kind of hit."""
+SEEK_S = 4.0
+"""Time for a view to get the row of a hit."""
+
+
+class GlobalSearch:
+    """Holds the last search, so that the panel shows its hits again."""
+
+    def __init__(self, app: QuarterdeckApp) -> None:
+        self._app = app
+        self.text = ""
+        self.error = ""
+        self.results = SearchResults()
+        self._task: asyncio.Task[None] | None = None
+
+    def open(self) -> None:
+        """Shows the panel."""
+        self._app.open_panel(SearchPanel(self))
+
+    def wall_ms(self) -> float:
+        return self._app.wall_ms()
+
+    def start(self, text: str) -> None:
+        """Searches for a text in place of the one before."""
+        self.stop()
+        self.text, self.error, self.results = text, "", SearchResults()
+        client = self._app.session.client
+        if client is None:
+            self.error = "no agent is connected"
+            return
+        self._task = asyncio.create_task(self._run(client, text, self.results))
+
+    def stop(self) -> None:
+        """Ends a search that still runs."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self, client: Any, text: str, results: SearchResults) -> None:
+        try:
+            async with contextlib.aclosing(client.search(text, None, self._app.scope)) as parts:
+                async for part in parts:
+                    results.add(part)
+                    self._app.changed()
+        except QuarterdeckError as why:
+            self.error = clean(str(why))
+        results.waiting = 0
+        self._app.changed()
+
+    def open_hit(self, hit: Hit) -> None:
+        """Opens the view that has the hit, and selects it there."""
+        app, at_ms = self._app, hit["at_ms"]
+        if hit["where"] == "spec":
+            app.specs.applied.show(hit["mesh"], hit["subject"])
+            return
+        name = VIEW_OF.get(hit["where"])
+        if name is None:
+            app.say(f"this version has no view for {clean(hit['where'])}", "error")
+            return
+        view: Any = app.view_of(name)
+        if name == "logs":
+            app.visit(name, sources_locator([f"{hit['node']}/{hit['subject']}"]))
+            view.find = self.text
+            if at_ms is not None:
+                view.read_from(at_ms)
+        else:
+            app.visit(name, app.widest(name))
+            view.seek(hit)
+        app.set_timer(SEEK_S, lambda: self._tell_missing(view, hit))
+
+    def _tell_missing(self, view: ConsoleView, hit: Hit) -> None:
+        """Says that a hit isn't in its view: a view keeps less than the nodes do."""
+        if self._app.view_shown() is view and view.is_seeking():
+            text = f"{date(hit['at_ms'])} {clean(hit['node'])}: {clean(hit['text'])}"
+            self._app.say(f"no longer listed here: {text}", "hot", 3 * SEEK_S)
+
+
+class UnconfirmedPoll(Poll):
+    """Asks the agent from time to time. `Fleet.unconfirmed` has the changes, for the notices."""
+
+    def __init__(self, app: QuarterdeckApp) -> None:
+        super().__init__(app.now)
+        self._app = app
+        self._too_old: Any = None
+        """Client of an agent that can't be asked."""
+
+    def beat(self) -> None:
+        """Asks again if it is time. Called every second."""
+        app, client = self._app, self._app.session.client
+        if client is not None and client is not self._too_old:
+            self.run(EVERY_S + A_NODE_S * len(app.fleet.rows), lambda: self._ask(client))
+
+    async def _ask(self, client: Any) -> None:
+        app = self._app
+        try:
+            rows = (await client.fetch(UNCONFIRMED)).rows
+        except Refused:
+            rows, self._too_old = [], client
+        except QuarterdeckError:
+            return  # the next question may be answered
+        now = app.now()
+        app.fleet.unconfirmed = [
+            {**row, "ends_at": now + float(row.get("left_ms") or 0) / 1000} for row in rows
+        ]
+        app.changed()
+
+    def confirm(self) -> None:
+        """Keeps the changes that the user's key has signed."""
+        app = self._app
+        if app.ops.read_only:
+            app.say("read-only mode: nothing is confirmed", "error")
+        elif app.session.client is None or app.options.find_signer is None:
+            app.say("no agent connected: nothing can be confirmed now", "error")
+        elif not app.fleet.unconfirmed:
+            app.say("nothing waits to be confirmed")
+        else:
+            self.stop()
+            self.run(0.0, lambda: self._confirm(app.session.client, app.fleet.unconfirmed))
+
+    async def _confirm(self, client: Any, waiting: Sequence[dict[str, Any]]) -> None:
+        from tui.ops.confirm import confirm_changes, signed_by
+
+        app = self._app
+        try:
+            assert app.options.find_signer is not None
+            signer = await app.options.find_signer()
+            own = signed_by(waiting, signer)
+            if not own:
+                ids = ", ".join(sorted({clean(row.get("id")) for row in waiting}))
+                return app.say(f"these changes are not yours; `qd confirm {ids}` keeps them", "error")
+            app.say("confirming…")
+            rows = await confirm_changes(client, own, signer)
+        except QuarterdeckError as why:
+            return app.say(f"not confirmed: {clean(str(why))}", "error")
+        failed = [row for row in rows if row["result"] != "done"]
+        if failed:
+            app.say(f"not confirmed: {clean(failed[0]['node'])}: {clean(failed[0]['reason'])}", "error")
+        else:
+            app.say(f"kept: {', '.join(dict.fromkeys(clean(row['what'] or row['op']) for row in rows))}")
+        await self._ask(client)
 
 
 class GlobalActions:

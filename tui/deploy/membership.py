@@ -17,6 +17,8 @@ from agent.core.lists.operators import OPERATORS
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import SEEDS_MAX, create_mesh, read_seeds
 from agent.process.home import write_private
+from agent.programs.copies.member_fitness import CONSOLE
+from agent.views.chains import ChainRow
 from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
@@ -29,7 +31,6 @@ from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
 from tui.client.openssh import with_absolute_path
 from tui.deploy.deploy_host import DeployHost
 from tui.deploy.host_facts import NodeRow
-from tui.deploy.replica_check import able, handed_on, lost
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up, with_settings
 from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
@@ -42,6 +43,43 @@ CALLS_BACK_AFTER_S = 2.0
 """A new node that the mesh hasn't seen by then is told to call the other hosts."""
 LOOK_EVERY_S = 0.3
 UP = ("alive", "degraded", "draining")
+Row = Mapping[str, Any]
+
+
+def able(rows: Iterable[Row], leaving: Collection[str]) -> set[str]:
+    """Returns the names of the remaining nodes that can take replicas. `leaving`: ids."""
+    return {
+        str(row["name"])
+        for row in rows
+        if row["id"] not in leaving
+        and row["state"] in ("alive", "degraded")
+        and row["kind"] != CONSOLE
+        and not row["cordoned"]
+        and row.get("max_role") in (None, "admin")
+        and row["maintenance"] == "active"
+    }
+
+
+def lost(rows: Iterable[Row], chains: Iterable[Row], leaving: Collection[str]) -> list[str]:
+    """Describes replicas that only the leaving nodes hold and nobody else can take."""
+    rows = list(rows)
+    if able(rows, leaving):
+        return []
+    going = {str(row["name"]) for row in rows if row["id"] in leaving}
+    kept = (ChainRow(data, 0.0) for data in chains)
+    return [
+        chain.name for chain in kept if not chain.is_system and chain.holders and going >= {*chain.holders}
+    ]
+
+
+def handed_on(node: str, chains: Iterable[Row], takers: Collection[str]) -> bool:
+    """Returns True if as many takers hold each chain of the node as there are to hold it. In a mesh that is smaller
+    than a chain's count, a drain would otherwise wait forever."""
+    return all(
+        len({*chain.holders} & {*takers}) >= min(int(chain.desired or 1), len(takers))
+        for chain in (ChainRow(data, 0.0) for data in chains)
+        if not chain.is_system and node in chain.holders
+    )
 
 
 class MeshMembership:

@@ -19,13 +19,12 @@ from agent.views.fleet_columns import load_role, node_detail
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.views.graph import load_graph, load_graphs, read_shares
 from agent.views.spans import Line, line_width
-from tui.model import disk_section, engine_sections, hardware_section, node_sections, service_sections
-from tui.model.change_section import changes_before
+from tui.model import engine_sections, host_sections, node_sections, service_sections
 from tui.model.check_page import checks_of_node
+from tui.model.host_sections import changes_before, patch_lines
 from tui.model.last_seen import last_seen, section_title
 from tui.model.page_parts import LABEL_CELLS, fact, section
 from tui.model.page_rows import RowLine
-from tui.model.patch_section import patch_lines
 from tui.model.plot_point import PlotPoint, usage_lines, with_pointer
 
 HOST, ENGINE = "host", "engine"
@@ -69,7 +68,7 @@ def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
         gauge(label, row.figure(key), room, glyphs)
         for key, label in (("cpu", "cpu"), ("mem", "memory"), ("disk", "disk"))
     ]
-    for label, text in disk_section.figure_facts(row):
+    for label, text in host_sections.figure_facts(row):
         lines += fact(label, text, cells)
     return [[(text, "dim") for text, _ in line] for line in lines] if row.is_stale(now) else lines
 
@@ -275,8 +274,8 @@ def _host_sections(
     """Returns the sections about the host that have content: trouble and work under way, then the rest."""
     is_well, busiest = row.state == "alive", service_sections.processes(document, cells, glyphs)
     parts = (
-        ("disks", "disks", disk_section.disks(document, cells, glyphs)),
-        ("hardware", "hardware", hardware_section.hardware(document, cells, glyphs)),
+        ("disks", "disks", host_sections.disks(document, cells, glyphs)),
+        ("hardware", "hardware", host_sections.hardware(document, cells, glyphs)),
         ("services", "units and containers", service_sections.services(document, cells, glyphs)),
         ("checks", "checks", checks_of_node(document, row.id, row.name, cells, glyphs)),
     )

@@ -171,14 +171,14 @@ def failing(name: str | None, is_unhealthy: bool = False) -> str:
     return f"{clean(name)} {'unhealthy' if is_unhealthy else 'down'}"[:KEY_CHARS]
 
 
+def ailment(node_id: str | None, what: str) -> str:
+    """Returns the cause that something is wrong on a node. `what` is from `failing`."""
+    return same_row(DAEMON, str(node_id), what)
+
+
 def death(node_id: str) -> str:
     """Returns the cause that a host is or was down. It also explains its next boot, and jobs that wait for it."""
     return f"{DEAD} {node_id}"
-
-
-def ailment(node_id: str | None, what: str) -> str:
-    """Returns the cause that something is wrong on a node. `what` is from `failing`."""
-    return clean(f"{DAEMON} {node_id} {what}")[:KEY_CHARS]
 
 
 def same_row(view: str, row_id: str, condition: str = "") -> str:

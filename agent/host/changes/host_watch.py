@@ -7,11 +7,14 @@ changed meanwhile.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import os
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Iterator, Mapping
+from io import BytesIO
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -19,13 +22,12 @@ from typing import NamedTuple
 import msgspec
 
 from agent.host.changes.change import Change
-from agent.host.changes.folder_tree import FolderTree
+from agent.host.changes.folder_tree import Folders, FolderTree
 from agent.host.changes.host_parts import HostSigns, addresses, boot, disks
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
-from agent.host.changes.rotated_log import read_new
-from agent.host.changes.state_file import LastState, StateFile
 from agent.process.event_log import wall_ms
+from agent.process.home import write_private
 from agent.process.host_text import host_text
 from agent.process.system.os_info import host_name
 
@@ -48,6 +50,145 @@ RPM_TIMEOUT_S = 60.0
 HISTORY_MS = 30 * 24 * 3_600_000
 """Age of the oldest changes of packages that the first look lists."""
 CLOCK_STEP_MS = 1_000
+RECENT_SHARE = 0.25
+"""Size of the recent changes, as a share of the whole state, from which that is written again."""
+GONE = b""
+LINES_BYTES_MAX = 16 << 20
+"""Maximum that is read of one file; of a longer one the end."""
+
+
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """End of what was read: the file, by its inode, and the number of bytes."""
+
+    inode: int
+    offset: int
+
+
+def read_new(path: Path, position: Position | None, since_ms: int) -> tuple[Iterator[str], Position | None]:
+    """Returns the lines after a position, oldest first, and the new position. Where the file of that position is gone, or
+    without one, all files are read that were written after `since_ms`: then the caller drops the lines that it knows."""
+    try:
+        status = path.stat()
+    except OSError:
+        return iter(()), position
+    same = position is not None and position.inode == status.st_ino and position.offset <= status.st_size
+    older: list[Iterator[str]] = []
+    for file in () if same else _rotated(path, since_ms):
+        if position is not None and file.stat().st_ino == position.inode:
+            older = [_lines(_read(file, position.offset)[1])]  # the files before this one were read
+        else:
+            older.append(_lines(_read(file, 0)[1]))
+    start, data = _read(path, position.offset if same and position is not None else 0)
+    return chain(*older, _lines(data)), Position(status.st_ino, start + data.rfind(b"\n") + 1)
+
+
+def _rotated(path: Path, since_ms: int) -> Iterator[Path]:
+    """Yields the rotated files that were written after `since_ms`, the oldest first."""
+    found = []
+    for file in path.parent.glob(f"{path.name}[.-]*"):
+        try:
+            found.append((file.stat().st_mtime_ns, file))
+        except OSError:
+            continue
+    yield from (file for at_ns, file in sorted(found) if at_ns // 1_000_000 >= since_ms)
+
+
+def _read(path: Path, offset: int) -> tuple[int, bytes]:
+    """Returns the bytes from an offset on, at most the last LINES_BYTES_MAX, and where they begin. Returns none if the file
+    can't be read."""
+    try:
+        if path.suffix == ".gz":
+            with gzip.open(path) as packed:
+                return 0, packed.read(LINES_BYTES_MAX)
+        with path.open("rb") as plain:
+            start = max(offset, os.fstat(plain.fileno()).st_size - LINES_BYTES_MAX)
+            plain.seek(start)
+            return start, plain.read(LINES_BYTES_MAX)
+    except (OSError, EOFError, zlib.error):
+        return offset, b""
+
+
+def _lines(data: bytes) -> Iterator[str]:
+    """Yields the complete lines. A list of all would take more memory than everything else here."""
+    for line in BytesIO(data):
+        if line.endswith(b"\n"):
+            yield host_text(line[:-1])
+
+
+class LastState(msgspec.Struct):
+    """State of the host at the last look."""
+
+    agent: str = ""
+    boot: str = ""
+    kernel: str = ""
+    folders: Folders = msgspec.field(default_factory=dict)
+    addresses: dict[str, str] = msgspec.field(default_factory=dict)
+    disks: dict[str, str] = msgspec.field(default_factory=dict)
+    images: dict[str, str] = msgspec.field(default_factory=dict)
+    logs: dict[str, Position] = msgspec.field(default_factory=dict)
+    packages: dict[str, dict[str, tuple[str, int]]] = msgspec.field(default_factory=dict)
+    """Installed packages of a manager without a log."""
+    seen_ms: int = 0
+    """Time of the last look that found something new."""
+    open_lines: list[str] = msgspec.field(default_factory=list)
+    """Lines of dpkg.log that were read, about the package that dpkg was working on."""
+
+
+class _Recent(msgspec.Struct):
+    """A later state. It has only the folders that differ from the whole state, and no packages."""
+
+    after_ms: int
+    """`seen_ms` of the whole state that it follows. Version 0.3.0 writes that one alone."""
+    state: LastState
+
+
+class StateFile:
+    """The state in `path`, and what has changed since in a second file: a large /etc takes a megabyte, and some programs
+    change a file there every minute. All methods block."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._recent_path = path.with_name(f"{path.name}.recent")
+
+    def load(self) -> LastState:
+        """Returns the stored state; an empty one if there is none."""
+        whole = self._whole()
+        try:
+            recent = msgspec.msgpack.decode(self._recent_path.read_bytes(), type=_Recent)
+        except (OSError, msgspec.MsgspecError):
+            return whole
+        if not whole.seen_ms or recent.after_ms != whole.seen_ms:
+            return whole
+        folders = {
+            key: files for key, files in (whole.folders | recent.state.folders).items() if files != GONE
+        }
+        return msgspec.structs.replace(recent.state, folders=folders, packages=whole.packages)
+
+    def save(self, state: LastState) -> None:
+        """Stores a state, unless only its time is new. OSError."""
+        stored = self.load()
+        if stored.seen_ms and stored == msgspec.structs.replace(state, seen_ms=stored.seen_ms):
+            return
+        whole = self._whole()
+        folders = {
+            key: state.folders.get(key, GONE)
+            for key in whole.folders.keys() | state.folders.keys()
+            if whole.folders.get(key) != state.folders.get(key)
+        }
+        later = msgspec.structs.replace(state, folders=folders, packages={})
+        recent, everything = map(msgspec.msgpack.encode, (_Recent(whole.seen_ms, later), state))
+        same_base = whole.seen_ms and (whole.agent, whole.packages) == (state.agent, state.packages)
+        if same_base and len(recent) < RECENT_SHARE * len(everything):
+            write_private(self._recent_path, recent)
+        else:
+            write_private(self._path, everything)
+            self._recent_path.unlink(missing_ok=True)
+
+    def _whole(self) -> LastState:
+        try:
+            return msgspec.msgpack.decode(self._path.read_bytes(), type=LastState)
+        except (OSError, msgspec.MsgspecError):
+            return LastState()
 
 
 class News(NamedTuple):

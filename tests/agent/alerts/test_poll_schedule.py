@@ -6,7 +6,7 @@ from math import inf
 
 from agent.alerts.poll_schedule import CALM_AFTER_S, PollSchedule
 from agent.host.host_events import FIRST_WAIT_MS
-from agent.node.announcements import APART_S
+from agent.node.upkeep import APART_S
 
 CALM_S = 1000.0
 

@@ -23,10 +23,9 @@ from hypothesis import strategies as st
 from agent.host.changes.change import Change, record_bodies
 from agent.host.changes.folder_tree import owner_name
 from agent.host.changes.host_parts import disks
-from agent.host.changes.host_watch import ALL, HostWatch, News
+from agent.host.changes.host_watch import ALL, HostWatch, News, read_new
 from agent.host.changes.package_lists import apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import dpkg_changes, pacman_changes
-from agent.host.changes.rotated_log import read_new
 from agent.host.control_groups import memory_limits
 from agent.host.disks.folder_sizes import read_sizes
 from agent.host.disks.walk_request import SizesRequest

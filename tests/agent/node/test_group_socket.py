@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.mesh.access.guard import Guard
-from agent.node.group_socket import GroupSocket
+from agent.node.launch import GroupSocket
 from discovery.errors import Refused
 from discovery.links import Link
 from tui.client.host_agent import attach_to_host, may_look

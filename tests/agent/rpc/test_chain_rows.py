@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.rpc.chain_rows import mesh_rows, with_size
+from agent.rpc.audit_methods import mesh_rows, with_size
 
 ONE = "node/0000000000000001"
 GONE = "node/0000000000000009"

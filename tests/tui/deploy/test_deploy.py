@@ -37,12 +37,12 @@ from tui.deploy.host_config import setting, with_setting, with_ssh_port
 from tui.deploy.host_scripts import ssh_port
 from tui.deploy.host_task import HostTask
 from tui.deploy.installation import this_host
+from tui.deploy.membership import handed_on, lost
 from tui.deploy.node_names import node_name
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
 from tui.deploy.procedure import _prepare, plan_text
 from tui.deploy.python_choice import own_python
-from tui.deploy.replica_check import handed_on, lost
 from tui.deploy.service_choice import Request
 from tui.deploy.ssh_login import destination
 from tui.deploy.version_files import first_lines

@@ -25,7 +25,7 @@ from tui.console.keymap import Action
 from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
-from tui.model import disk_section, node_page, plot_point, service_sections
+from tui.model import host_sections, node_page, plot_point, service_sections
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -106,7 +106,7 @@ class NodeView(ConsoleView):
 
     def _disk(self) -> DiskRow | None:
         return next(
-            (each for each in disk_section.disks_of(self._host_rows) if each.id == self.sheet.cursor), None
+            (each for each in host_sections.disks_of(self._host_rows) if each.id == self.sheet.cursor), None
         )
 
     def do_open(self) -> None:

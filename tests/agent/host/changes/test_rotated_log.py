@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
-from agent.host.changes.rotated_log import Position, read_new
+from agent.host.changes.host_watch import Position, read_new
 
 
 def test_each_line_is_read_once_through_rotations(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.host.changes.state_file import LastState, StateFile
+from agent.host.changes.host_watch import LastState, StateFile
 
 
 def large() -> LastState:

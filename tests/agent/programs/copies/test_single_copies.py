@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from agent.programs.copies.artifact_requests import ArtifactRequests
+from agent.programs.copies.data_service import REPORTED_AFTER_S, SingleCopies
 from agent.programs.copies.holdings import Holdings, Item, OwnHoldings
-from agent.programs.copies.single_copies import REPORTED_AFTER_S, SingleCopies
 from agent.programs.reconciler.inputs import LocalFailure
 
 ME, OTHER = 1, 2
