@@ -171,6 +171,10 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     # A row has causes only while the node is degraded.
     for name in ("nodes", "nodes --all", "view") if is_since(opened.version, "0.4.0") else ():
         found[name] = wait_for(lambda name=name: (rows := asked(name))[0]["causes"][0] and rows, "a cause")
+    if is_since(opened.version, "0.4.0"):
+        found["node"]["node"] = wait_for(
+            lambda: (row := asked("node")["node"])["causes"][0] and row, "a cause"
+        )
     for alert in ('\n[[alert]]\nname = "there"\nwhen = "fleet"\n', ""):
         (folder / "spec.toml").write_text(SPEC + alert)
         assert opened.fleet.qd("apply", str(folder / "spec.toml"), "--json").returncode == 0
