@@ -44,6 +44,7 @@ class CheckManager:
         self._checks: dict[str, CheckSpec] = {}
         self._running: CheckMethods | None = None
         self._inbox: HeartbeatInbox | None = None
+        self._removal: asyncio.Task[None] | None = None
         self._tasks = Tasks("checks")
 
     def apply_spec(self, spec: FleetSpec) -> None:
@@ -74,14 +75,13 @@ class CheckManager:
             from agent.checks.heartbeat_inbox import HeartbeatInbox, RunStore
 
             self._inbox = HeartbeatInbox(
-                self._context, RunStore(self.heartbeat, self.own_runs, self.put_runs)
+                self._context, RunStore(self.heartbeat, self.own_runs, self.put_runs), self._removal
             )
         elif wanted and self._inbox is not None:
             self._inbox.spec_changed()
         elif self._inbox is not None:
             inbox, self._inbox = self._inbox, None
-            inbox.remove()
-            self._tasks.spawn(inbox.close())
+            self._removal = self._tasks.spawn(inbox.close(remove=True))
 
     def members_changed(self) -> None:
         if self._running is not None:

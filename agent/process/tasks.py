@@ -2,7 +2,7 @@
 the work is started again after a growing pause, and nothing else is disturbed.
 
 Reports go to the exception handler of the event loop, as those of timers and forgotten tasks do. In an agent that
-handler is `agent.node.part_failures`.
+handler is `agent.node.base.PartFailures`.
 """
 
 from __future__ import annotations
