@@ -13,7 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, copy_code, wait_for
+from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, closed_port, copy_code, wait_for
 from tests.fleet.test_ssh_console import run_over_ssh
 from tests.needs import find
 from tests.stored.releases import COMMITS, argv, code_of, environment, is_since
@@ -246,6 +247,43 @@ def test_agent_with_an_archive_whose_files_were_replaced_works_on_and_can_be_upd
     assert fleet.qd("update", "n1").returncode == 0
     wait_for(lambda: fleet.rows(agent)["n1"]["build"] != build, "it runs the new build")
     assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"
+
+
+def test_alerts_that_fire_during_an_upgrade_from_0_4_0_keep_their_ids_and_ring_once(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
+    codes = {
+        name: shutil.copytree(released["0.4.0"], tmp_path / name, ignore=NO_ARCHIVE) for name in ("a", "b")
+    }
+    agents = [released_agent(fleet, name, code).start() for name, code in codes.items()]
+    fleet.converged(agents)
+
+    def firing() -> dict[str, str]:
+        return {row["id"]: row["title"] for row in fleet.qd_json("alerts") if row["state"] == "firing"}
+
+    def apply(spec: str) -> None:
+        (tmp_path / "spec.toml").write_text(spec)
+        done = run_released_qd(released["0.4.0"], fleet, "apply", str(tmp_path / "spec.toml"), "--yes")
+        assert done.returncode == 0, done.stderr
+
+    with AlertReceiver() as phone:
+        spec = '[[daemon]]\nname = "broken"\ncommand = ["false"]\non = "node=b"\n'
+        spec += f'[[check]]\nname = "port"\nurl = "tcp://127.0.0.1:{closed_port()}"\nevery = "2s"\n'
+        for name in ("service failed", "check failed", "job failed"):
+            spec += f'[[alert]]\nname = "{name}"\nfor = 1\nto = ["{phone.url}"]\n'
+        apply(spec)
+        fleet.qd("run", "--rolling", "--settle", "0", "a", "--", "false")
+        wait_for(lambda: len(phone.received) == 3 and len(firing()) == 3, "all three ring", 120)
+        before = firing()
+        for agent in agents:
+            build = fleet.rows(agent)[agent.name]["build"]
+            replace_code(codes[agent.name], agent)
+            assert fleet.qd("update", agent.name).returncode == 0
+            wait_for(lambda a=agent, old=build: fleet.rows(a)[a.name]["build"] != old, "the new build", 120)
+        wait_for(lambda: firing() == before, "the updates no longer mute them", 120)
+        apply(spec + '[[check]]\nname = "nightly"\nheartbeat = "5s"\ngrace = "1s"\n')
+        later = phone.wait("nightly", timeout_s=120)
+        assert phone.received[3:] == [later]
 
 
 @pytest.mark.soak
