@@ -29,6 +29,7 @@ from agent.chain.hlc import Position, parse_stamp
 from agent.chain.replication import feed_server
 from agent.chain.replication.feed_server import ALERTS, Peer
 from agent.context.node_context import NodeContext
+from agent.core.lists.contacts import AlertGap
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -201,6 +202,13 @@ class AlertManager:
     def count_able(self, name: str) -> int:
         """Returns the number of nodes that can notify the receivers of this alert, without consoles."""
         return self._candidacy.count_able(self.capabilities.by_alert[name])
+
+    def gap(self) -> AlertGap | None:
+        """Returns why trouble may reach nobody; None if at least two hosts can send an alert to somebody."""
+        senders = [self.count_able(name) for name, rule in self.spec.items() if rule.to or rule.run]
+        if not senders:
+            return AlertGap("no_contact")
+        return None if max(senders) > 1 else AlertGap("one_sender" if max(senders) else "no_sender")
 
     def is_notifier(self, name: str) -> bool:
         """Returns True if this node notifies the receivers of this alert now."""
@@ -431,7 +439,7 @@ class AlertManager:
             return []
         from agent.alerts.matchers import can_never_fire  # late: loads agent.views
 
-        # `alert_gap` reports on the built-in ones
+        # `gap` reports on the built-in ones
         with_receivers = [rule for rule in self.spec.values() if (rule.to or rule.run) and not rule.builtin]
         able = {alert.name: self.count_able(alert.name) for alert in with_receivers}
         warnings = [

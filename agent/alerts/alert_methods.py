@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
@@ -207,7 +206,7 @@ class AlertMethods:
                 "alerts": alerts.firing(),
                 "acked": alerts.acked(),
                 "silences": alerts.silences(),
-                GAP: msgspec.to_builtins(find_gap(alerts)),
+                GAP: msgspec.to_builtins(alerts.gap()),
             }
 
     async def own_alerts(self, link: Link, params: Any) -> Any:

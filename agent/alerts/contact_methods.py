@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_gap import find_gap
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.context.node_context import NodeContext
@@ -78,7 +77,7 @@ class ContactMethods:
             reports.setdefault((row.name, row.at_ms), []).append(row)
         own = map(self._row, sorted(self._store.contacts))
         listing = Listing.of(merged(row, reports.get((row.name, row.at_ms), ())) for row in own)
-        listing.missing, listing.more = found.missing, {GAP: msgspec.to_builtins(find_gap(self._alerts))}
+        listing.missing, listing.more = found.missing, {GAP: msgspec.to_builtins(self._alerts.gap())}
         away = self._fanout.away_notes("what it sent is not counted", None) if listing.rows else []
         listing.notes = found.notes + away
         return listing
@@ -92,7 +91,7 @@ class ContactMethods:
         for name in (row["name"] for row in listing.rows if row["last_error"]):
             text = f"{name}: the last attempt failed; `qd contacts` says why, and `qd contacts test {name}` tries again"
             found.append({"what": "contacts", "ok": None, "text": text})
-        if (gap := find_gap(self._alerts)) is not None:
+        if (gap := self._alerts.gap()) is not None:
             found.append({"what": "contacts", "ok": None, "text": gap.sentence})
         return [*self._alerts.doctor_checks(), *found]
 

@@ -61,7 +61,6 @@ from agent.rpc.member_rows import MemberRows
 from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_page import NodePages
 from agent.rpc.node_table import NodeTable
-from agent.rpc.node_trouble import NodeTrouble
 from agent.rpc.op_methods import OpMethods
 from agent.rpc.past_usage import PastUsage
 from agent.rpc.reach_methods import ReachMethods
@@ -72,7 +71,7 @@ from agent.rpc.search_methods import SearchMethods
 from agent.rpc.service_methods import ServiceMethods
 from agent.rpc.spec_methods import SpecMethods
 from agent.rpc.sshd_methods import SshdMethods
-from agent.rpc.trouble_changes import TroubleChanges
+from agent.rpc.trouble_changes import NodeTrouble, TroubleChanges
 from agent.rpc.watch_methods import Watchers, WatchMethods
 from discovery.errors import Refused
 from discovery.links import Handler, Link

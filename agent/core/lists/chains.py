@@ -6,11 +6,7 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
-from agent.core.lists.trouble import (
-    Rank,
-    Trouble,
-    Watch,
-)
+from agent.core.lists.trouble import Rank, Trouble, Watch
 
 ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
 """Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""

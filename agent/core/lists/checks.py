@@ -9,15 +9,7 @@ import msgspec
 
 from agent.core import formatting
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
-from agent.core.lists.trouble import (
-    BuiltinAlert,
-    Rank,
-    Trouble,
-    Watch,
-    last_lines,
-    same_row,
-    with_reason,
-)
+from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, last_lines, same_row, with_reason
 from agent.core.safe_text import shorten
 from discovery.wording import counted, some_names, span_text
 

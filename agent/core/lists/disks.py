@@ -8,14 +8,7 @@ from typing import Annotated
 
 from agent.core import formatting
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
-from agent.core.lists.trouble import (
-    BuiltinAlert,
-    Rank,
-    Trouble,
-    Watch,
-    ignore_advice,
-    same_row,
-)
+from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row
 
 STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
 """States of a file system, the worst first."""

@@ -6,15 +6,7 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
-from agent.core.lists.trouble import (
-    BuiltinAlert,
-    Rank,
-    Trouble,
-    Watch,
-    ignore_advice,
-    same_row,
-    with_reason,
-)
+from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row, with_reason
 
 KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
