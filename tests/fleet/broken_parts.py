@@ -35,7 +35,7 @@ BROKEN = {
     "agent.mesh.network.advertise:AdvertisedAddrs.watch": "addresses",
     "agent.mesh.network.connections:ConnectionPool._keep_link": "links",
     "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
-    "agent.node.group_socket:GroupSocket.begin": "group socket",
+    "agent.node.launch:GroupSocket.begin": "group socket",
     "agent.process.build_id:CodeWatch.check": "upkeep",
     "agent.rpc.watch_methods:Watchers.changed": "views",
 }

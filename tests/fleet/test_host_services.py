@@ -75,7 +75,7 @@ def test_units_containers_and_daemons_are_listed_and_controlled_alike(
         assert node["state"] == "alive" and node["failures"] == 1 and node["reason"] == "pg.service failed"
         doctor = fleet.qd("doctor")
         assert (
-            "n1: pg.service failed: exit status 2" in doctor.stdout
+            "pg.service on n1 has failed: exit status 2" in doctor.stdout
             and "pg.service" in fleet.qd("nodes").stdout
         )
         there.units["pg.service"]["ActiveState"] = "active"

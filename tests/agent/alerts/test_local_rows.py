@@ -12,7 +12,7 @@ from agent.alerts.alert_details import DetailSources
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.remote_rows import RemoteRows
-from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.listing import Listing, Query, Unread
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
@@ -55,16 +55,13 @@ def test_console_whose_window_was_closed_is_not_dead() -> None:
         assert [row["state"] for row in rows.changes()[0]] == [state]
 
 
-def test_failed_container_stays_while_its_engine_does_not_answer() -> None:
-    failed = {"kind": "container", "node": "web-1", "node_id": "1", "name": "db", "state": "failed"}
-
+def test_host_whose_engine_has_never_answered_counts_as_silent_so_that_its_alerts_stay() -> None:
     async def gather(spec: Any, query: Query) -> Listing:
-        is_known = spec.name == "services" and query.brief
-        return Listing([failed]) if is_known else Listing([], notes=[Note("web-1", "podman: no answer yet")])
+        return Listing(unread=[Unread("podman", "podman: no answer yet", node="web-1")])
 
     rule = AlertRule(name="any", when="daemons trouble:yes")
     others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [rule])  # type: ignore[arg-type]
-    assert [row.name for row in asyncio.run(others.rows("daemons"))[0]] == ["db"]
+    assert asyncio.run(others.rows("daemons")) == ([], {"web-1"})
 
 
 def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:

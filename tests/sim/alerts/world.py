@@ -303,8 +303,13 @@ class Agent:
                     {"name": "web", "state": state, "intent": "stop" if host.is_drained else "run", **about}
                 )
                 boots += [
-                    {"source": "boot", "age_ms": (now.s - at_s) * 1000, "first_up": is_first, "down_ms": 1}
-                    | {"at_ms": START_MS + at_s * 1000, "reason": "started again", **about}
+                    {
+                        "source": "boot",
+                        "age_ms": round((now.s - at_s) * 1000),
+                        "first_up": is_first,
+                        "down_ms": 1,
+                    }
+                    | {"at_ms": START_MS + round(at_s * 1000), "reason": "started again", **about}
                     for at_s, is_first in host.boots
                 ]
             elif self.rows[host.id]["state"] == "dead":

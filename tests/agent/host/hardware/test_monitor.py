@@ -81,7 +81,9 @@ def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
             await watched.rows(Query(refresh=True))
         finally:
             mdstat.write_text("")  # ends the thread that waits
-        assert {("md0", "failing"), ("md", "unknown")} <= set(watched.states())
+        assert {("md0", "failing"), ("md", "unknown")} <= {
+            (row.name, row.state) for row in (await watched.rows(Query())).rows
+        }
         monkeypatch.setattr(
             monitor, "READER", Reader("agent.host.hardware.read_host:missing", HardwareRequest, Hardware)
         )
