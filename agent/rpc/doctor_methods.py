@@ -106,7 +106,7 @@ class DoctorMethods:
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, notes[None]),
                 *of_alerts,
-                *({"what": "services", "ok": None, "text": note} for note in notes[UNREAD]),
+                *({"what": "services", "ok": None, "text": text, "of_mesh": True} for text in notes[UNREAD]),
                 *(check for name, found in troubles.items() for check in _list_checks(name, found)),
             ],
             "hosts": hosts,
@@ -149,7 +149,8 @@ def _list_checks(name: str, troubles: Sequence[Trouble]) -> list[dict[str, Any]]
     ]
     if (rest := len(troubles) - TROUBLES_NAMED) > 0:
         texts.append(f"and {rest} more; `qd {LISTS[name].command_name}` lists them")
-    return [{"what": _RELEASED_NAMES.get(name, name), "ok": None, "text": text} for text in texts]
+    what = _RELEASED_NAMES.get(name, name)
+    return [{"what": what, "ok": None, "text": text, "of_mesh": True} for text in texts]
 
 
 class SelfChecks:

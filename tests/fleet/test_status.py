@@ -49,3 +49,14 @@ def test_status_is_well_until_a_daemon_crashes_and_hosts_die(fleet: Fleet, tmp_p
     ]
     done = fleet.qd("status", "--via", "a")
     assert done.returncode == 1 and done.stdout.splitlines()[1].startswith("  2 nodes dead: ")
+
+
+def test_failed_job_is_one_problem_beside_its_alert_and_once_in_doctor(fleet: Fleet, tmp_path: Path) -> None:
+    fleet.boot("a", "b")
+    (tmp_path / "spec.toml").write_text('[[alert]]\nname = "job failed"\nfor = 0\n')
+    assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+    fleet.qd("run", "--rolling", "a", "--", "false")
+    wait_for(lambda: [row["state"] for row in fleet.qd_json("alerts")] == ["firing"], "its alert")
+    trouble = json.loads(fleet.qd("status", "--json").stdout)["trouble"]
+    assert [each["subject"] for each in trouble] == ["job false"]
+    assert fleet.qd("doctor").stdout.count("false: failed, 0/1 hosts done") == 1

@@ -411,9 +411,10 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
     try:
         answer = await client.ask("doctor")
         checks += [
-            _check(str(c.get("what")), c.get("ok"), str(c.get("text") or "no details"), name)
+            _check(str(c.get("what")), c.get("ok"), str(c.get("text") or "no details"), node)
             for c in answer.get("checks") or ()
             if isinstance(c, dict) and c.get("what") != "clock"
+            for node in [None if c.get("of_mesh") else name]  # each node that is asked would repeat it
         ]
         missing = Unanswered.read(answer) if "hosts" in answer else Unanswered(old={name})
         checks += [_check("not checked", None, line, name) for line in missing.lines()]

@@ -65,7 +65,10 @@ async def _services(scope: Scope, words: Sequence[str]) -> int:
     found.rows = sorted(rows if scope.json else distinct_services(rows), key=service_key)
     if scope.json or found.rows:
         return print_list(scope, SERVICES, found, by_name=bool(nodes))
-    out(_all_well((await read_list(scope, SERVICES, nodes, all=True, brief=True)).rows))
+    if found.missing.names or any(not each.is_absent for each in found.unread):
+        out("no failed service is known, but not all could be read")
+    else:
+        out(_all_well((await read_list(scope, SERVICES, nodes, all=True, brief=True)).rows))
     return say_missing(found, by_name=bool(nodes))
 
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.lists import LISTS
-from agent.core.lists.checks import CHECKS
+from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.disks import DISKS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
@@ -147,11 +146,9 @@ async def _node(scope: Scope, text: str) -> None:
         if scope.json:
             document(page)
         else:
-            lists = {
-                "patches": await _patches(resolver, page["node"]),
-                "disks": await _rows_of(resolver, DISKS, page["node"]),
-                "checks": await _rows_of(resolver, CHECKS, page["node"]),
-            }
+            names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
+            found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], page["node"]) for name in names))
+            lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
             out(node_page({**page, **lists}, with_agent=scope.more["all"] or not is_terminal(sys.stdout)))
 
 

@@ -159,7 +159,7 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
 
 
 def sentence(trouble: TroubleLine) -> str:
-    return without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)))
+    return without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)).replace("…", "..."))
 
 
 def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:

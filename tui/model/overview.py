@@ -111,6 +111,9 @@ def overview(
     found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead)]
     listed = {case.subject for trouble in found if trouble.rank < AWAY for case in trouble.cases}
     listed.update(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
+    listed.update(
+        t.subject for of in lists.values() for row in of for t in row.troubles if t.rank > Rank.NOTE
+    )
     found += _alerts(alerts, listed, now)
     return sorted(found, key=lambda trouble: trouble.rank)
 

@@ -162,13 +162,15 @@ class Containers:
         self._engines: dict[Path, Reading[list[_Listed]]] = {}
         self._crashes: dict[str, str | None] = {}
         """Last end of each restarted container that could be read: its reason, or None if it was clean."""
-        self._is_settling = False
+        self.unsettled: set[str] = set()
+        """Containers that ended a moment ago, and had not failed before. Podman may still tell that they were stopped."""
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Commands that the engines carry out now, by container and verb."""
 
     async def rows(self) -> Report[Service]:
         """Lists all containers. Those of an engine without an answer are the last known ones."""
         inspected: list[Container] = []
+        bad = {each.row.name for one in self._engines.values() for each in one.value if each.row.bad}
         with self._search.attempt():
             engines, notes, _ = await running_engines()
             self._search.succeed(notes)
@@ -186,8 +188,8 @@ class Containers:
         self.names = {each.id: each.row.name for each in listed}
         self.images = {name: each.image for name, each in rows.items()}
         lacks_engine = any([self._search.reason, *(reading.reason for reading in self._engines.values())])
-        self.needs_polling = lacks_engine or any(each.row.health is not None for each in listed)
-        self._is_settling = any(map(_ended_just_now, inspected))
+        self.unsettled = {each.name for each in inspected if _ended_just_now(each)} - (bad - self.unsettled)
+        self.needs_polling = lacks_engine or any(each.row.health for each in listed)
         self._ends = {id_: end for id_, end in self._ends.items() if id_ in self.names}
         self._crashes = {id_: end for id_, end in self._crashes.items() if id_ in self.names}
         return Report([each.row for each in rows.values()], unread=self.unread())
@@ -207,11 +209,8 @@ class Containers:
         return self.unread() if ids - self.names.keys() else []
 
     async def failed(self) -> list[Service]:
-        """Returns the containers that crashed, or whose health check fails. Unreachable if that is not certain yet."""
-        found = await self.rows()
-        if self._is_settling:
-            raise Unreachable("podman: still at work on a container that ended")
-        return [row for row in found.rows if row.bad]
+        """Returns the containers that crashed, or whose health check fails."""
+        return [row for row in (await self.rows()).rows if row.bad and row.name not in self.unsettled]
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
         units = {container.unit for container in listed if container.unit}

@@ -22,7 +22,6 @@ from agent.host.services.unit_crashes import units_changed_ns
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
-from discovery.errors import Unreachable
 
 CHECK_EVERY_S = 10.0
 CONTAINERS_EVERY_S = 30.0
@@ -108,9 +107,8 @@ class FailedServices:
         is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
         if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
             self._containers_at = now
-            with contextlib.suppress(Unreachable):  # then those that had failed before are still shown
-                self._containers = await self._host_services.failed_containers()
-                self._containers_changed_ns = changed_ns
+            self._containers = await self._host_services.failed_containers()
+            self._containers_changed_ns = -1 if self._host_services.is_unsettled else changed_ns
         is_unchanged = units_ns is not None and units_ns == self._units_changed_ns
         has_trouble = self._units or any(not each.is_absent for each in self._host_services.unread())
         if asked or has_trouble or not is_unchanged or now - self._units_at >= UNITS_EVERY_S:

@@ -192,6 +192,10 @@ class HostServices:
         """True if the containers can change without a sign in the folders of Podman."""
         return self._containers.needs_polling
 
+    @property
+    def is_unsettled(self) -> bool:
+        return bool(self._containers.unsettled)
+
     async def find(self, args: ServiceArgs) -> FoundService:
         """Finds the unit or container for a name that no daemon has. Refused `unknown`, with the engines that could not be
         asked, `no_answer` or `ambiguous`.

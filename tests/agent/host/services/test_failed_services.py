@@ -47,6 +47,30 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
     assert changes == [[("container", "box")], []]
 
 
+def test_container_that_has_just_ended_hides_no_other_at_the_first_look(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from agent.host.services import containers
+
+    async def two(self: containers.Containers, engine: containers.DockerApi) -> list[containers.Container]:
+        box = await containers.inspect_container(engine, "box")
+        assert box is not None
+        return [box, box._replace(id="cd" * 32, name="young")]
+
+    monkeypatch.setattr(containers.Containers, "_inspect_all", two)
+    monkeypatch.setattr(containers, "_ended_just_now", lambda container: container.name == "young")
+    services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+
+    async def main() -> None:
+        async with container_engine(socket_folder, monkeypatch) as there:
+            there.ends(3)
+            assert [row.name for row in await services.failed_containers()] == [
+                "box"
+            ] and services.is_unsettled
+
+    asyncio.run(main())
+
+
 def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_is_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
