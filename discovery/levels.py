@@ -11,7 +11,7 @@ from discovery.wording import some_names
 if TYPE_CHECKING:
     from discovery.member import Record
 
-LEVEL = 4
+LEVEL = 5
 """Level of this version. Raise it with a release that can do something which others have to know of."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2
