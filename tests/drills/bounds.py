@@ -1,0 +1,44 @@
+"""Gives the time within which a trouble has to reach a contact, for the drills and the simulators alike.
+
+The figures are those of the manual, not of the code, so that a slower agent misses its bound.
+"""
+
+from __future__ import annotations
+
+MARGIN_S = 30
+FOR_S = {
+    "host down": 30,
+    "unplanned reboot": 0,
+    "service failed": 60,
+    "out of memory": 0,
+    "disk full": 60,
+    "hardware failing": 60,
+    "check failed": 0,
+    "certificate expires": 0,
+    "job failed": 10,
+    "patch report": 0,
+    "undo failed": 0,
+    "not watched": 900,
+}
+"""The `for` of each built-in alert, as in docs/alerts.md."""
+
+# The times to notice a trouble.
+DEATH_S = 7  # measured.md: a host freezes, in the worst of 25 runs
+LIST_S = 5  # the sender fetches a list this often
+DISK_S = 45  # disks.md
+ARRAY_S = 60  # hardware.md
+UNWATCHED_S = 45  # from the reading that failed to its row
+BACK_WITHIN_S = 180  # states.md: a host that was shut down
+POWER_CUT_S = 180  # alerts.md: the wait for all hosts
+JOB_HEALTH_S = 300  # jobs.md: a host has to be as well as before
+JOB_REBOOT_S = 600  # jobs.md: a host has to be back
+
+
+def check_notice_s(every_s: float, failures: int = 2) -> float:
+    """Returns the time until a check is down: its failures in a row, of which the last may take the default timeout."""
+    return failures * every_s + min(every_s, 10)
+
+
+def bound_s(alert: str, notice_s: float, for_s: float | None = None) -> float:
+    """Returns the time from a trouble to its message. `for_s` replaces the `for` of the built-in alert."""
+    return (FOR_S[alert] if for_s is None else for_s) + notice_s + MARGIN_S
