@@ -15,6 +15,7 @@ YEAR_MS = 366 * UNIT_MS["d"]
 DEADLINE_MAX_MS = 7 * UNIT_MS["d"]
 """Nodes refuse a longer deadline of a command."""
 _SIZE = re.compile(r"([0-9]{1,18})([KMGT]?)")
+_LONG_UNIT = re.compile(r"(?<=[0-9.][KMGT])i?B$", re.IGNORECASE)
 _DURATION = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)?", re.ASCII)
 
 
@@ -39,9 +40,14 @@ def duration_text(ms: int) -> str:
     return f"{ms // UNIT_MS[unit]}{unit}"
 
 
+def with_short_unit(size: str) -> str:
+    """Returns `10G` for `10GB` and `10GiB`, and so for the other sizes. Any other text stays."""
+    return _LONG_UNIT.sub("", size)
+
+
 def parse_size(value: int | str) -> int:
     """Parses `512K`, `64M`, `2G` (units of 1,024) or a number of bytes. Raises ValueError otherwise."""
-    found = _SIZE.fullmatch(str(value))
+    found = _SIZE.fullmatch(with_short_unit(str(value)))
     if not found:
         raise ValueError(f"{str(value)[:40]!r} is not a size; write it as 512K, 64M or 2G")
     return int(found[1]) * SUFFIXES.get(found[2], 1)

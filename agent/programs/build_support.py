@@ -15,9 +15,19 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.call_params import octets
 from agent.spec import compat
 from agent.spec.parser import read_spec
+from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
-from discovery.levels import BOUND_CERTIFICATES, ORDERS, ROLE_APPEND, SECRETS, UNDOING, supports, too_old
+from discovery.levels import (
+    BOUND_CERTIFICATES,
+    NEWER_CONDITIONS,
+    ORDERS,
+    ROLE_APPEND,
+    SECRETS,
+    UNDOING,
+    supports,
+    too_old,
+)
 from discovery.links import Link
 from discovery.member import Record
 from discovery.sshkey import Certificate
@@ -62,6 +72,14 @@ class BuildSupport:
         unread = [member.record.name for member, answer in answers.given if answer.get("why") is not None]
         if old := [*answers.missing.old, *unread]:
             raise Refused("old_build", too_old(*old, to=f"read {news}"))
+
+    def refuse_misread(self, spec: FleetSpec) -> None:
+        """Raises Refused `old_build` with the names of live hosts that would give a part of this spec another meaning."""
+        if old := [record for record in self._live_hosts() if not supports(record, NEWER_CONDITIONS)]:
+            from agent.spec.compat_0_4 import newer_parts  # late: loads agent.views
+
+            for part in newer_parts(spec):
+                _require(old, NEWER_CONDITIONS, f"read {part}")
 
     def hosts(self) -> dict[str, str]:
         """Returns the names of the other hosts in view that run daemons, by id."""

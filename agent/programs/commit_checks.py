@@ -108,4 +108,5 @@ class CommitChecks:
             for name in pinged.intersection(alert.to or ()):
                 what = f"alert {alert.name}: `to`: {name} was added with --ping, and gets no messages"
                 raise Refused("bad_spec", f"{what}; name another contact")
+        self._build_support.refuse_misread(spec)
         return content

@@ -7,6 +7,8 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from agent.core.quantities import with_short_unit
+
 TABLES: Mapping[str, frozenset[str]] = {
     "daemon": frozenset(
         [
@@ -77,5 +79,7 @@ def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
                 yield "an empty argument"
             if table == "chain" and not OLD_AGE.fullmatch(str(entry.get("keep_for", "1d"))):
                 yield "`keep_for` of a chain in this form"
+            for size in map(str, (entry.get("keep_bytes"), (entry.get("resources") or {}).get("memory"))):
+                yield from [f"the size {size}"] * (with_short_unit(size) != size)
             if any("=" not in term for term in str(entry.get("on") or "=").split(",")):
                 yield "several values of one term in `on`"

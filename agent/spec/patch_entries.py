@@ -52,7 +52,7 @@ def selects(entry: PatchSpec, node: Matched) -> bool:
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """The next window of an entry."""
+    """The next window of an entry. Its text has the next three, so that a wrong schedule shows."""
 
     name: str
     hosts: list[str]
@@ -63,11 +63,14 @@ class Preview(msgspec.Struct, frozen=True):
 
 def preview(entry: PatchSpec, nodes: Iterable[Matched], now_ms: int) -> Preview:
     hosts = sorted(node.name for node in nodes if selects(entry, node))
-    at_ms = next_time(entry.schedule, entry.timezone, now_ms)
+    at_ms = last_ms = next_time(entry.schedule, entry.timezone, now_ms)
+    later: list[str] = []
+    while len(later) < 2 and last_ms and (last_ms := next_time(entry.schedule, entry.timezone, last_ms)):
+        later.append(local_text(last_ms, entry.timezone))
     when = "never" if at_ms is None else f"{local_text(at_ms, entry.timezone)} ({entry.timezone})"
     what = "security fixes" if entry.security else "all upgrades"
     text = (
         f"patch {entry.name}: {what} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
         f"for {duration_text(window_ms(entry))}; {REBOOTS[entry.reboot]}"
-    )
+    ) + f"; then on {' and '.join(later)}" * bool(later)
     return Preview(entry.name, hosts, at_ms, entry.reboot, text)

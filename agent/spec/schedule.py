@@ -6,8 +6,13 @@ one that is repeated counts once. cronsim and the zones are loaded at the first 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import datetime, tzinfo
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cronsim import CronSim
 
 EXAMPLE = 'write minute, hour, day, month and weekday as in a crontab, such as "0 3 * * sun"'
 SHORT_FORMS = {
@@ -19,6 +24,12 @@ SHORT_FORMS = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+WEEKDAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
+MONTHS = (
+    *("january", "february", "march", "april", "may", "june"),
+    *("july", "august", "september", "october", "november", "december"),
+)
+_DAY_NUMBERS = {name: at for at, day in enumerate(WEEKDAYS) for name in (day[:3], str(at))}
 CLOCK_CHANGE_MS = 2 * 3_600_000
 """Largest step of a zone's clocks."""
 
@@ -35,6 +46,32 @@ def check_schedule(schedule: str) -> None:
         raise ValueError(f"{str(why).lower()}; {EXAMPLE}") from why
     if first is None:
         raise ValueError("there is no such day; correct its day, month or weekday")
+
+
+def as_in_crontab(schedule: str) -> str:
+    """Returns a schedule in lower case, with `sun` for `sunday`, and two ranges for one that passes the end of the week,
+    such as `sat-sun`. Versions up to 0.4.0 read only this form."""
+
+    def short(word: re.Match[str]) -> str:
+        return word[0][:3] if any(name.startswith(word[0]) for name in (*WEEKDAYS, *MONTHS)) else word[0]
+
+    def in_one_week(days: re.Match[str]) -> str:
+        first, last = _DAY_NUMBERS.get(days[1], 0), _DAY_NUMBERS.get(days[2], 7)
+        return f"{first}-6,0-{last}" if first > last else days[0]
+
+    text = re.sub(r"(?<![@a-z])[a-z]{4,}", short, schedule.strip().lower())
+    return re.sub(r"(\w+)-(\w+)(?=(,\S*)?$)", in_one_week, text)
+
+
+def has_seconds(schedule: str) -> bool:
+    """Returns True for a schedule of six fields, whose first is seconds."""
+    return len(schedule.split()) == 6
+
+
+def times_a_day(schedule: str) -> int:
+    """Returns how often a checked schedule is due on each of its days."""
+    fields = _iterate(schedule, datetime.fromtimestamp(0, _zone("UTC")))
+    return len(fields.hours) * len(fields.minutes) * len(fields.seconds)
 
 
 def check_timezone(name: str) -> None:
@@ -70,11 +107,15 @@ def local_text(at_ms: int, timezone: str) -> str:
 
 
 def _times(schedule: str, timezone: str, from_ms: int, *, reverse: bool = False) -> Iterator[int]:
+    for time in _iterate(schedule, datetime.fromtimestamp(from_ms // 1000, _zone(timezone)), reverse=reverse):
+        yield round(time.timestamp()) * 1000
+
+
+def _iterate(schedule: str, start: datetime, *, reverse: bool = False) -> CronSim:
     from cronsim import CronSim
 
-    start = datetime.fromtimestamp(from_ms // 1000, _zone(timezone))
-    for time in CronSim(SHORT_FORMS.get(schedule.strip().lower(), schedule), start, reverse):
-        yield round(time.timestamp()) * 1000
+    plain = as_in_crontab(schedule)
+    return CronSim(SHORT_FORMS.get(plain, plain), start, reverse)
 
 
 def _zone(name: str) -> tzinfo:

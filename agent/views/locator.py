@@ -18,13 +18,13 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from agent.core.lists.listing import ROWS_PER_NODE, Query
-from agent.core.quantities import SUFFIXES, duration_ms
+from agent.core.quantities import SUFFIXES, duration_ms, with_short_unit
 
 Kind = Literal["text", "word", "number", "share", "duration", "flag"]
 """Type of a column's values. `word` matches from the start (states, kinds, ids), `text` anywhere.
 
 Shares are typed in percent; durations are typed as `30s`, `5m` or `2d` and stored in milliseconds. Numbers may end in K, M,
-G or T.
+G or T, also with B or iB behind that.
 """
 FIGURE_KINDS = ("number", "share", "duration")
 Value = str | float | bool | None
@@ -457,8 +457,8 @@ def _figure(text: str, kind: Kind, term: Term) -> float:
     try:
         if kind == "duration":
             figure = duration_ms(text, None)
-        elif kind == "number" and text[-1:].upper() in SUFFIXES:
-            figure = float(text[:-1]) * SUFFIXES[text[-1].upper()]
+        elif kind == "number" and (size := with_short_unit(text).upper())[-1:] in SUFFIXES:
+            figure = float(size[:-1]) * SUFFIXES[size[-1]]
         else:
             figure = float(text.rstrip("%") if kind == "share" else text)
     except ValueError:

@@ -21,7 +21,6 @@ from tui.ops.apply_spec import (
     CurrentSpec,
     SpecTarget,
     blank_apply,
-    dead_alerts,
     describe_spec,
     diff_with_current,
     find_target,
@@ -29,6 +28,7 @@ from tui.ops.apply_spec import (
     read_current,
     send_spec,
     spec_warnings,
+    why_refused,
 )
 from tui.ops.condition import Condition, new_condition
 from tui.ops.scope import Scope, say
@@ -90,10 +90,18 @@ async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
         earlier = history.find(name)
         text = await history.text(earlier)
     mend = f"; correct it in a file: `qd specs show {earlier.id} >fleet.toml`"
-    return await _apply(scope, earlier.id, text, _checked(earlier.id, text, mend), condition)
+    return await _apply(scope, earlier.id, text, _checked(earlier.id, text, mend), condition, is_earlier=True)
 
 
-async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition: Condition | None) -> int:
+async def _apply(
+    scope: Scope,
+    path: str,
+    text: str,
+    spec: FleetSpec,
+    condition: Condition | None,
+    *,
+    is_earlier: bool = False,
+) -> int:
     from tui.keys.signers import choose_signer
 
     timeout_s = scope.timeout_s
@@ -102,7 +110,7 @@ async def _apply(scope: Scope, path: str, text: str, spec: FleetSpec, condition:
         now = await read_current(goal, timeout_s)
         if now.unconfirmed is not None and not scope.more["dry_run"]:
             return _refuse_unconfirmed(scope, goal, now, now.unconfirmed)
-        if why := dead_alerts(spec, now):
+        if not is_earlier and (why := why_refused(spec, now)):
             raise Fail(USAGE, f"{path}: {why}")
         diff = diff_with_current(now, spec, goal.rows)
         warnings = await spec_warnings(goal, now, spec, text)

@@ -252,11 +252,11 @@ class SpecEditor:
         """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
         error in the spec."""
         from agent.spec.parser import read_spec
-        from tui.ops.apply_spec import change_lines, dead_alerts, diff_with_current, spec_warnings
+        from tui.ops.apply_spec import change_lines, diff_with_current, spec_warnings, why_refused
 
         app = self._app
         spec = read_spec(text)
-        if why := dead_alerts(spec, now):
+        if edit is not None and (why := why_refused(spec, now)):  # else it was applied before
             raise LocalError(why)
         diff = diff_with_current(now, spec, goal.rows)
         preview = change_lines(now, diff, await spec_warnings(goal, now, spec, text))

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import hashlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
@@ -87,21 +88,26 @@ def describe_spec(now: CurrentSpec) -> str:
     return f"by {now.by}{old}"
 
 
-def dead_alerts(spec: FleetSpec, now: CurrentSpec) -> str:
-    """Returns why a new alert could never fire; empty if each can. Alerts that are in force already may stay, because
-    0.1.0 accepted such ones."""
-    if not spec.alert or now.spec is None:
+def why_refused(spec: FleetSpec, now: CurrentSpec) -> str:
+    """Returns why a new entry can't do what it was written for; empty if each can. Entries that are in force already may
+    stay, because earlier versions accepted such ones."""
+    from agent.spec.slips import find_slips
+
+    if now.spec is None:
         return ""
+    in_force = [*now.spec.alert, *now.spec.patch]
+    slips = (slip.text for slip in find_slips(spec) if slip.is_grave and slip.entry not in in_force)
+    return next(chain(slips, _dead_alerts(spec, {alert.when for alert in now.spec.alert})), "")
+
+
+def _dead_alerts(spec: FleetSpec, known: Container[str | None] = ()) -> Iterator[str]:
+    """Yields why an alert could never fire, unless its condition is `known`."""
     from agent.alerts.matchers import can_never_fire
     from agent.spec.builtin_alerts import rules_in_force
 
-    known = {alert.when for alert in now.spec.alert}
-    found = (
-        f"alert {a.name}: {why}"
-        for a in rules_in_force(spec.alert)
-        if a.when not in known and (why := can_never_fire(a))
-    )
-    return next(found, "")
+    for alert in rules_in_force(spec.alert):
+        if alert.when not in known and (why := can_never_fire(alert)):
+            yield f"alert {alert.name}: {why}"
 
 
 async def find_target(client: Client, rows: Sequence[Row], mesh: str) -> SpecTarget:
@@ -221,6 +227,7 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     from agent.spec.builtin_alerts import BUILTIN
     from agent.spec.check_rules import check_warnings
     from agent.spec.command_warnings import command_warnings
+    from agent.spec.slips import find_slips
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
     unheard = (
@@ -228,8 +235,10 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
         for alert in spec.alert
         if alert.to is None and not alert.run and alert.enabled and alert.name not in BUILTIN
     )
+    slips = (*(slip.text for slip in find_slips(spec)), *_dead_alerts(spec))
+    lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
     return [
-        *(f"! {line}" for line in (*command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)),
+        *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
     ]
 

@@ -12,6 +12,8 @@ import pytest
 
 from agent.programs.build_support import BuildSupport, reads_spec
 from agent.spec.compat import unsupported_keys
+from agent.spec.compat_0_4 import COLUMNS, VALUES
+from agent.spec.parser import read_spec
 from discovery.errors import Refused, Unreachable
 from discovery.sshkey import blob_of
 from discovery.sshsig import SignerKey
@@ -33,6 +35,7 @@ PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zon
         ('[[daemon]]\nname = "web"\ncommand = ["a"]\non = "node=a,b"\n', "several values"),
         (PLAIN + 'keep_for = "7d"\n', None),
         (PLAIN + "keep_for = 600\n", "`keep_for`"),
+        (PLAIN + 'keep_bytes = "64MB"\n', "the size 64MB"),
         ("\ufeff" + PLAIN, "byte-order mark"),
     ],
 )
@@ -120,3 +123,34 @@ def test_reads_spec_answers_with_the_reason_or_none() -> None:
     link: Any = None
     assert asyncio.run(reads_spec(link, {"content": PLAIN.encode()})) == {"why": None}
     assert asyncio.run(reads_spec(link, {"content": b'[[nonsense]]\nname = "x"\n'}))["why"]
+
+
+@pytest.mark.parametrize(
+    ("text", "part"),
+    [
+        ('[[alert]]\nname = "a"\nwhen = "disks free<10G state:f,ok 10GB"', None),
+        ('[[check]]\nname = "c"\nheartbeat = "0 3 1-5 JAN SUN-SAT"', None),
+        ('[[alert]]\nname = "a"\nwhen = "disks free<10GB"', "the size 10GB in `when`"),
+        ('[[alert]]\nname = "a"\nwhen = "hardware"', "the view hardware"),
+        ('[[alert]]\nname = "a"\nwhen = "disks used > 90"', "the column used"),
+        ('[[alert]]\nname = "a"\nwhen = "disks state:full,hang"', "state:hang"),
+        ('[[check]]\nname = "c"\nheartbeat = "0 3 * * sunday"', 'the schedule "0 3 * * sunday"'),
+    ],
+)
+def test_what_came_after_0_4_0_is_refused_while_a_host_runs_that(
+    text: str, part: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here that version also lacks a view, a column and a state."""
+    monkeypatch.delitem(COLUMNS, "hardware")
+    monkeypatch.setitem(COLUMNS, "disks", "free state")
+    monkeypatch.setitem(VALUES, ("disks", "state"), "full ok")
+    host = SimpleNamespace(id=1, name="web-1", is_host=True, level=4, back_within_s=0, fresh=True)
+    member = SimpleNamespace(id=1, present=True, record=host)
+    swim = SimpleNamespace(members={1: member}, local=None)
+    support = BuildSupport(cast(Any, swim), FanoutOver([member], cast(Any, None)), cast(Any, None))
+    if part is not None:
+        with pytest.raises(Refused, match=r"^web-1 runs an older version") as refused:
+            support.refuse_misread(read_spec(text))
+        assert refused.value.code == "old_build" and part in str(refused.value)
+        host.level = 5
+    support.refuse_misread(read_spec(text))

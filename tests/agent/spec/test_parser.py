@@ -203,8 +203,8 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         (daemon("resources={cpu=inf}"), "daemon a: `resources.cpu`: expected a number <= "),
         (daemon("resources={memory=0}"), "daemon a: `resources.memory`: expected a whole number >= 1"),
         (
-            daemon("resources={memory='512MB'}"),
-            "daemon a: `resources.memory`: '512MB' is not a size; write it",
+            daemon("resources={memory='512 MB'}"),
+            "daemon a: `resources.memory`: '512 MB' is not a size; write it",
         ),
         (
             daemon("resources={memory='1.5G'}"),

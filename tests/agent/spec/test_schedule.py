@@ -55,3 +55,19 @@ def test_text_that_is_no_schedule_is_refused_with_advice(text):
 def test_unknown_time_zone_is_refused_with_an_example(name):
     with pytest.raises(ValueError, match=BERLIN):
         check_timezone(name)
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("0 3 * * Sunday", "0 3 * * 0"),
+        ("0 3 * * sat-sun", "0 3 * * 6,0"),
+        ("0 3 * * friday-monday,wed", "0 3 * * 5,6,0,1,3"),
+        ("0 3 * * 5-0", "0 3 * * 5,6,0"),
+        ("0 3 1-6 january,sept tues", "0 3 1-6 1,9 2"),
+        ("0 3 * * sun-sun", "0 3 * * 0"),
+        ("0 3 * * 1-7/2", "0 3 * * 1,3,5,7"),
+    ],
+)
+def test_whole_names_and_ranges_over_the_weekend_are_read_as_meant(written: str, meant: str) -> None:
+    assert times(written, "2027-01-01T00:00Z", 20) == times(meant, "2027-01-01T00:00Z", 20)

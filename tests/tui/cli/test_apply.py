@@ -315,6 +315,30 @@ def test_new_alert_that_could_never_fire_is_refused_and_one_in_force_stays(
     assert qd(idle.replace("state:down", "state:off"), "--yes") == 2
 
 
+def test_slip_is_refused_with_its_cause_and_only_warned_of_while_it_is_in_force(
+    qd: Qd, agent: JudgingAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slip = SPEC + '[[alert]]\nname = "room"\nwhen = "disks free<10 GB"\n'
+    cause = "alert room: `when`: `GB` would be searched for as a word; "
+    assert qd(slip, "--yes") == 2 and cause in qd.err and not agent.asked
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("tui.cli.apply.why_refused", lambda spec, now: "")
+        assert qd(slip, "--yes") == 0
+    assert qd(slip.replace('["web"]', '["web", "-v"]'), "--yes") == 0 and f"! {cause}" in qd.err
+    assert qd(slip + 'for = "5m"\n', "--yes") == 2
+
+    async def earlier_text(spec: object) -> str:
+        return slip
+
+    async def read_history(client: object, mesh: str) -> SimpleNamespace:
+        return SimpleNamespace(find=lambda name: SimpleNamespace(id=name), text=earlier_text)
+
+    monkeypatch.setattr("tui.ops.spec_history.read_history", read_history)
+    assert qd(SPEC, "--yes") == 0
+    assert qd(None, "--restore", "previous", "--yes") == 0 and f"! {cause}" in qd.err
+
+
 def test_file_saved_on_windows_is_normalised_before_sending(
     qd: Qd, agent: JudgingAgent, tmp_path: Path
 ) -> None:

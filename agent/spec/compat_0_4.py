@@ -1,0 +1,102 @@
+"""Conditions and schedules that version 0.4.0 reads. It takes some newer ones for words to search for, so its hosts can't be
+asked. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.core.quantities import with_short_unit
+from agent.spec.schedule import as_in_crontab
+from agent.spec.spec_file import FleetSpec
+from agent.views.locator import split_values
+from agent.views.registry import VIEWS, parse_locator
+
+COLUMNS = {
+    "fleet": (
+        "addr age away behind_nat build cordoned cpu daemons disk disk_mount evidence expired failures fresh "
+        "host id incarnation kind load maintenance max_role mem mesh name net_in net_in_bytes_s net_out "
+        "net_out_bytes_s node notes os overdue patches pressure pressure.cpu pressure.io pressure.mem read "
+        "read_bytes_s reason reboot_needed rtt security_patches since source stale state suspect swap "
+        "temperature uptime wire workstation write write_bytes_s"
+    ),
+    "meshes": (
+        "addr age alive backbone cpu dead degraded draining epoch expired home id impostor joining lease "
+        "leaving listed mem mesh nodes notes pub publisher reason route rtt states unseen updating version"
+    ),
+    "daemons": (
+        "age cpu daemon errors errors_per_min failing health held_back held_for id intent kind last_error "
+        "last_state mem mesh name next node obstacle pid placed reason restarts saturation snapshot_age "
+        "snapshot_from state status trouble until wanted"
+    ),
+    "disks": "device free fstype full_in id inodes_used machine mesh mount node reason share since size state used",
+    "hardware": "age id kind machine mesh model name node reason serial since state temperature",
+    "chains": (
+        "coming desired hash held held_back holders kind leader mesh missing name records settles size "
+        "stabilising underheld"
+    ),
+    "failures": (
+        "action age changed down first_up from_replica id mesh next node reason retry retry_after source "
+        "target time until"
+    ),
+    "jobs": (
+        "age by command done ended failed id mesh no_majority note op reason report started state total "
+        "trouble until window"
+    ),
+    "patches": (
+        "busy id lists_age manager mesh node note packages pending reason reboot_needed reboot_reason "
+        "security"
+    ),
+    "checks": (
+        "cert_expires cert_left every expiring kind mesh name node reason recent since state target took "
+        "uptime"
+    ),
+}
+"""The views that its alerts can use, with their columns."""
+VALUES = {
+    ("fleet", "state"): "dead degraded draining updating leaving unseen joining alive",
+    (
+        "daemons",
+        "state",
+    ): "crash_looping failed backing_off restarting stopping starting stopped running none",
+    ("daemons", "health"): "healthy degraded unhealthy none",
+    ("daemons", "kind"): "daemon unit container",
+    ("disks", "state"): "hanging read_only full filling ok",
+    ("hardware", "kind"): "drive raid pool sensor",
+    ("hardware", "state"): "failing warning unknown ok",
+    ("chains", "kind"): "chain artifact",
+    ("jobs", "op"): "run reboot patch",
+    ("jobs", "state"): "running paused failed done cancelled",
+    ("checks", "kind"): "http tcp tls dns ping heartbeat",
+    ("checks", "state"): "down partial unknown pending up",
+}
+"""All values that some of these columns have there."""
+
+
+def newer_parts(spec: FleetSpec) -> Iterator[str]:
+    """Yields, in a few words, each part of a valid spec that version 0.4.0 reads otherwise or not at all."""
+    for schedule in (*(each.schedule for each in spec.patch), *(str(each.heartbeat) for each in spec.check)):
+        if as_in_crontab(schedule) != schedule.strip().lower():
+            yield f'the schedule "{" ".join(schedule.split())}"'
+    for alert in spec.alert:
+        yield from (f"{part} in `when`" for part in _newer_in_when(alert.when or "fleet"))
+
+
+def _newer_in_when(when: str) -> Iterator[str]:
+    locator = parse_locator(when)
+    view = "fleet" if locator.view in (None, "map") else str(locator.view)
+    if view not in COLUMNS:
+        yield f"the view {view}"
+        return
+    terms = [term for term in locator.terms if term.kind in ("match", "compare")]
+    for column in (*(term.column for term in terms), *(column for column, _ in locator.sort)):
+        if column not in COLUMNS[view].split():
+            yield f"the column {column}"
+    for term in terms:
+        known = VALUES.get((view, term.column), "").split()
+        added = [word for word in VIEWS[view].values.get(term.column, ()) if known and word not in known]
+        for value in split_values(term.value):
+            is_added = any(word.startswith(value.lower()) for word in added)
+            if is_added and not any(word.startswith(value.lower()) for word in known):
+                yield f"{term.column}:{value}"
+            elif VIEWS[view].schema[term.column].kind == "number" and with_short_unit(value) != value:
+                yield f"the size {value}"
