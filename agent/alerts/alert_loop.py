@@ -211,6 +211,8 @@ class AlertLoop:
                 why if isinstance(why, ReceiverProblem) else ReceiverProblem(type(why).__name__)
             ).failure
             changed = self.delivery.failed(message, failure, _now())
+            for alert, word in news if failure.done and not message.receiver.done else ():
+                alerts.emit("alert.told", alert, f"{word}: {alert.text}")
             if self.delivery.is_worth_reporting(message, _now()):
                 (alert, word), *_ = news
                 reason = f"{word} not sent to {message.receiver.name}: {failure.reason}"

@@ -15,6 +15,7 @@ import json
 import logging
 import os
 import re
+import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
@@ -26,6 +27,7 @@ import msgspec
 import requests
 
 from agent.alerts.send_attempt import SendFailure, SendRequest
+from agent.alerts.send_targets import SendTargets
 from agent.alerts.send_watch import SendWatch, failure_of_answer, failure_of_error
 from agent.process.system.root_certificates import trust_host_and_mozilla
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of
@@ -41,6 +43,8 @@ MENTION = re.compile(r"@(?=(?:everyone|here|channel|all)\b)")
 SENDER = "Quarterdeck"
 CONNECT_S, ANSWER_S = 10.0, 30.0
 PING_S = 8.0
+ALL_TARGETS_S = 45
+"""Time after which the targets that have the message are reported, before the agent ends this process."""
 NTFY_BYTES = 3900
 """ntfy takes 4,096 bytes. Beyond that it refuses a message, or makes an attachment of it."""
 NTFY_LOOKS = {
@@ -56,8 +60,10 @@ MARKUP_CHARS = 16
 
 def main() -> int:
     asked = msgspec.json.decode(sys.stdin.read(), type=SendRequest)
+    targets = SendTargets(asked.done)
 
     def report(failure: SendFailure) -> None:
+        failure = targets.with_targets(failure)
         line = msgspec.json.encode(failure).decode() if asked.as_json else failure.reason
         print(f"\n{line}", file=sys.stderr, flush=True)
 
@@ -65,13 +71,18 @@ def main() -> int:
         report(failure)
         os._exit(1)
 
+    def give_up_the_rest(*_: object) -> None:
+        if targets.with_targets(late := SendFailure("no answer in time", unreached=True)).done:
+            give_up(late)
+
+    signal.signal(signal.SIGALRM, give_up_the_rest)
+    signal.alarm(ALL_TARGETS_S)
     trust_host_and_mozilla()
     if asked.action == "connect":
         exit_when_connected()
     try:
-        failure = (
-            ping(asked.url) if asked.action == "ping" else by_apprise(asked, SendWatch(asked.url, give_up))
-        )
+        watch = SendWatch(asked.url, give_up)
+        failure = ping(asked.url) if asked.action == "ping" else by_apprise(asked, watch, targets)
     except Exception as why:  # its words may quote the URL
         failure = SendFailure(f"sending failed with {type(why).__name__}")
     if failure is not None:
@@ -101,7 +112,7 @@ def ping(url: str) -> SendFailure | None:
         return failure_of_error(why, url)
 
 
-def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
+def by_apprise(asked: SendRequest, watch: SendWatch, targets: SendTargets) -> SendFailure | None:
     import apprise  # late: a ping doesn't need it
 
     def make(url: str, **names: Any) -> Any:
@@ -138,7 +149,8 @@ def by_apprise(asked: SendRequest, watch: SendWatch) -> SendFailure | None:
         else:
             there = apprise.Apprise(service, asset=service.asset)
             text = apprise.NotifyFormat.TEXT
-            done = bool(there.notify(title=title, body=escape(body), notify_type=kind, body_format=text))
+            with targets.following(service):
+                done = bool(there.notify(title=title, body=escape(body), notify_type=kind, body_format=text))
     return None if done else watch.failure("the service rejected it")
 
 

@@ -16,7 +16,7 @@ class ContactResult(msgspec.Struct, frozen=True):
     tried_at_ms: int | None = None
     error: str | None = None
     sent_at_ms: int | None = None
-    """Time of the last attempt that succeeded."""
+    """Time of the last attempt that succeeded, at some targets at least."""
 
 
 class ContactResults:
@@ -28,10 +28,13 @@ class ContactResults:
     def of(self, digest: str) -> ContactResult:
         return self._all().get(digest, ContactResult())
 
-    def record(self, digest: str, error: str | None, in_force: Container[str]) -> None:
-        """Notes an attempt, and forgets the other contacts that are not `in_force`."""
+    def record(
+        self, digest: str, error: str | None, in_force: Container[str], *, in_part: bool = False
+    ) -> None:
+        """Notes an attempt, and forgets the other contacts that are not `in_force`. `in_part`: some targets have the
+        message."""
         now_ms = wall_ms()
-        result = ContactResult(now_ms, error, self.of(digest).sent_at_ms if error else now_ms)
+        result = ContactResult(now_ms, error, self.of(digest).sent_at_ms if error and not in_part else now_ms)
         kept = {other: each for other, each in self._all().items() if other in in_force}
         self._journal.set(FACT, kept | {digest: result})
 

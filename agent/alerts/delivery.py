@@ -30,6 +30,8 @@ DIGEST_MAX = 30
 HANDOVER_ALL_S, HANDOVER_SOME_S = 30.0, 600.0
 """Seconds of failures after which another node should try: if no receiver of a rule works, and if some can't be reached."""
 REPORT_EVERY_S = 300.0
+REST_FIRST_S, REST_MAX_S, REST_FOR_S = 5.0, 300.0, 24 * 3600.0
+"""Pauses between attempts at the targets of a URL that lack a message which others have, and the time until they end."""
 REJECTED = frozenset({400, 413, 422})
 """HTTP statuses that may be about one message, while the receiver takes others."""
 
@@ -71,6 +73,16 @@ class Queue:
     """Number of times that the receiver has refused the message about an alert, by its id."""
 
 
+@dataclass(slots=True, eq=False)
+class Rest:
+    """Holds a message for the targets of a URL that failed while others took it. It counts as delivered, so this holds up
+    no other message, and only this node knows of it."""
+
+    notices: tuple[Notice, ...]
+    since_s: float
+    again_s: float
+
+
 class Plan(NamedTuple):
     """Holds the alerts whose records have to be written, and the messages to send after that."""
 
@@ -89,6 +101,7 @@ class Delivery:
         self._receivers_for = receivers_for
         self._name = name
         self._queues: dict[object, Queue] = {}
+        self._rests: list[Rest] = []
         self.next_s = NEVER
         """Time at which a message may be due without any news."""
 
@@ -117,7 +130,47 @@ class Delivery:
                 messages.append(queue.sending)
             else:
                 del self._queues[key]
-        return Plan(self._put(look.changed), messages)
+        return Plan(self._put(look.changed), messages + self._due_rests(leads, now))
+
+    def _due_rests(self, leads: Container[str], now: Now) -> list[Message]:
+        def is_wanted(notice: Notice) -> bool:
+            rule = self._evaluator.rules.get(notice.alert.name) if notice.alert.name in leads else None
+            return rule is not None and notice.receiver.url in (r.url for r in self._receivers_for(rule))
+
+        self._rests = [r for r in self._rests if now.s - r.since_s < REST_FOR_S and is_wanted(r.notices[0])]
+        # one at a time, because each attempt is a process
+        if not self._rests or any(rest.again_s == NEVER for rest in self._rests):
+            return []
+        if (rest := min(self._rests, key=lambda rest: rest.again_s)).again_s > now.s:
+            self.next_s = min(self.next_s, rest.again_s)
+            return []
+        rest.again_s = NEVER
+        return [Message(rest, rest.notices)]
+
+    def _keep_rest(self, message: Message, failure: SendFailure, now: Now) -> None:
+        """Plans the next attempt at the targets that lack a message."""
+        receiver = message.receiver._replace(done=failure.done or message.receiver.done)
+        notices = tuple(notice._replace(receiver=receiver) for notice in message.notices)
+        if isinstance(rest := message.queue, Rest):
+            rest.notices = notices
+        else:
+            rest = Rest(notices, now.s, now.s)
+            self._rests = [*self._rests[1 - DIGEST_MAX :], rest]
+        pause_s = min(REST_MAX_S, max(REST_FIRST_S, (now.s - rest.since_s) / 2))
+        rest.again_s = now.s + max(pause_s, failure.retry_after_s or 0.0)
+        if failure.is_final:
+            self._rests = [each for each in self._rests if each is not rest]
+
+    def _drop_rests(self, message: Message) -> None:
+        """Drops what was left of a message, and of earlier ones about its alerts: a start must not follow its end."""
+        told = {
+            (notice.receiver.target, notice.alert.id) for notice in (*message.notices, *message.superseded)
+        }
+        self._rests = [
+            rest
+            for rest in self._rests
+            if not all((notice.receiver.target, notice.alert.id) in told for notice in rest.notices)
+        ]
 
     def _next_message(self, key: object, queue: Queue, now: Now) -> Message:
         by_alert = {notice.alert.id: notice for notice in reversed(queue.waiting)}  # a URL may have two names
@@ -138,6 +191,10 @@ class Delivery:
 
     def accepted(self, message: Message, now: Now) -> list[Alert]:
         """Notes that a receiver has a message. Returns the alerts whose records have to be written."""
+        if isinstance(message.queue, Rest):
+            self._rests = [rest for rest in self._rests if rest is not message.queue]
+            return []
+        self._drop_rests(message)
         queue = self._queues[message.queue]
         queue.sending, queue.failure, queue.failing_since_s = None, None, NEVER
         queue.tries, queue.again_s, queue.reported_s = 0, 0.0, -NEVER
@@ -159,6 +216,10 @@ class Delivery:
     def failed(self, message: Message, failure: SendFailure, now: Now) -> list[Alert]:
         """Notes that a message didn't arrive, and plans the next attempt. Returns the alerts whose records have to be
         written."""
+        if failure.done or isinstance(message.queue, Rest):
+            changed = [] if isinstance(message.queue, Rest) else self.accepted(message, now)
+            self._keep_rest(message, failure, now)
+            return changed
         queue = self._queues[message.queue]
         pause_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(queue.tries, 20))
         queue.sending, queue.failure, queue.has_waited = None, failure, True
@@ -185,9 +246,10 @@ class Delivery:
         return changed
 
     def is_worth_reporting(self, message: Message, now: Now) -> bool:
-        """Returns True for the first failure at a receiver, and then every few minutes."""
-        queue = self._queues[message.queue]
-        if now.s - queue.reported_s < REPORT_EVERY_S:
+        """Returns True for the first failure at a receiver, and then every few minutes. A message that some targets have is
+        no failure."""
+        queue = self._queues.get(message.queue)
+        if queue is None or queue.failure is None or now.s - queue.reported_s < REPORT_EVERY_S:
             return False
         queue.reported_s = now.s
         return True

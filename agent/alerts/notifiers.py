@@ -70,7 +70,7 @@ async def send(
     except Exception as why:
         # a bug with one receiver must not make the others get a message again and again
         problem = why if isinstance(why, ReceiverProblem) else ReceiverProblem(type(why).__name__)
-        contacts.record(receiver, str(problem))
+        contacts.record(receiver, problem)
         raise problem from None
     contacts.record(receiver, None)
 
@@ -94,7 +94,9 @@ async def notify(receiver: Receiver, word: Notification, connected: Connected | 
     elif is_plain_json(receiver.url):
         await _post(receiver.url, word, connected)
     else:
-        asked = SendRequest(receiver.url, word.title, word.text, word.type, word.fields["id"])
+        asked = SendRequest(
+            receiver.url, word.title, word.text, word.type, word.fields["id"], done=receiver.done
+        )
         if connected is not None:
             await _by_apprise(msgspec.structs.replace(asked, action="connect"))
             await connected()

@@ -33,7 +33,7 @@ class ReceiverProblem(Exception):
 
     def __init__(self, failure: SendFailure | str) -> None:
         failure = SendFailure(failure) if isinstance(failure, str) else failure
-        super().__init__(failure.reason)
+        super().__init__(failure.text)
         self.failure = failure
         self.status, self.retry_after_s = failure.status, failure.retry_after_s
         self.unreached, self.never_connected = failure.unreached, failure.never_connected
@@ -52,6 +52,8 @@ class Receiver(NamedTuple):
     """Name of the mesh's contact that it stands for."""
     is_ping: bool = False
     """True if its URL is only requested, and gets no message."""
+    done: tuple[str, ...] = ()
+    """Targets of its URL that are left out, as in `SendFailure`."""
 
     @property
     def target(self) -> object:
@@ -174,10 +176,12 @@ class Receivers:
             for each, url in zip(names, urls, strict=True)
         ]
 
-    def record(self, receiver: Receiver, error: str | None) -> None:
+    def record(self, receiver: Receiver, problem: ReceiverProblem | None) -> None:
         """Notes how an attempt ended, if the receiver is a contact of the mesh."""
         if self._results is not None and (contact := self._stored.get(receiver.contact)) is not None:
-            self._results.record(contact.sha256, error, {each.sha256 for each in self._stored.values()})
+            in_force = {each.sha256 for each in self._stored.values()}
+            error, in_part = (None, False) if problem is None else (str(problem), bool(problem.failure.done))
+            self._results.record(contact.sha256, error, in_force, in_part=in_part)
 
     def result_of(self, contact: Contact) -> ContactResult:
         return ContactResult() if self._results is None else self._results.of(contact.sha256)

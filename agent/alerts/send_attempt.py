@@ -30,6 +30,8 @@ class SendRequest(msgspec.Struct, frozen=True):
     `ping`: requests an http or https URL."""
     as_json: bool = False
     """True if a failure is printed as a `SendFailure`, and not as its reason alone."""
+    done: tuple[str, ...] = ()
+    """The `done` of the last attempt: these targets are left out."""
 
 
 class SendFailure(msgspec.Struct, frozen=True):
@@ -46,6 +48,19 @@ class SendFailure(msgspec.Struct, frozen=True):
     """True if the receiver certainly got nothing."""
     bad_url: bool = False
     """True if nothing was tried, because this host can't use the URL."""
+    done: tuple[str, ...] = ()
+    """Digests of the URL's targets that have the message, or have refused it for good. Empty unless one has it."""
+    left_out: str = ""
+    """Names of the targets that lack it then. They are parts of the URL, and need the role `operate`."""
+    is_final: bool = False
+    """True if all of these have refused it for good."""
+
+    @property
+    def text(self) -> str:
+        """The reason, with the targets that it is about."""
+        if not self.done:
+            return self.reason
+        return f"not sent to {self.left_out or 'some targets'}, but to the others: {self.reason}"
 
 
 def retry_after_s(header: str, now_s: float) -> float | None:

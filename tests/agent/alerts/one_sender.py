@@ -65,6 +65,8 @@ class Mesh:
         """False while no other node answers."""
         self.failing: dict[str, SendFailure] = {}
         """Answer of each receiver that doesn't work."""
+        self.left_out: list[tuple[str, ...]] = []
+        """Targets that each attempt has left out."""
         self.attempts: list[tuple[float, str]] = []
         self.arrived: list[tuple[str, Notification]] = []
         self.known_alerts, self.start_timeouts_s = KnownAlerts(), dict[str, float]()
@@ -215,6 +217,7 @@ class Mesh:
     def _send(self, message: Message) -> None:
         name = message.receiver.name
         self.attempts.append((self.now_s, name))
+        self.left_out.append(message.receiver.done)
         if name in self.failing:
             self.delivery.failed(message, self.failing[name], self.now)
             return

@@ -93,6 +93,30 @@ def test_receiver_that_asks_for_a_pause_gets_it_and_then_one_message() -> None:
     assert len(mesh.titles()) == 2
 
 
+def test_message_that_some_targets_have_is_delivered_and_goes_later_to_the_others_only() -> None:
+    mesh = after_death(a=SendFailure("answered 500", 500, done=("ann",)))
+    mesh.run(600)
+    assert all(alert.told_ms for alert in mesh.known_alerts.all_firing()) and not mesh.delivery.reasons()
+    mesh.failing.clear()
+    assert mesh.titles(600) == [DOWN]
+    assert 3 < len(mesh.left_out) < 15 and mesh.left_out[0] == () and set(mesh.left_out[1:]) == {("ann",)}
+
+
+def test_target_that_refuses_for_good_is_not_tried_again() -> None:
+    mesh = after_death(a=SendFailure("the mail server answered 550", done=("ann", "bob"), is_final=True))
+    mesh.run(600)
+    assert len(mesh.attempts) == 1
+
+
+def test_target_that_missed_a_start_does_not_get_it_after_the_end() -> None:
+    mesh = after_death(a=SendFailure("answered 500", 500, done=("ann",)))
+    mesh.run(600)
+    mesh.change("alive", 2)
+    mesh.run(120)
+    mesh.failing.clear()
+    assert mesh.titles(600) == [BACK]
+
+
 def test_program_gets_each_alert_that_waited_by_itself() -> None:
     mesh = Mesh('[[alert]]\nname = "down"\nwhen = "daemons !state:running"\nrun = ["page"]\n')
     mesh.failing["run"] = SendFailure("page exited with 1")
