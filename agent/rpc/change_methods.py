@@ -78,9 +78,11 @@ class ChangeMethods:
     async def own_changes(self, query: Query) -> Report[Row]:
         """Returns the changes that this node knows, newest first: of itself and of departed nodes, or of the selected
         nodes. `well` is true if this node has no trouble."""
+        notes = []
         if query.nodes is None or id_text(self._context.id) in query.nodes:
             await self._check_now()
-        return Report(interleaved(await self.known_rows(query)), more={"well": await self._is_well()})
+            notes = self.tracker.left_out()
+        return Report(interleaved(await self.known_rows(query)), notes, more={"well": await self._is_well()})
 
     async def changes(self, query: Query) -> Listing:
         """Returns the changes of all nodes of this mesh, or of the selected ones, oldest first."""

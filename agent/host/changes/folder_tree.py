@@ -9,6 +9,7 @@ import os
 import pwd
 import stat
 import time
+from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from pathlib import PurePosixPath
 from typing import NamedTuple
@@ -25,6 +26,10 @@ from agent.process.system.mounts import read_mounts
 from agent.process.system.path_calls import visit
 
 FOLDERS_MAX = 5_000
+DEPTH_MAX = 20
+"""Levels of folders that are watched below a root. The time for a path grows with the square of its depth."""
+ENTRIES_MAX = 10_000
+"""Entries of a folder up to which its files are watched. Each change there has all of them looked at."""
 LINKED_DEPTH = 2
 """Levels of folders that are watched below a link to a folder."""
 UNWATCHED_EVERY_S = 60.0
@@ -58,6 +63,8 @@ class Listing(NamedTuple):
     exists: bool = True
     linked_files: tuple[str, ...] = ()
     """Files elsewhere whose state stands for a link in this folder."""
+    is_too_large: bool = False
+    """True if its files were left out."""
 
     def known_before(self, since_ms: int) -> dict[str, FileState]:
         """Returns the files as they may have been at an earlier time. One that changed later counts as new if its folder
@@ -79,6 +86,13 @@ class FolderTree:
         self._listed_at = float("-inf")
         self._missing: list[str] = []
         """Roots that don't exist yet."""
+        self._cut: dict[str, str] = {}
+        """Folders of which something is left out, with the reason."""
+
+    def left_out(self) -> list[str]:
+        """Returns a sentence for each limit that the folders exceed, with one of these folders."""
+        first = {why: folder for folder, why in sorted(self._cut.copy().items(), reverse=True)}
+        return [f"{host_text(folder)}: {why}" for why, folder in first.items()]
 
     def changed_folders(self) -> set[str] | None:
         """Returns the folders to list again; None for all."""
@@ -97,9 +111,11 @@ class FolderTree:
         """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
         only what changed after that time is a change. `seen_ms`: the time of the last look; the older files of a newly
         linked folder are no change."""
-        waiting = sorted(
-            changed if changed is not None else {*self._roots, *map(restored_path, known)}, reverse=True
-        )
+        all_known = list(map(restored_path, known))
+        waiting = deque(sorted(changed if changed is not None else {*self._roots, *all_known}, reverse=True))
+        known_inside: dict[str, set[str]] = {}
+        for folder in all_known:
+            known_inside.setdefault(folder.rpartition("/")[0], set()).add(folder)
         if changed is None:
             self._listed_at, self._is_watched = time.monotonic(), True
         seen, shares = set[str](), self._shares()
@@ -107,9 +123,14 @@ class FolderTree:
         while waiting:
             folder = waiting.pop()
             key = stored_path(folder)
-            if folder in seen or (key not in known and len(known) >= FOLDERS_MAX):
+            if folder in seen:
+                continue
+            if why := self._why_left_out(folder, is_surplus=key not in known and len(known) >= FOLDERS_MAX):
+                known.pop(key, None)
+                self._cut[folder.rpartition("/")[0]] = why
                 continue
             seen.add(folder)
+            self._cut.pop(folder, None)
             real = links.resolve(folder)
             depth = None if real == folder else links.depth_behind(folder)
             if real is None or (depth is not None and links.target(folder) is None):
@@ -120,20 +141,39 @@ class FolderTree:
             listing = _list_folder(folder, real, shares, links, depth)
             watched = self._watcher.watch(listing.linked_files, folder) and watched
             if changed is not None:
-                waiting += [each for each in _folders_in(folder, known) if each not in listing.folders]
+                waiting += sorted(known_inside.get(folder, set()).difference(listing.folders))
             if not listing.exists:
                 yield from _compare(folder, known.pop(key, b""), listing)
                 continue
             self._is_watched = self._is_watched and watched
             inner = [each for each in listing.folders if stored_path(each) not in known]
             # Folders behind links come last, so that they can't crowd out the others.
-            waiting = waiting + inner if depth is None else inner + waiting
+            if depth is None:
+                waiting.extend(inner)
+            else:
+                waiting.extendleft(reversed(inner))
+            if listing.is_too_large:
+                self._cut[folder] = (
+                    f"it has over {ENTRIES_MAX:,} entries, so changes of its files aren't noted"
+                )
+                known.setdefault(key, b"")
+                continue
             new_ms = seen_ms if since_ms is None and depth is not None and key not in known else since_ms
             before = known.get(key, b"") if new_ms is None else _encode(listing.known_before(new_ms))
             known[key] = _encode(listing.files)
             if before != known[key]:
                 yield from _compare(folder, before, listing)
+        self._cut = {folder: why for folder, why in self._cut.items() if stored_path(folder) in known}
         self._missing = [root for root in self._roots if stored_path(root) not in known]
+
+    def _why_left_out(self, folder: str, *, is_surplus: bool) -> str:
+        if is_surplus:
+            return f"changes in some of its folders aren't noted, because {FOLDERS_MAX:,} others are watched"
+        if all(
+            folder[len(root) :].count("/") > DEPTH_MAX for root in self._roots if is_inside(folder, (root,))
+        ):
+            return f"changes in its folders aren't noted, because these are over {DEPTH_MAX} levels deep"
+        return ""
 
     def _shares(self) -> set[str]:
         """Returns the network and FUSE mounts, except those that hold a root. They are left out, because one that hangs
@@ -145,16 +185,6 @@ class FolderTree:
 def _visited(folder: str) -> str:
     visit(folder)
     return folder
-
-
-def _folders_in(folder: str, known: Iterable[str]) -> Iterator[str]:
-    """Yields the known folders that are directly in a folder."""
-    inside = f"{folder}/"
-    return (
-        each
-        for each in map(restored_path, known)
-        if each.startswith(inside) and "/" not in each[len(inside) :]
-    )
 
 
 def _encode(files: dict[str, FileState]) -> bytes:
@@ -180,10 +210,13 @@ def _list_folder(folder: str, real: str, shares: Container[str], links: Links, d
     folders, linked = [], []
     try:
         changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
-        names = sorted(os.listdir(folder))  # noqa: PTH208 - each entry of scandir would keep its status
+        names = os.listdir(folder)  # noqa: PTH208 - each entry of scandir would keep its status
+        if is_too_large := len(names) > ENTRIES_MAX:
+            with os.scandir(folder) as entries:
+                names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)][:FOLDERS_MAX]
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
-    for name in names:
+    for name in sorted(names):
         path = os.path.join(folder, name)  # noqa: PTH118
         if f"{real}/{name}" in shares or name in SKIPPED:
             continue
@@ -210,7 +243,7 @@ def _list_folder(folder: str, real: str, shares: Container[str], links: Links, d
                 mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid, ctime_ns
             )
             changed[name] = host_time_ms(changed_ns, 10**9) or changed_ms
-    return Listing(files, changed, folders, changed_ms, linked_files=tuple(linked))
+    return Listing(files, changed, folders, changed_ms, linked_files=tuple(linked), is_too_large=is_too_large)
 
 
 def _folder_changed_ms(status: os.stat_result) -> int:

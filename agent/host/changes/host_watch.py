@@ -224,6 +224,10 @@ class HostWatch:
     def close(self) -> None:
         self._signs.close()
 
+    def left_out(self) -> list[str]:
+        """Returns a sentence for each limit beyond which changes of files aren't noted."""
+        return self._tree.left_out()
+
     def news(self) -> News:
         """Returns what may have changed since the last call. Costs some system calls."""
         before, self._package_files = self._package_files, self._stamp_packages()

@@ -94,6 +94,10 @@ class ChangeTracker:
             if looks:
                 await asyncio.to_thread(self._watch.save)
 
+    def left_out(self) -> list[str]:
+        """Returns a sentence for each limit beyond which changes of files aren't noted."""
+        return [] if self._watch is None else self._watch.left_out()
+
     async def _look(self, work: Callable[[], T]) -> T:
         """Returns the result of a look at the host's files. PathHangs; the next check then starts over."""
         try:

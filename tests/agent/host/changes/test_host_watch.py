@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.host.changes.change import Change
+from agent.host.changes.folder_tree import DEPTH_MAX
 from agent.host.changes.host_watch import ALL, HostWatch
 
 NEVER_MS = 2**50
@@ -133,3 +135,37 @@ def test_edits_behind_links_are_found_under_the_links_name_and_once(
             file.with_suffix(".tmp").write_text(text)
             file.with_suffix(".tmp").rename(file)
         assert host.look() == [("file", "dir/x"), ("file", "file"), ("file", "own.conf")]
+
+
+def test_folder_nested_a_thousand_deep_is_cut_and_named_while_other_changes_are_noted(host: Host) -> None:
+    host.look(ALL)
+    last = host.etc.joinpath(*"d" * DEPTH_MAX)
+    subprocess.run(["mkdir", "-p", host.etc.joinpath(*"d" * 1000)], check=True)
+    try:
+        for folder in (host.etc, last, last / "d"):
+            (folder / "x.conf").write_text("1")
+        assert host.look() == [("file", "d/" * DEPTH_MAX + "x.conf"), ("file", "x.conf")]
+        assert host.watch.left_out() == [
+            f"{last}: changes in its folders aren't noted, because these are over 20 levels deep"
+        ]
+    finally:
+        subprocess.run(["rm", "-r", host.etc / "d"], check=True)  # too deep for `shutil.rmtree`
+    host.look()
+    assert host.watch.left_out() == []
+
+
+def test_too_many_files_or_folders_are_left_out_and_named(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.host.changes.folder_tree.ENTRIES_MAX", 3)
+    monkeypatch.setattr("agent.host.changes.folder_tree.FOLDERS_MAX", 3)
+    (host.etc / "many/inner").mkdir(parents=True)
+    host.look(ALL)
+    for name in ("a", "b", "c", "inner/x.conf"):
+        (host.etc / "many" / name).write_text("1")
+    (host.etc / "surplus").mkdir()
+    assert host.look() == [("file", "many/inner/x.conf")]
+    assert sorted(host.watch.left_out()) == [
+        f"{host.etc}/many: it has over 3 entries, so changes of its files aren't noted",
+        f"{host.etc}: changes in some of its folders aren't noted, because 3 others are watched",
+    ]
