@@ -28,6 +28,7 @@ PACKAGES = (
 )
 """The last one, because debootstrap does not look for what provides a virtual package."""
 DNF_PACKAGES = ("dnf", "rpm", "createrepo-c")
+DRILL_PACKAGES = ("docker.io", "docker-compose", "bindfs", "dnsmasq-base")
 
 
 def made_once(folder: Path, make: Callable[[Path], None]) -> Path:
@@ -63,8 +64,8 @@ def debian_template() -> Path:
     return made_once(_folder_for(SUITE, PACKAGES), make)
 
 
-def dnf_packages() -> Path:
-    """Returns a folder with the .deb files that a host lacks to run dnf and to build a repository for it."""
+def _packages(name: str, wanted: tuple[str, ...]) -> Path:
+    """Returns a folder with the .deb files that a host lacks to run these packages."""
     template = debian_template()
 
     def make(folder: Path) -> None:
@@ -81,10 +82,32 @@ def dnf_packages() -> Path:
         }
         apt = ("apt-get", "-qy", *(f"-oDir::{name}={place}" for name, place in places.items()))
         run(*apt, "update")
-        run(*apt, "install", "--download-only", "--no-install-recommends", *DNF_PACKAGES)
+        run(*apt, "install", "--download-only", "--no-install-recommends", *wanted)
         shutil.rmtree(folder / "lists")
 
-    return made_once(_folder_for("dnf", f"{template.name} {DNF_PACKAGES}"), make)
+    return made_once(_folder_for(name, f"{template.name} {wanted}"), make)
+
+
+def dnf_packages() -> Path:
+    """Returns a folder with the .deb files that a host lacks to run dnf and to build a repository for it."""
+    return _packages("dnf", DNF_PACKAGES)
+
+
+def drill_programs() -> Path:
+    """Returns a layer for the template with the files of Docker, Compose, a FUSE server and a name server. None of them
+    starts by itself."""
+    packages = _packages("drill-packages", DRILL_PACKAGES)
+
+    def make(folder: Path) -> None:
+        folder.mkdir()
+        for package in packages.glob("*.deb"):
+            run("dpkg-deb", "-x", package, folder)
+        for name in ("bin", "sbin", "lib"):  # as folders, they would hide the template's links to /usr
+            if (folder / name).exists():
+                run("cp", "-aT", folder / name, folder / "usr" / name)
+                shutil.rmtree(folder / name)
+
+    return made_once(_folder_for("drill-programs", packages.name), make)
 
 
 def agent_python() -> Path:
@@ -136,4 +159,5 @@ def dependency_wheels() -> Path:
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda download: download(), (dnf_packages, dependency_wheels, receiver_programs)))
+        downloads = (dnf_packages, drill_programs, dependency_wheels, receiver_programs)
+        list(pool.map(lambda download: download(), downloads))

@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import psutil
@@ -29,14 +30,17 @@ minute."""
 
 
 class NspawnHost:
-    """One Debian host. Its address is `10.98.0.1N`."""
+    """One Debian host. Its address is `10.98.0.1N`. `layers` lie on the template, the uppermost first."""
 
-    def __init__(self, network: HostNetwork, number: int, template: Path, name: str) -> None:
+    def __init__(
+        self, network: HostNetwork, number: int, template: Path, name: str, layers: Sequence[Path] = ()
+    ) -> None:
         self.network, self.number, self.name = network, number, name
         self.addr = f"10.98.0.1{number}"
         self.folder = network.folder / f"host-{number}"
         self.upper, self.root = self.folder / "upper", self.folder / "root"
-        self._template = template
+        self.cgroup = network.cgroup / str(number)
+        self._lower = ":".join(map(str, (*layers, template)))
         self._keeper: subprocess.Popen[bytes] | None = None
         self._login: subprocess.Popen[bytes] | None = None
         self._install()
@@ -44,16 +48,18 @@ class NspawnHost:
     def _install(self) -> None:
         for path in (self.upper, self.folder / "work", self.root):
             path.mkdir(parents=True, exist_ok=True)
-        layers = f"lowerdir={self._template},upperdir={self.upper},workdir={self.folder / 'work'}"
+        layers = f"lowerdir={self._lower},upperdir={self.upper},workdir={self.folder / 'work'}"
         subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, self.root], check=True)
-        self.write("etc/hostname", f"{self.name}\n")
-        self.write("etc/machine-id", "")
-        self.write("etc/resolv.conf", "")
         self.write("root/.ssh/authorized_keys", (self.network.folder / "key.pub").read_text())
         net = f"[Match]\nName=host0\n[Network]\nAddress={self.addr}/24\nGateway=10.98.0.1\n"
         self.write("etc/systemd/network/10.network", net)
         wants = self.root / "etc/systemd/system/multi-user.target.wants/systemd-networkd.service"
+        if wants.is_symlink():
+            return  # a layer is the disk of another host, which was set up
         wants.symlink_to("/lib/systemd/system/systemd-networkd.service")
+        self.write("etc/hostname", f"{self.name}\n")
+        self.write("etc/machine-id", "")
+        self.write("etc/resolv.conf", "")
         for link in self.root.glob("etc/systemd/system/*.wants/podman*"):
             link.unlink()  # Podman fails within a container, unless a test sets it up
         # All hosts see the load of the machine that runs the tests, which is no trouble of theirs.
@@ -94,10 +100,9 @@ class NspawnHost:
         boot += f"--machine={self.network.name}-{self.number} --register=no --keep-unit --resolv-conf=off"
         log_file = self.folder / "console.log"
         # In one cgroup, the systemd of one host would take the units of another for its own.
-        cgroup = self.network.cgroup / str(self.number)
-        _remove_cgroup(cgroup)
-        cgroup.mkdir(parents=True, exist_ok=True)
-        again = f"echo $$ >{cgroup}/cgroup.procs; "
+        _remove_cgroup(self.cgroup)
+        self.cgroup.mkdir(parents=True, exist_ok=True)
+        again = f"echo $$ >{self.cgroup}/cgroup.procs; "
         again += f"while {boot}; grep -q 'is being rebooted' {log_file}; do : >{log_file}; done"
         self._keeper = subprocess.Popen(
             self.network.inside("sh", "-c", again),
@@ -138,6 +143,14 @@ class NspawnHost:
         below = psutil.Process(self._keeper.pid).children(recursive=True)
         return next(process.pid for process in below if process.name() == "systemd")
 
+    def shut_down(self) -> None:
+        """Switches the host off in order."""
+        assert self._keeper is not None
+        self.ssh("systemctl poweroff")
+        self._keeper.wait(BOOT_S)
+        self._keeper = None
+        self._log_out()
+
     def unplug(self) -> None:
         """Ends all its processes at once, like a power failure."""
         self._log_out()
@@ -173,14 +186,18 @@ class NspawnHost:
 
 
 class HostNetwork:
-    """A network of such hosts. This machine is 10.98.0.1 in it. Use as a context manager."""
+    """A network of such hosts. This machine is 10.98.0.1 in it. Use as a context manager.
+
+    The hosts accept the ssh key `key` in the folder, which is made if it isn't there.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.name = f"qd{os.getpid()}"
         self.machines: list[NspawnHost] = []
         self.cgroup = Path(run("findmnt", "-nt", "cgroup2", "-o", "TARGET").split()[0]) / self.name
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key"], check=True)
+        if not (folder / "key").exists():
+            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
         subprocess.run(["ip", "netns", "add", self.name], check=True)
         for words in (
             "link set lo up",
@@ -219,6 +236,11 @@ class HostNetwork:
         for machine in new:
             machine.begin()
         return [machine.wait() for machine in new]
+
+    def add(self, name: str, *layers: Path) -> NspawnHost:
+        """Returns a further host, which is off. Its disk is the template with these layers on it."""
+        self.machines.append(NspawnHost(self, len(self.machines) + 1, debian_template(), name, layers))
+        return self.machines[-1]
 
     def __getitem__(self, name: str) -> NspawnHost:
         return next(machine for machine in self.machines if machine.name == name)

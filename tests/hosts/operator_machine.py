@@ -52,14 +52,20 @@ def _make_mirror(folder: Path) -> None:
 class Operator:
     """A person on their own machine, who has only an ssh key for the hosts.
 
-    `shared` is a folder that all operators of one test run share, so that the package is built and installed once.
+    `shared` is a folder that all operators of one test run share, so that the package is built and installed once. Without
+    it, the network already has the machine, with all that is installed on it.
     """
 
-    def __init__(self, network: HostNetwork, shared: Path) -> None:
+    def __init__(self, network: HostNetwork, shared: Path | None = None) -> None:
         self.network = network
-        (self.machine,) = network.up("laptop")
+        self.machine = network.up("laptop")[0] if shared else network["laptop"]
         self.home = self.machine.root / HOME.lstrip("/")
         """The user's home folder, as the tests see it."""
+        if shared:
+            self._install(shared)
+
+    def _install(self, shared: Path) -> None:
+        network = self.network
         self.write(".profile", PROFILE)
         self.write(".ssh/config", "StrictHostKeyChecking accept-new\n")
         self.write(".ssh/id_ed25519", (network.folder / "key").read_text()).chmod(0o600)

@@ -70,7 +70,7 @@ def user(operator: Operator, hosts: list[NspawnHost]) -> User:
 
 @pytest.fixture(scope="module")
 def receivers(operator: Operator, hosts: list[NspawnHost]) -> Receivers:
-    return Receivers(operator.machine, hosts)
+    return Receivers(operator.machine, hosts).install()
 
 
 def first_spec() -> str:
