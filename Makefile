@@ -16,7 +16,7 @@ PYTEST := $(if $(MEMORY),TMPDIR=$(MEMORY)) $(BIN)/python -m pytest -o tmp_path_r
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test slow hosts check format lint types contracts bench soak screens reference setup lock newest clean
+.PHONY: demo quick test slow hosts drills check format lint types contracts bench soak screens reference setup lock newest clean
 
 setup: $(VENV)/.ready
 
@@ -72,6 +72,10 @@ slow: setup
 # Each file boots up to four hosts; more files at a time only wait for the processors.
 hosts: setup
 	$(BIN)/python -m pytest tests/hosts -n 3 --dist loadfile
+
+# All drills, or with DRILL=NAME one drill or group.
+drills: setup
+	$(BIN)/python -m tests.drills $(DRILL)
 
 soak: setup
 	$(BIN)/python -m pytest -m 'soak or hypothesis or seeded' --hypothesis-profile=soak --timeout=3600

@@ -25,6 +25,7 @@ FOR_S = {
 # The times to notice a trouble.
 DEATH_S = 7  # measured.md: a host freezes, in the worst of 25 runs
 LIST_S = 5  # the sender fetches a list this often
+CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks every 30 s
 DISK_S = 45  # disks.md
 ARRAY_S = 60  # hardware.md
 UNWATCHED_S = 45  # from the reading that failed to its row

@@ -1,0 +1,146 @@
+"""Runs the drills, and prints a table. Exits with 1 if one has failed.
+
+python -m tests.drills [--ci] [--only calm|slow] [--verbose] [NAME or GROUP …]
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
+import tempfile
+import textwrap
+import time
+import traceback
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from pathlib import Path
+
+import pytest
+
+from tests.drills.drill import Drill, Outcome, Run
+from tests.drills.lab import copied_lab, make_disks
+from tests.drills.table import GROUPS
+from tests.hosts.downloads import drill_programs
+from tests.needs import HOSTS_PACKAGES, need
+
+DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
+PACES = ("calm", "slow")
+AT_ONCE = 10
+"""A drill mostly waits, and its four machines take about 500 MB."""
+FORK = multiprocessing.get_context("fork")
+BOOTS = FORK.Semaphore(os.cpu_count() or 1)
+"""Booting takes nearly all of a drill's processor time. More at once would make the calm hosts of other drills slow."""
+
+
+def run_drill(name: str, pace: str, disks: Path) -> Outcome:
+    """Runs a drill in a lab of its own. A step that fails is a fault of that drill."""
+    with copied_lab(disks, disks / f"{name}-{pace}") as lab:
+        run = Run(DRILLS[name], lab)
+        try:
+            with BOOTS:
+                lab.start()
+            run.prepare()
+            with lab.slowed() if pace == "slow" else contextlib.nullcontext():
+                run.play()
+        except Exception as why:
+            run.outcome.faults.append(f"a step has failed: {textwrap.shorten(str(why), 100)}")
+            run.outcome.log.append((time.time(), traceback.format_exc()))
+        return run.outcome
+
+
+def print_log(heading: str, outcome: Outcome) -> None:
+    print(f"\n--- {heading}: {'; '.join(outcome.faults) or 'ok'}")
+    log = sorted(outcome.log, key=lambda entry: entry[0])
+    for at_s, text in log:
+        print(f"{at_s - log[0][0]:5.0f} s  {textwrap.indent(text.strip(), ' ' * 11).lstrip()}", flush=True)
+
+
+def table_row(drill: Drill, pace: str, outcome: Outcome) -> tuple[str, ...]:
+    ends = sum(message.is_end for message in outcome.messages)
+    return (
+        drill.name,
+        pace,
+        f"{len(outcome.messages) - ends}" + f" + {ends} over" * (ends > 0),
+        "" if outcome.first_s is None else f"{outcome.first_s:.0f} s",
+        f"{drill.rings.bound_s} s" if drill.rings else "",
+        f"FAILED: {'; '.join(outcome.faults)}" if outcome.faults else "ok",
+    )
+
+
+def print_table(chosen: list[Drill], outcomes: dict[tuple[str, str], Outcome]) -> None:
+    line = "{:32}{:7}{:12}{:>6}{:>7}  {}".format
+    print("\n" + line("DRILL", "HOSTS", "MESSAGES", "FIRST", "BOUND", "VERDICT"))
+    for group, drills in GROUPS.items():
+        if shown := [drill for drill in drills if drill in chosen]:
+            print(f"{group}:")
+        for drill in shown:
+            if drill.not_yet:
+                print(" ", f"{drill.name:37}not yet: {drill.not_yet}")
+            for pace in PACES:
+                if outcome := outcomes.get((drill.name, pace)):
+                    name, *others = table_row(drill, pace, outcome)
+                    print(line(f"  {name}", *others))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.drills")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="a drill or a group; default: all")
+    parser.add_argument("--ci", action="store_true", help="only the drills of CI, on calm hosts")
+    parser.add_argument("--only", choices=PACES, help="only on such hosts")
+    parser.add_argument("--at-once", type=int, help=f"drills at the same time; default: {AT_ONCE}, in CI all")
+    parser.add_argument("--verbose", action="store_true", help="show the messages of good drills, too")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.names) - {*DRILLS, *GROUPS}:
+        parser.error(f"no such drill: {', '.join(unknown)}. There are: {', '.join([*GROUPS, *DRILLS])}")
+    return arguments
+
+
+def main() -> int:
+    arguments, began_s = parse_arguments(), time.monotonic()
+    try:
+        need(*HOSTS_PACKAGES, "ssh", "ssh-keygen", "ip", "micromamba", root=True)
+    except pytest.skip.Exception as why:
+        sys.exit(f"drills: {why}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are removed
+    chosen = [
+        drill
+        for group, drills in GROUPS.items()
+        for drill in drills
+        if (not arguments.names or {group, drill.name} & {*arguments.names}) and drill.in_ci >= arguments.ci
+    ]
+    paces = ("calm",) if arguments.ci else (arguments.only,) if arguments.only else PACES
+    longest_first = sorted(chosen, key=lambda drill: -(drill.rings.bound_s if drill.rings else drill.quiet_s))
+    runs = [(drill.name, pace) for drill in longest_first if not drill.not_yet for pace in paces]
+    at_once = arguments.at_once or (len(runs) if arguments.ci else AT_ONCE)
+    outcomes: dict[tuple[str, str], Outcome] = {}
+    if runs:
+        drill_programs()
+        with tempfile.TemporaryDirectory(prefix="qd-drills-") as folder:
+            make_disks(Path(folder))
+            pool = ProcessPoolExecutor(min(at_once, len(runs)), FORK)
+            try:
+                started = {pool.submit(run_drill, *run, Path(folder)): run for run in runs}
+                for done in as_completed(started):
+                    name, pace = started[done]
+                    outcome = outcomes[name, pace] = done.result()
+                    if outcome.faults or arguments.verbose:
+                        print_log(f"{name}, {pace}", outcome)
+                    else:
+                        print(f"{len(outcomes)} of {len(runs)}: {name}, {pace}: ok", flush=True)
+            except BaseException:
+                for worker in multiprocessing.active_children():
+                    worker.terminate()
+                raise
+            finally:
+                pool.shutdown(cancel_futures=True)
+    print_table(chosen, outcomes)
+    failed = sum(bool(outcome.faults) for outcome in outcomes.values())
+    print(f"\n{len(runs) - failed} passed, {failed} failed in {(time.monotonic() - began_s) / 60:.1f} min")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,228 @@
+"""Says what a drill is, runs one in a lab, and judges the messages that it caused."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from tests.drills.bounds import CRASH_S, bound_s
+from tests.drills.lab import TOPIC, Lab
+from tests.fleet.harness import wait_for
+
+Action = str | Callable[[Lab], object] | tuple["Action", ...]
+"""A shell command for root on web-3, a function of the lab, or several of these in turn."""
+
+NOT_WATCHED_S = 20
+SHORT_WAIT = f'[[alert]]\nname = "not watched"\nfor = {NOT_WATCHED_S}\n'
+"""The only `for` that is shortened, and only for the troubles that ring this alert."""
+EVENTS = ("unplanned reboot", "undo failed")
+LATE_S = 60
+"""How long after its bound a message is still awaited, to tell a late one from none."""
+END_S = 120
+"""The time within which `over:` has to follow the cure. A service counts as failed for a minute after its last crash."""
+AFTER_END_S = 15
+
+
+@dataclass(frozen=True)
+class Rings:
+    """The message that has to follow. `title` and `cause` are key words, separated by commas; `cause` may stand in the title
+    or the text. `notice_s` is the time that the manual gives Quarterdeck to notice the trouble."""
+
+    alert: str
+    title: str
+    cause: str
+    notice_s: float
+    is_worse: bool = False
+    """True if it continues an alert that was sent: it has no `for` to wait for, and no end of its own."""
+
+    @property
+    def bound_s(self) -> float:
+        shortened_s = NOT_WATCHED_S if self.alert == "not watched" else None
+        return bound_s(self.alert, self.notice_s, 0 if self.is_worse else shortened_s)
+
+    @property
+    def has_end(self) -> bool:
+        return self.alert not in EVENTS and not self.is_worse
+
+
+@dataclass(frozen=True)
+class Drill:
+    """A trouble, or ordinary work if nothing `rings`."""
+
+    name: str
+    do: Action = ()
+    rings: Rings | None = None
+    cure: Action = ()
+    prepare: Action = ()
+    """Comes first, before `spec` is applied and the hosts get slow."""
+    spec: str = ""
+    then: tuple[Action, Rings] | None = None
+    """A second trouble, beside the first."""
+    after_cure: str = ""
+    """The title of an event that the cure may bring beside the end."""
+    lasts_s: int = 40
+    """How long the trouble lasts after its message. A repetition or a false end has that long to show."""
+    quiet_s: float = bound_s("service failed", CRASH_S)
+    """How long the phone has to be quiet after ordinary work: the bound of the alert that might ring for it."""
+    verify: Action = ()
+    """Comes last, and fails if the drill hasn't played what it should."""
+    by_mail: bool = False
+    """True if the mails are judged, and not the phone."""
+    in_ci: bool = False
+    not_yet: str = ""
+    """Why it isn't run."""
+
+
+@dataclass(frozen=True)
+class Message:
+    at_s: float
+    title: str
+    text: str
+
+    @property
+    def is_end(self) -> bool:
+        return self.title.startswith("over:")
+
+
+@dataclass
+class Outcome:
+    messages: list[Message] = field(default_factory=list)
+    first_s: float | None = None
+    """The time from the trouble to its message."""
+    faults: list[str] = field(default_factory=list)
+    log: list[tuple[float, str]] = field(default_factory=list)
+    """Each step and each message, with its time."""
+
+
+def act(lab: Lab, action: Action) -> None:
+    if isinstance(action, str):
+        lab.host.output(f"set -e\n{action}")
+    elif isinstance(action, tuple):
+        for each in action:
+            act(lab, each)
+    else:
+        action(lab)
+
+
+def lacking(words: str, text: str) -> list[str]:
+    return [word for word in words.split(", ") if word.lower() not in text.lower()]
+
+
+class Run:
+    """One run of a drill."""
+
+    def __init__(self, drill: Drill, lab: Lab) -> None:
+        self._drill, self._lab = drill, lab
+        self.outcome = Outcome()
+        self._seen: set[str] = set()
+        self._expected: list[Message] = []
+
+    def prepare(self) -> None:
+        drill, operator = self._drill, self._lab.operator
+        self._step("prepare", drill.prepare)
+        shortened = drill.rings is not None and drill.rings.alert == "not watched"
+        if spec := drill.spec + SHORT_WAIT * shortened:
+            operator.apply(spec)
+        if "url" in spec:
+            wait_for(
+                lambda: {row["state"] for row in operator.ask("checks")} == {"up"}, "all checks are up", 90, 3
+            )
+
+    def play(self) -> None:
+        drill = self._drill
+        if drill.rings is None:
+            self._step("work", drill.do)
+            self._listen(drill.quiet_s)
+        else:
+            troubles = [(drill.do, drill.rings), *filter(None, [drill.then])]
+            for action, rings in troubles:
+                self._await_message(self._step("trouble", action), rings)
+            self._listen(drill.lasts_s)
+            self._note_state()
+            self._await_ends(sum(rings.has_end for _, rings in troubles))
+        unexpected = (each for each in self.outcome.messages if each not in self._expected)
+        for title, count in Counter(each.title for each in unexpected).items():
+            self.outcome.faults.append(f"unexpected: {title}" + f" ({count} times)" * (count > 1))
+        self._note_state()
+        self._step("verify", drill.verify)
+
+    def _step(self, name: str, action: Action) -> float:
+        """Does a step, and returns the time of its end."""
+        if action:
+            self.outcome.log.append((time.time(), f"{name} begins"))
+            act(self._lab, action)
+            self.outcome.log.append((time.time(), f"{name} is done"))
+        return time.time()
+
+    def _note_state(self) -> None:
+        """Writes into the log what Quarterdeck shows now, if the drill has failed."""
+        if self.outcome.faults:
+            done = self._lab.operator.shell("export COLUMNS=200; qd status; qd alerts")
+            self.outcome.log.append((time.time(), f"qd status; qd alerts\n{done.stdout}{done.stderr}"))
+
+    def _await_message(self, since_s: float, rings: Rings) -> None:
+        def found() -> Message | None:
+            new = (each for each in self.outcome.messages if each not in self._expected and not each.is_end)
+            return next((each for each in new if not lacking(rings.title, each.title)), None)
+
+        self._listen(rings.bound_s + LATE_S, found)
+        if (message := found()) is None:
+            self.outcome.faults.append(f"no message with the title: {rings.title}")
+            return
+        self._expected.append(message)
+        after_s = max(0.0, message.at_s - since_s)
+        if self.outcome.first_s is None:
+            self.outcome.first_s = after_s
+        if after_s > rings.bound_s:
+            self.outcome.faults.append(f"after {after_s:.0f} s, not within {rings.bound_s}: {message.title}")
+        if words := lacking(rings.cause, f"{message.title}\n{message.text}"):
+            self.outcome.faults.append(f"the cause isn't named: {', '.join(words)}")
+
+    def _await_ends(self, count: int) -> None:
+        """Cures the trouble, and waits for as many ends. An end that came before is unexpected."""
+        self._fetch()
+        before = len(self.outcome.messages)
+        self._step("cure", self._drill.cure)
+
+        def ends() -> list[Message]:
+            return [each for each in self.outcome.messages[before:] if each.is_end]
+
+        self._listen(END_S, lambda: len(ends()) >= count)
+        self._listen(AFTER_END_S)
+        self._expected += ends()[:count]
+        if title := self._drill.after_cure:
+            self._expected += [
+                each for each in self.outcome.messages[before:] if each.title.startswith(title)
+            ][:1]
+        if len(ends()) < count:
+            self.outcome.faults.append(f"{len(ends())} of {count} ends within {END_S} s after the cure")
+
+    def _listen(self, seconds: float, until: Callable[[], object] = lambda: False) -> None:
+        end_s = time.monotonic() + seconds
+        self._fetch()
+        while not until() and time.monotonic() < end_s:
+            time.sleep(1)
+            self._fetch()
+
+    def _fetch(self) -> None:
+        receivers = self._lab.receivers
+        if self._drill.by_mail:
+            got = {
+                mail["ID"]: Message(
+                    datetime.fromisoformat(mail["Date"]).timestamp(), mail["Subject"], mail["Text"]
+                )
+                for mail in reversed(receivers.mails())
+            }
+        else:
+            got = {
+                each["id"]: Message(each["time"], each["title"], each["message"])
+                for each in receivers.on_phone(TOPIC)
+            }
+        for key, message in got.items():
+            if key not in self._seen and not message.title.startswith("test from Quarterdeck"):
+                self._seen.add(key)
+                self.outcome.messages.append(message)
+                self.outcome.log.append((message.at_s, f"message: {message.title}\n{message.text}"))

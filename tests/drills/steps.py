@@ -1,0 +1,382 @@
+"""The steps of which the drills are made. A text is a shell command for root on web-3."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Mapping
+
+from tests.certificates import self_signed
+from tests.drills.drill import Action
+from tests.drills.lab import HOSTS, Lab
+from tests.fleet.harness import wait_for
+from tests.hosts.downloads import run
+from tests.hosts.nspawn_hosts import NspawnHost
+from tests.hosts.patch_lab import WINDOW, shop
+from tests.hosts.receivers import MAIL_LOGIN
+from tests.hosts.repositories import AptRepository
+from tests.hosts.test_containers import SETTINGS, STORAGE
+from tests.hosts.test_deploy import build_release
+
+STATE = "/var/lib/quarterdeck"
+
+
+def on(name: str, command: str) -> Action:
+    return lambda lab: lab.network[name].output(f"set -e\n{command}")
+
+
+def qd(line: str) -> Action:
+    return lambda lab: lab.operator.output(f"qd {line}")
+
+
+def write(name: str, text: str, machine: str = "web-3") -> Action:
+    return lambda lab: lab.network[machine].write(name.lstrip("/"), text)
+
+
+def pause(seconds: float) -> Action:
+    return lambda lab: time.sleep(seconds)
+
+
+def shown(line: str, word: str) -> Action:
+    """Waits until the output of `qd LINE` has a word."""
+    return lambda lab: wait_for(
+        lambda: word in lab.operator.shell(f"qd {line}").stdout, f"`qd {line}` shows {word}", 120, 2
+    )
+
+
+# Hosts
+
+
+def _ip_link(host: NspawnHost, words: str) -> None:
+    run("nsenter", "--net", f"--target={host.init_pid}", "ip", "link", *words.split())
+
+
+def cable(state: str) -> Action:
+    return lambda lab: _ip_link(lab.host, f"set host0 {state}")
+
+
+def unplug(*names: str) -> Action:
+    """Cuts the power of hosts in the same instant. They stand still and lose their cable first, or the kernel would close
+    their connections, as no host without power does."""
+
+    def cut(lab: Lab) -> None:
+        hosts = [lab.network[name] for name in names]
+        for host in hosts:
+            (host.cgroup / "cgroup.freeze").write_text("1")
+        for host in hosts:
+            _ip_link(host, "delete host0")
+            host.unplug()
+            (host.cgroup / "cgroup.freeze").write_text("0")
+
+    return cut
+
+
+def boot(*names: str) -> Action:
+    return lambda lab: lab.boot(*map(lab.network.__getitem__, names))
+
+
+def _signal(service: str, machine: str, number: int) -> Action:
+    """Signals a service from outside, because a login waits for D-Bus."""
+
+    def send(lab: Lab) -> None:
+        cgroup = lab.network[machine].cgroup / f"payload/system.slice/{service}.service"
+        pids = [pid for file in cgroup.rglob("cgroup.procs") for pid in file.read_text().split()]
+        assert pids, f"{service} doesn't run"
+        for pid in pids:
+            os.kill(int(pid), number)
+
+    return send
+
+
+def freeze(service: str, machine: str = "web-3") -> Action:
+    return _signal(service, machine, signal.SIGSTOP)
+
+
+def thaw(service: str, machine: str = "web-3") -> Action:
+    return _signal(service, machine, signal.SIGCONT)
+
+
+def agent_setting(line: str) -> Action:
+    """Restarts the agent with one more line in its unit."""
+    text = f"[Service]\n{line}\n"
+    restart = "systemctl daemon-reload; systemctl restart quarterdeck"
+    return write("/etc/systemd/system/quarterdeck.service.d/drill.conf", text), restart, all_alive
+
+
+def all_alive(lab: Lab) -> None:
+    wait_for(lambda: lab.operator.sees(*HOSTS), "all hosts are alive", 120, 2)
+
+
+def boot_clone(lab: Lab) -> None:
+    """Boots a copy of web-3's disk with another address, as the machine `clone`."""
+    lab.boot(lab.network.add("clone", lab.disks / lab.host.name))
+
+
+def reboot(lab: Lab) -> None:
+    boot_id = "cat /proc/sys/kernel/random/boot_id"
+    before = lab.host.output(boot_id)
+    lab.host.ssh("systemctl reboot")
+    wait_for(lambda: lab.host.ssh(boot_id).stdout not in ("", before), "web-3 is back", 170, 2)
+
+
+def restore_snapshot(lab: Lab) -> None:
+    state = lab.host.root / STATE.lstrip("/")
+    run("rm", "-r", state)
+    run("cp", "-a", lab.host.root / "srv/snapshot", state)
+
+
+def upgrade_quarterdeck(lab: Lab) -> None:
+    wheels = build_release(lab.operator, lab.network.folder, "0.90.0", broken_on="")
+    rows = lab.operator.deploy(*(f"root@{name}" for name in HOSTS), "--wheels", wheels)
+    assert {(row["result"], row["version"]) for row in rows} == {("done", "0.90.0")}, rows
+
+
+OPEN_CONSOLE = (
+    on("laptop", "systemd-run -u console --uid ann -E TERM=xterm script -qc 'bash -lc qd' /dev/null"),
+    shown("nodes --via web-1 --json", '"console"'),
+)
+
+# Services and containers
+
+APP = "while test -e /srv/app/db; do sleep 1; done; sleep 3; echo panic: no database >&2; exit 2"
+"""A program that runs while it has its database."""
+LOSE_DATABASE, RESTORE_DATABASE = "rm /srv/app/db", "mkdir -p /srv/app; touch /srv/app/db"
+LOOPING_UNIT = (
+    RESTORE_DATABASE,
+    write(
+        "/etc/systemd/system/app.service",
+        f"[Service]\nExecStart=sh -c '{APP}'\nRestart=always\nRestartSec=1\n",
+    ),
+    "systemctl start app",
+)
+TIMER = (
+    RESTORE_DATABASE,
+    write(
+        "/etc/systemd/system/dump.service", "[Service]\nType=oneshot\nExecStart=cp /srv/app/db /srv/dump\n"
+    ),
+    write("/etc/systemd/system/dump.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1\n"),
+)
+
+IMAGE = """\
+mkdir /tmp/image; cd /tmp/image
+for file in /bin/sh /bin/sleep $(ldd /bin/sh /bin/sleep | grep -o '/[^ :]*'); do
+  mkdir -p ".$(dirname "$file")"; cp -L "$file" ".$file"
+done
+tar c . | {engine} import - box
+"""
+DOCKER_SETTINGS = {
+    "storage-driver": "vfs",
+    "iptables": False,
+    "bridge": "none",
+    "ip-forward": False,
+    "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 1024, "Soft": 1024}},
+}
+ENGINES: Mapping[str, Action] = {
+    "podman": (
+        write("/etc/containers/containers.conf", f"{SETTINGS}service_timeout = 0\n"),
+        write("/etc/containers/storage.conf", STORAGE),
+        "systemctl start podman.socket podman.service",
+    ),
+    "docker": (
+        write("/etc/docker/daemon.json", json.dumps(DOCKER_SETTINGS)),
+        "groupadd -r docker; systemctl start docker",
+    ),
+}
+HEALTH_CHECK = "--health-cmd 'test -e /srv/app/db || { echo no database; exit 1; }' --health-interval 3s --health-retries 2"
+OF_COMPOSE = "--label com.docker.compose.config-hash=1 --label com.docker.compose.oneoff=False"
+NEW_IMAGE = "tar -cC /tmp/image . | docker import - box"
+COMPOSE = "cd /srv/app; docker-compose"
+COMPOSE_FILE = f"""\
+services:
+  app:
+    image: box
+    command: [/bin/sh, -c, "{APP}"]
+    network_mode: none
+    stop_grace_period: 2s
+    volumes: [/srv/app:/srv/app]
+"""
+
+
+def engine(name: str) -> Action:
+    """Starts Podman or Docker, with the image `box`."""
+    return ENGINES[name], IMAGE.format(engine=name), RESTORE_DATABASE
+
+
+def container(name: str, options: str, script: str = APP) -> Action:
+    """Starts an engine and its container `app`, and waits until the agent has seen it."""
+    start = (
+        f"{name} run -d --name app --network none -v /srv/app:/srv/app {options} box /bin/sh -c '{script}'"
+    )
+    return engine(name), start, shown("services app", "running")
+
+
+COMPOSE_PROJECT = (
+    engine("docker"),
+    write("/srv/app/docker-compose.yml", COMPOSE_FILE),
+    f"{COMPOSE} up -d",
+    shown("services web-3 --all", "app_app_1"),
+)
+
+# Storage
+
+DATA_DISK = (
+    "mount -t tmpfs -o size=100m,nr_inodes=200 data /mnt; mkdir /mnt/logs",
+    shown("disks web-3", "/mnt"),
+)
+SHARE = (
+    "test -e /dev/fuse || mknod /dev/fuse c 10 229; mkdir /srv/export; mount -t tmpfs -o size=10m export /srv/export",
+    "systemd-run -u share bindfs -f -o subtype=sshfs,fsname=nas:/export /srv/export /mnt",
+    shown("disks web-3", "/mnt"),
+)
+
+
+def acknowledge(lab: Lab) -> None:
+    lab.operator.output(f"qd ack {lab.operator.ask('alerts')[0]['id']}")
+
+
+# Checks. The laptop serves the sites, so that no agent knows more of them than a probe does.
+
+SITE, PUBLIC = "10.98.0.11:8080", ("203.0.113.15", "203.0.113.16")
+"""The public addresses are those for documentation, and lead to the laptop."""
+WELL, BAD_GATEWAY = "return 200 welcome;", "location / { proxy_pass http://127.0.0.1:9; }"
+NAMES = ("shop", "blog", "wiki")
+EVERY_S = 5
+
+
+def check(name: str, url: str, more: str = "") -> str:
+    return f'[[check]]\nname = "{name}"\nurl = "{url}"\nevery = "{EVERY_S}s"\n{more}\n'
+
+
+def heartbeat(name: str, every: str, grace: str, more: str = "") -> str:
+    return f'[[check]]\nname = "{name}"\nheartbeat = "{every}"\ngrace = "{grace}"\n{more}\n'
+
+
+def site(directives: str, certificate: str = "") -> Action:
+    """Has the laptop's nginx answer like this; with TLS, if one of the `certificates` is named."""
+    files = f"ssl_certificate /srv/{certificate}/cert.pem; ssl_certificate_key /srv/{certificate}/key.pem;"
+    listen = f"listen 8080 ssl; {files}" if certificate else "listen 8080;"
+    settings = write("/etc/nginx/conf.d/site.conf", f"server {{ {listen} {directives} }}\n", "laptop")
+    return settings, on("laptop", "systemctl restart nginx")
+
+
+def public_sites(lab: Lab) -> None:
+    """Gives shop.example.test and blog.example.test public addresses, and the certificates `good` and `ending`."""
+    names, trusted = [f"{name}.example.test" for name in NAMES[:2]], ""
+    for certificate, days_left in (("good", 80), ("ending", 5)):
+        (folder := lab.laptop.root / "srv" / certificate).mkdir()
+        file, _ = self_signed(folder, certificate, *names, days_old=90 - days_left, days_left=days_left)
+        trusted += file.read_text()
+    lab.laptop.output("; ".join(f"ip addr add {address}/32 dev lo" for address in PUBLIC))
+    known = "".join(f"{address} {name}\n" for address, name in zip(PUBLIC, names, strict=True))
+    for host in lab.hosts:
+        host.write("etc/ssl/certs/ca-certificates.crt", trusted)
+        host.output(f"ip route add 203.0.113.0/24 via {lab.laptop.addr}; printf '{known}' >>/etc/hosts")
+
+
+CUT_LINE = on(
+    "laptop",
+    "nft 'table ip line { chain c { type filter hook input priority 0; ip daddr 203.0.113.0/24 drop; }; }'",
+)
+MEND_LINE = on("laptop", "nft delete table ip line")
+START_RESOLVER = on(
+    "laptop",
+    "systemd-run -u resolver dnsmasq -k -R -u root --local=/lab.test/ --address=/lab.test/10.98.0.11",
+)
+USE_RESOLVER = tuple(write("/etc/resolv.conf", "nameserver 10.98.0.11\n", name) for name in HOSTS)
+REPORT_OFTEN = "systemd-run sh -c 'while qd heartbeat backup; do sleep 15; done'"
+TAKES_REPORTS = "until ls /var/spool/quarterdeck/*/*/socket; do sleep 1; done"
+REPORT_EACH_MINUTE = "systemd-run --on-calendar minutely --timer-property AccuracySec=1 qd heartbeat backup"
+IN_BERLIN = 'timezone = "Europe/Berlin"'
+
+
+def change_clocks_soon(lab: Lab) -> None:
+    """Gives all hosts a time zone Europe/Berlin whose summer begins in one to two minutes, and lasts two."""
+    now_s = time.time()
+    spring, autumn = (
+        time.strftime("%Y %b %d %H:%Mu", time.gmtime(now_s + later_s)) for later_s in (120, 240)
+    )
+    for machine in lab.network.machines:
+        machine.write("srv/zone", f"Zone Europe/Berlin 1 - CET {spring}\n2 - CEST {autumn}\n1 - CET\n")
+        machine.output("zic /srv/zone && ln -sf /usr/share/zoneinfo/Europe/Berlin /etc/localtime")
+
+
+# Patches
+
+BREAK_BOOT = (
+    "touch /run/reboot-required; ln -s /lib/systemd/system/poweroff.target /etc/systemd/system/default.target"
+)
+
+
+def mend_boot(lab: Lab) -> None:
+    (lab.host.root / "etc/systemd/system/default.target").unlink()
+
+
+def package_upgrade(files: Mapping[str, str] | None) -> Action:
+    """Installs the package `shop` with its service. The host's source has a newer one with these files, if any."""
+
+    def publish(lab: Lab) -> None:
+        repository = AptRepository(lab.host)
+        repository.add("shop", "1", shop("1"), installed=True)
+        repository.add("blog", "1")
+        if files:
+            repository.add("shop", "2", files)
+        repository.publish()
+
+    return publish
+
+
+def shop_with_script(script: str) -> dict[str, str]:
+    return {**shop("2"), "DEBIAN/postinst": f"#!/bin/sh\n{script}\n"}
+
+
+def open_window(length: str = "3h", spec: str = "") -> Action:
+    """Applies a spec with a patch window for web-3, and waits until that has opened."""
+
+    def apply(lab: Lab) -> None:
+        at_s = time.time() + 20
+        window = WINDOW.format(at=time.gmtime(at_s)).replace("kind=compute", "node=web-3")
+        lab.operator.apply(f'{spec}{window}window = "{length}"\n')
+        time.sleep(at_s - time.time())
+
+    return apply
+
+
+def upgraded(lab: Lab) -> None:
+    wait_for(lambda: (lab.host.root / "etc/shop.conf").read_text() == "default 2\n", "the upgrade", 120, 1)
+
+
+def gone(lab: Lab) -> None:
+    wait_for(lambda: lab.host.ssh("true").returncode, "web-3 has shut down", 120, 2)
+
+
+def cancel_job(lab: Lab) -> None:
+    lab.operator.output(f"qd jobs cancel {lab.operator.ask('jobs')[0]['id']}")
+
+
+# The way out
+
+
+def mail_contact(to: str = "you@example.org", login: str = MAIL_LOGIN) -> Action:
+    login = login.replace("/", "%2F").replace("@", "%40")
+    return qd(f"contacts add mail 'mailtos://{login}@smtp.example.org?from=qd@example.org&to={to}'")
+
+
+def mail_server(variable: str) -> Action:
+    settings = write(
+        "/etc/systemd/system/mailpit.service.d/drill.conf", f"[Service]\nEnvironment={variable}\n", "laptop"
+    )
+    return (
+        settings,
+        on("laptop", "systemctl daemon-reload; systemctl restart mailpit"),
+        lambda lab: lab.receivers.wait(),
+    )
+
+
+def mailed_once(subject: str) -> Action:
+    def count(lab: Lab) -> None:
+        subjects = [mail["Subject"] for mail in lab.receivers.mails()]
+        assert sum(each.startswith(subject) for each in subjects) == 1, subjects
+
+    return count

@@ -1,0 +1,242 @@
+"""All drills, by group. A text is a shell command for root on web-3."""
+
+from __future__ import annotations
+
+from tests.drills import steps as s
+from tests.drills.bounds import (
+    CRASH_S,
+    DEATH_S,
+    DISK_S,
+    JOB_HEALTH_S,
+    JOB_REBOOT_S,
+    LIST_S,
+    POWER_CUT_S,
+    UNWATCHED_S,
+    check_notice_s,
+)
+from tests.drills.drill import Drill, Rings
+from tests.drills.lab import HOSTS
+from tests.drills.steps import boot, check, freeze, on, pause, qd, shown, site, thaw, unplug, write
+from tests.hosts.patch_lab import shop
+
+CHECK_S = check_notice_s(s.EVERY_S)
+OWN_KERNEL = "needs a machine with its own kernel"
+SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
+NGINX = check("shop", "http://web-3/")
+PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
+ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
+
+
+def host_down(cause: str) -> Rings:
+    return Rings("host down", "host down, web-3", cause, DEATH_S)
+
+
+def service_failed(name: str, cause: str, notice_s: float = LIST_S) -> Rings:
+    return Rings("service failed", f"service failed, {name}, web-3", cause, notice_s)
+
+
+def check_failed(names: str, cause: str, notice_s: float = CHECK_S) -> Rings:
+    return Rings("check failed", f"check failed, {names}", cause, notice_s)
+
+
+def not_watched(title: str, cause: str, notice_s: float = UNWATCHED_S) -> Rings:
+    return Rings("not watched", f"not watched, {title}", cause, notice_s)
+
+
+def disk_full(cause: str) -> Rings:
+    return Rings("disk full", "/mnt, web-3", cause, DISK_S)
+
+
+def job_failed(cause: str, notice_s: float) -> Rings:
+    return Rings("job failed", "job failed", f"web-3, {cause}", notice_s)
+
+
+def container_drills(engine: str) -> list[Drill]:
+    return [
+        Drill(f"{engine}-crash-loop", prepare=s.container(engine, "--restart always"),
+              do=s.LOSE_DATABASE, cure=s.RESTORE_DATABASE, lasts_s=90,
+              rings=service_failed("app", "exit status 2", CRASH_S + 4)),
+        Drill(f"{engine}-unhealthy", prepare=s.container(engine, s.HEALTH_CHECK, "sleep 9999"),
+              do=s.LOSE_DATABASE, cure=s.RESTORE_DATABASE,
+              rings=service_failed("app", "unhealthy", CRASH_S + 6)),
+        Drill(f"{engine}-dead", prepare=s.container(engine, s.OF_COMPOSE),
+              do=s.LOSE_DATABASE, cure=(s.RESTORE_DATABASE, f"{engine} start app"),
+              rings=service_failed("app", "exit status 2, no database", CRASH_S + 4)),
+        Drill(f"{engine}-hangs", prepare=s.container(engine, "--restart always"),
+              do=freeze(engine), cure=thaw(engine),
+              rings=not_watched(f"{engine}, web-3", "answer")),
+    ]  # fmt: skip
+
+
+# fmt: off
+HOST = [
+    Drill("plug-pulled", do=unplug("web-3"), cure=boot("web-3"), rings=host_down("no answer"), in_ci=True),
+    Drill("cable-pulled", do=s.cable("down"), cure=s.cable("up"), rings=host_down("no answer")),
+    Drill("agent-frozen", prepare=s.agent_setting("WatchdogSec=1h"),  # else systemd cures it within a minute
+          do=freeze("quarterdeck"), cure=thaw("quarterdeck"), rings=host_down("no answer")),
+    Drill("agent-stopped", prepare=s.agent_setting("Environment=QD_BACK_WITHIN=20s"), spec=NGINX,
+          do="systemctl stop quarterdeck", cure="systemctl start quarterdeck nginx",
+          rings=Rings("host down", "host down, web-3", "still answer", 20),
+          then=("systemctl stop nginx", check_failed("shop", "refused", 180))),
+    Drill("power-cut", do=(unplug(*HOSTS), pause(10), boot(*HOSTS)),
+          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S)),
+    Drill("two-of-three-off", prepare=site(s.WELL), spec=SHOP,
+          do=unplug("web-2", "web-3"), cure=(site(s.WELL), boot("web-2", "web-3")),
+          rings=Rings("host down", "web-1 lost contact, web-2, web-3", "no answer", DEATH_S),
+          then=(site(s.BAD_GATEWAY), check_failed("shop", "502"))),
+    Drill("clone", prepare=s.boot_clone,
+          do=unplug("web-3"), cure=(boot("web-3"), unplug("clone")), rings=host_down("no answer"), lasts_s=60),
+    Drill("snapshot-restored", prepare=(f"cp -a {s.STATE} /srv/snapshot", qd("run web-3 -- true"), pause(10)),
+          do=unplug("web-3"), cure=(s.restore_snapshot, boot("web-3")), rings=host_down("no answer"),
+          verify=(qd("run web-3 -- true"), shown("status", "all is well"), "! qd doctor | grep WRONG")),
+    Drill("panic", not_yet=OWN_KERNEL),
+    Drill("memory-hangs", not_yet=OWN_KERNEL),
+    Drill("killed-for-memory", not_yet=OWN_KERNEL),
+]
+
+SERVICES = [
+    Drill("nginx-typo", spec=NGINX,
+          do="echo 'oops;' >/etc/nginx/conf.d/oops.conf; systemctl restart nginx || true",
+          cure="rm /etc/nginx/conf.d/oops.conf; systemctl restart nginx",
+          rings=service_failed("nginx", "oops, shop"), in_ci=True),
+    Drill("nftables-typo", not_yet="the message quotes the last line of the log, which is only a caret"),
+    Drill("sshd-typo",
+          do="echo 'Oops yes' >/etc/ssh/sshd_config.d/oops.conf; systemctl restart ssh || true",
+          cure=(write("/etc/ssh/sshd_config.d/oops.conf", ""), qd("start web-3/ssh")),
+          rings=service_failed("ssh", "oops")),
+    Drill("unit-crash-loop", prepare=s.LOOPING_UNIT, do=s.LOSE_DATABASE, cure=s.RESTORE_DATABASE, lasts_s=90,
+          rings=service_failed("app", "exit status 2, no database", CRASH_S + 4)),
+    Drill("timer-job-fails", prepare=s.TIMER,
+          do=(s.LOSE_DATABASE, "systemctl start dump.timer"), cure=(s.RESTORE_DATABASE, "systemctl start dump"),
+          rings=service_failed("dump", "No such file")),
+    *container_drills("podman"),
+    *container_drills("docker"),
+    Drill("podman-5", not_yet="the hosts have Podman 4"),
+    Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"), rings=not_watched("systemd, web-3", "answer")),
+]
+
+STORAGE = [
+    Drill("disk-full", prepare=s.DATA_DISK, do="fallocate -l 95M /mnt/logs/a", cure="rm /mnt/logs/a",
+          rings=disk_full("full, /mnt/logs"), lasts_s=20, in_ci=True),
+    Drill("no-inodes", prepare=s.DATA_DISK, do="cd /mnt/logs; touch $(seq 190)", cure="rm /mnt/logs/*",
+          rings=disk_full("inodes")),
+    Drill("nothing-left", prepare=s.DATA_DISK, do="fallocate -l 92M /mnt/logs/a", cure="rm /mnt/logs/*",
+          rings=disk_full("full, /mnt/logs"),
+          then=((s.acknowledge, "fallocate -l 8M /mnt/logs/b"),
+                Rings("disk full", "worse:, /mnt, web-3", "free", DISK_S, is_worse=True))),
+    Drill("share-hangs", prepare=s.SHARE, do=freeze("share"), cure=thaw("share"), rings=disk_full("answer")),
+    Drill("mount-gone", not_yet="a file system that is missing has no row"),
+    Drill("mount-gone-after-reboot", not_yet=OWN_KERNEL),
+    Drill("ext4-stopped", not_yet=OWN_KERNEL),
+    Drill("xfs-stopped", not_yet=OWN_KERNEL),
+    Drill("md-loses-members", not_yet=OWN_KERNEL),
+    Drill("btrfs-loses-disk", not_yet=OWN_KERNEL),
+    Drill("drive-gives-errors", not_yet=OWN_KERNEL),
+]
+
+CHECKS = [
+    Drill("refused", prepare=site(s.WELL), spec=SHOP, do=on("laptop", "systemctl stop nginx"), cure=site(s.WELL),
+          rings=check_failed("shop", "refused")),
+    Drill("bad-gateway", prepare=site(s.WELL), spec=SHOP, do=site(s.BAD_GATEWAY), cure=site(s.WELL),
+          rings=check_failed("shop", "502"), in_ci=True),
+    Drill("one-backend-of-many", prepare=site(s.WELL),
+          spec="".join(check(name, f"http://{s.SITE}/{name}") for name in s.NAMES),
+          do=site(s.BAD_GATEWAY), cure=site(s.WELL), rings=check_failed("shop, blog, wiki", "502")),
+    Drill("wrong-text", prepare=site(s.WELL), spec=SHOP, do=site("return 200 sorry;"), cure=site(s.WELL),
+          rings=check_failed("shop", "without the expected text")),
+    Drill("certificate-ends", prepare=(s.public_sites, site(s.WELL, "good")),
+          spec=check("shop", "https://shop.example.test:8080/"), do=site(s.WELL, "ending"), cure=site(s.WELL, "good"),
+          rings=Rings("certificate expires", "certificate expires, shop", "expires in", CHECK_S)),
+    Drill("certificate-behind-redirect", not_yet="the message blames the certificate of the checked site"),
+    Drill("resolver-stops", prepare=(site(s.WELL), s.START_RESOLVER, s.USE_RESOLVER),
+          spec="".join(check(name, f"http://{name}.lab.test:8080/") for name in s.NAMES),
+          do=on("laptop", "systemctl stop resolver"), cure=s.START_RESOLVER,
+          rings=check_failed("shop, blog, wiki", "name")),
+    Drill("line-down", prepare=(s.public_sites, site(s.WELL, "good")), spec=PUBLIC_SITES,
+          do=s.CUT_LINE, cure=s.MEND_LINE, rings=Rings("check failed", "line, down", "shop, blog", CHECK_S)),
+    Drill("own-sites-fail", prepare=(s.public_sites, site(s.WELL, "good")), spec=PUBLIC_SITES,
+          do=site(s.BAD_GATEWAY, "good"), cure=site(s.WELL, "good"),
+          rings=check_failed("shop", "502"), then=((), check_failed("blog", "502"))),
+    Drill("job-fails", spec=s.heartbeat("backup", "1d", "1h"),
+          do=(s.TAKES_REPORTS, "qd heartbeat backup -- sh -c 'echo repository is locked; exit 11' || true"),
+          cure="qd heartbeat backup", rings=check_failed("backup", "exit status 11, repository is locked", LIST_S)),
+    Drill("job-hangs", spec=s.heartbeat("backup", "40s", "10s"),
+          do=(s.TAKES_REPORTS, "qd heartbeat backup; systemd-run -u backup qd heartbeat backup -- sleep 9999"),
+          cure=s.REPORT_OFTEN, rings=check_failed("backup", "has not ended", 50)),
+    Drill("job-never-starts", spec=s.heartbeat("backup", "40s", "10s"),
+          do=(s.TAKES_REPORTS, "qd heartbeat backup"), cure=s.REPORT_OFTEN, rings=check_failed("backup", "no run", 50)),
+]
+
+PATCHES = [
+    Drill("package-breaks-service", prepare=s.package_upgrade(shop("2", "/bin/false")), do=(s.open_window(), s.upgraded),
+          cure=("dpkg -i /srv/apt/pool/stable/shop-1.deb", s.cancel_job, qd("resume web-3")),
+          rings=job_failed("shop.service, shop 1 → 2", JOB_HEALTH_S)),
+    Drill("package-breaks-check", prepare=s.package_upgrade(s.shop_with_script("chmod 0 /var/www/html")), spec=NGINX,
+          do=(s.open_window(spec=NGINX), s.upgraded),
+          cure=("chmod 755 /var/www/html", pause(CHECK_S), s.cancel_job, qd("resume web-3")),
+          rings=job_failed("check shop, 403, shop 1 → 2", JOB_HEALTH_S)),
+    Drill("package-script-hangs", prepare=s.package_upgrade(s.shop_with_script("until test -e /run/go; do sleep 1; done")),
+          do=(s.open_window("1m"), s.upgraded), cure="touch /run/go", rings=job_failed("still runs", 60),
+          after_cure="patch report"),
+    Drill("source-fails-for-days", not_yet="a source that fails is forgotten"),
+    Drill("boot-full", not_yet="old kernels aren't removed, and the message lacks the cause"),
+    Drill("host-stays-away", prepare=s.package_upgrade(s.shop_with_script(s.BREAK_BOOT)), do=(s.open_window(), s.gone),
+          cure=(lambda lab: lab.host.unplug(), s.mend_boot, boot("web-3"), s.all_alive, s.cancel_job, qd("resume web-3")),
+          rings=job_failed("back", JOB_REBOOT_S)),
+    Drill("window-missed", not_yet="a window that can't begin leaves no row and no message"),
+    Drill("undo-fails", do=qd("run web-3 --confirm 10s --undo 'rm /srv/missing' -- true"),
+          rings=Rings("undo failed", "undo failed, web-3", "rm /srv/missing", 10 + LIST_S), in_ci=True),
+]
+
+WAY_OUT = [
+    Drill("contact-down", prepare=(site(s.WELL), s.mail_contact()), spec=SHOP + ONLY_BY_MAIL,
+          do=(on("laptop", "systemctl stop mailpit"), site(s.BAD_GATEWAY)), cure=on("laptop", "systemctl start mailpit"),
+          rings=not_watched("contact mail", "delivery failed", CHECK_S + UNWATCHED_S),
+          verify=s.mailed_once("check failed: shop"), in_ci=True),
+    Drill("password-changed", prepare=(site(s.WELL), s.mail_contact()), spec=SHOP + ONLY_BY_MAIL,
+          do=(on("laptop", "echo ops:new >/srv/logins; systemctl restart mailpit"), site(s.BAD_GATEWAY)),
+          cure=s.mail_contact(login="ops:new"),
+          rings=not_watched("contact mail", "delivery failed", CHECK_S + UNWATCHED_S),
+          verify=s.mailed_once("check failed: shop")),
+    Drill("recipient-refused", prepare=(site(s.WELL), s.mail_contact("you@example.org,gone@example.org")), spec=SHOP,
+          do=(s.mail_server("MP_SMTP_ALLOWED_RECIPIENTS=you@"), site(s.BAD_GATEWAY)), cure=site(s.WELL),
+          rings=check_failed("shop", "502"), by_mail=True, lasts_s=70, verify=shown("contacts", "gone@example.org")),
+]
+
+ORDINARY = [
+    Drill("apt-upgrade", prepare=s.package_upgrade(shop("2")),
+          do="apt-get update; apt-get -y install blog; apt-get -y upgrade; grep 'default 2' /etc/shop.conf", in_ci=True),
+    Drill("restart-and-reload", spec=NGINX, do="systemctl restart nginx ssh; sleep 5; systemctl reload nginx", in_ci=True),
+    Drill("edit-in-etc", do="echo '# ours' >>/etc/nginx/nginx.conf", in_ci=True,
+          verify=shown("changes web-3", "nginx.conf")),
+    Drill("compose-up", prepare=s.COMPOSE_PROJECT, do=f"touch /tmp/image/new; {s.NEW_IMAGE}; {s.COMPOSE} up -d", in_ci=True),
+    Drill("compose-down", prepare=s.COMPOSE_PROJECT, do=f"{s.COMPOSE} down", in_ci=True),
+    Drill("compose-run-fails", prepare=s.COMPOSE_PROJECT,
+          do=f"{s.COMPOSE} run --rm app /bin/sh -c 'sleep 8; exit 3' || test $? = 3", in_ci=True),
+    Drill("podman-stop", prepare=s.container("podman", f"--restart always {s.OF_COMPOSE}"),
+          do="podman stop -t 2 app", in_ci=True),
+    Drill("docker-stopped", prepare=s.COMPOSE_PROJECT, do="systemctl stop docker", in_ci=True),
+    Drill("reboot", spec=NGINX, do=s.reboot, in_ci=True),
+    Drill("empty-window", prepare=s.package_upgrade(None), do=s.open_window(), verify=shown("jobs", "done"), in_ci=True),
+    Drill("quarterdeck-upgrade", spec=NGINX, do=s.upgrade_quarterdeck),
+    Drill("scrub", not_yet=OWN_KERNEL),
+    Drill("nightly-backup", prepare=s.DATA_DISK, quiet_s=disk_full("").bound_s,
+          do="for part in $(seq 19); do fallocate -l 5M /mnt/logs/$part; sleep 3; done; sleep 20; rm /mnt/logs/*"),
+    Drill("full-cpu", prepare=s.agent_setting("Environment=QD_CPU_BUDGET=10"),
+          do=("systemd-run chrt --idle 0 timeout 120 sh -c 'while :; do :; done'", shown("nodes", "degraded"))),
+    Drill("laptop-sleeps", prepare=s.OPEN_CONSOLE, do=(freeze("console", "laptop"), pause(70), thaw("console", "laptop"))),
+    Drill("schedule-moved", not_yet="a heartbeat whose schedule has moved rings at once"),
+    Drill("daylight-saving", prepare=s.change_clocks_soon, spec=s.heartbeat("backup", "* * * * *", "30s", s.IN_BERLIN),
+          do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(180)), verify=shown("checks", " up ")),
+]
+# fmt: on
+
+GROUPS = {
+    "host": HOST,
+    "services": SERVICES,
+    "storage": STORAGE,
+    "checks": CHECKS,
+    "patches": PATCHES,
+    "way-out": WAY_OUT,
+    "ordinary": ORDINARY,
+}
