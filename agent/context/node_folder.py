@@ -26,6 +26,8 @@ from discovery.identity import default_name, id_text, openssh_pub
 CHANGES_MAX = 200
 """Maximum of state changes that a new process takes over from the journal."""
 FULL = "is full"
+REFUSED_COPY = "refused-copy"
+"""File in the folder of a node that was refused as a copy. `qd rekey` and `qd deploy` remove it."""
 MAX_CONSOLES = 100
 """Maximum of consoles without a name that one home may run in a mesh at once."""
 

@@ -175,6 +175,7 @@ class NodeMethods:
             processor=ops,
             authority=workload.chains.authority,
             invitations=self._network.invitations,
+            duplicates=workload.chains.duplicates,
         )
         self._job_methods = JobMethods(workload.jobs, forwarder)
         self._sshd_methods = SshdMethods(context, forwarder, ops, self._name_of, context.settings.ssh_port)

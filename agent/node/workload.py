@@ -160,6 +160,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         OpHandlers(life, engine, handlers),
         chains,
         max_role=context.settings.max_role,
+        check=chains.duplicates.check_op,
     )
 
     patches = PatchWatch(context, failed_services.is_reporter)

@@ -33,7 +33,7 @@ from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.bootstrap import restore_genesis
 from agent.mesh.network.connections import ConnectionPool
-from agent.mesh.network.duplicate_identity import PROCESS, DuplicateIdentity, encode_process
+from agent.mesh.network.duplicate_identity import PROCESS, TWINS, DuplicateIdentity, encode_process
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
@@ -210,7 +210,12 @@ class NodeChains:
         me = self._context
         addr = next(iter(self._swim.local.record.addrs), me.local_addr)
         process = encode_process(me.name, addr_text(addr), me.start_ms)
-        return [[GENESIS, self._genesis], [PROCESS, process], *self.replicas.note()]
+        return [
+            [GENESIS, self._genesis],
+            [PROCESS, process],
+            [TWINS, self.duplicates.findings()],
+            *self.replicas.note(),
+        ]
 
     def heard(self, node: int, note: Any, *, act: bool = False) -> None:
         """Takes a member's part of a push/pull."""
@@ -221,6 +226,9 @@ class NodeChains:
                 match rest:
                     case [[str(second), bytes(process)], *_] if second == PROCESS:
                         self.duplicates.observe(node, process)
+                match rest:
+                    case [_, [str(third), bytes(findings)], *_] if third == TWINS:
+                        self.duplicates.merge(findings)
 
     def _compare_rosters(self, node: int, genesis: bytes) -> None:
         """Reports, once, a member whose mesh began with another roster: it will judge the same records differently."""

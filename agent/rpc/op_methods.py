@@ -15,6 +15,7 @@ from agent.mesh.access.authority import Authority
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.network.call_params import mapping, octets, text_of
+from agent.mesh.network.duplicate_identity import DuplicateIdentity
 from agent.process.event_log import wall_ms
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
@@ -43,6 +44,7 @@ class OpMethods:
         processor: OpProcessor,
         authority: Authority,
         invitations: Invitations,
+        duplicates: DuplicateIdentity,
     ) -> None:
         self._context = context
         self._swim = swim
@@ -50,6 +52,7 @@ class OpMethods:
         self._processor = processor
         self._authority = authority
         self._invitations = invitations
+        self._duplicates = duplicates
 
     async def hello(self, link: Link, params: Any) -> Any:
         me = self._swim.local
@@ -84,6 +87,7 @@ class OpMethods:
                 "key": me.pub.hex(),
                 "features": ["copy_keep", "confirm"],
             }
+        self._duplicates.refuse_twins([id_text(target.id)])
         name, request, started_at = target.record.name, {"target": id_text(target.id)}, time.monotonic()
         try:
             answer, route = await self._forwarder.call_repeatedly(

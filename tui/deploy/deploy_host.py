@@ -186,9 +186,15 @@ class DeployHost:
 
     @property
     def node(self) -> str | None:
-        """Returns the id of the host's node, if one has run there."""
+        """Returns the id of the host's node, if one has run there. That of a refused copy belongs to its original."""
         row = self.stand.get("row") or (self.record or {}).get("row")
-        return row["id"] if row else None
+        return row["id"] if row and not self.stand.get("copy") else None
+
+    @property
+    def original(self) -> str | None:
+        """Returns the id of the node whose key this host has, if it was refused as a copy."""
+        row = (self.record or {}).get("row")
+        return row["id"] if row and self.stand["copy"] else None
 
     @property
     def number(self) -> str | None:
@@ -345,6 +351,7 @@ class DeployHost:
             "meshes": [record["mesh"]] if record else [],
             "blank": record is None,
             "foreign": False,
+            "copy": False,
             "bind": None,
             "metrics": None,
             "configured": False,

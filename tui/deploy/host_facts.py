@@ -86,7 +86,8 @@ class OtherAgent(TypedDict):
 
 
 class Installed(TypedDict):
-    """The answer to the order `stand`. `blank`: the agent's home has neither keys nor data of a mesh."""
+    """The answer to the order `stand`. `blank`: the agent's home has neither keys nor data of a mesh. `copy`: the agent
+    was refused, because another one had its key."""
 
     there: bool
     record: Record | None
@@ -96,6 +97,7 @@ class Installed(TypedDict):
     meshes: list[str]
     blank: bool
     foreign: bool
+    copy: bool
     bind: str | None
     metrics: str | None
     configured: bool

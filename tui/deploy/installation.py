@@ -118,6 +118,10 @@ class Installation:
     def meshes(self) -> list[str]:
         return sorted(path.parent.name for path in self.home.glob("config/meshes/*/mesh.key"))
 
+    def copy_marks(self) -> list[Path]:
+        """Returns the files with which an agent that was refused as a copy keeps itself out of its mesh."""
+        return list(self.home.glob("state/*/*/refused-copy"))
+
     def foreign(self) -> bool:
         """Returns True if a unit of that name was written by somebody else. One whose program of ours is gone counts as
         ours: the code was deleted, and with it the record."""

@@ -99,6 +99,7 @@ class Orders:
                 "meshes": here.meshes(),
                 "blank": here.is_blank(),
                 "foreign": here.foreign(),
+                "copy": bool(here.copy_marks()),
                 "bind": setting(here.config.read(), "bind"),
                 "metrics": setting(here.config.read(), "metrics"),
                 "configured": here.config.read() == here.config.wanted(),
@@ -202,6 +203,8 @@ class Orders:
             try:
                 config = self.here.config.read()
                 self.configure()
+                for mark in self.here.copy_marks():  # the agent looks for its original again
+                    mark.unlink()
                 answer = {"done": self.trial.tried(config) if self.here.has_run() else self.trial.begun()}
             finally:
                 make_room(self.here)

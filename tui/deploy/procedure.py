@@ -14,7 +14,7 @@ from discovery.errors import QuarterdeckError
 from tui.deploy.host_task import HostTask
 from tui.deploy.node_settings import forget_former, obstacle
 from tui.exit_codes import USAGE, Fail
-from tui.keys.known_hosts import KnownHosts
+from tui.keys.known_hosts import KnownHosts, is_up
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
@@ -213,6 +213,12 @@ async def _run(work: HostTask, membership: MeshMembership) -> None:
     assert host is not None and work.settings is not None and new is not None
     work.step = "start" if is_new(work) else "upgrade"
     before = None if host.node is None or host.is_new else await membership.row(host.node)
+    if host.original is not None and (other := await membership.row(host.original)) and is_up(other):
+        work.fail(
+            f"is a copy of {other['name']}, which runs at {other['addr']} with the same key; give it a new key there "
+            f"with `qd rekey {work.settings.name}`, or remove it with `qd undeploy {work.to}`"
+        )
+        return
     row = await host.run(new, work.settings)
     work.row |= {"version": new.number, "build": row["build"]}
     daemons = int(((before or {}).get("daemons") or {}).get("running") or 0)

@@ -248,7 +248,9 @@ class OpProcessor:
         wall_ms: Callable[[], int] = wall_ms,
         monotonic: Callable[[], float] = boottime_s,
         max_role: str = ADMIN,
+        check: Callable[[Op], None] = lambda op: None,
     ) -> None:
+        """`check` may refuse any op that is authorised."""
         self.counters: Counter[str] = Counter()
         """Number of ops by result (`done`, …) and by refusal code (`refused.role`, …), and
         `refused.unrecorded`."""
@@ -260,6 +262,7 @@ class OpProcessor:
         self._authority = authority
         self._applier = applier
         self._ledger = ledger
+        self._check = check
         self._verify = verify_signature
         self._wall_ms = wall_ms
         self._nonces = Nonces(monotonic, os.urandom)
@@ -356,7 +359,10 @@ class OpProcessor:
         context = AuthorizationContext(
             self._mesh, self._target, self._authority, self._find_op, known, state, self._max_role
         )
-        return authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
+        judged = authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
+        if judged.recorded is None:
+            self._check(judged.op)
+        return judged
 
     def _check_signature(self, message: bytes, signature: str | bytes) -> Signer:
         if not isinstance(message, bytes) or not isinstance(signature, str | bytes):

@@ -1,8 +1,7 @@
 """Gives a node of this home a new key. For its mesh it is then another node with the same name.
 
-This is the remedy after a disk was copied together with its key. Two hosts then write the same chain, other
-nodes freeze that chain for ever, and nothing that either host signs counts any more. Settings that operators
-made for the node are lost with the old key.
+This is the remedy after a disk was copied together with its key. Two hosts then write the same chains, and other
+nodes can't tell whose records count. Settings that operators made for the node are lost with the old key.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import fcntl
 from typing import NamedTuple
 
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
+from agent.context.node_folder import REFUSED_COPY
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
 from discovery.errors import LocalError, Refused
@@ -59,6 +59,7 @@ def rekey(home: Home, mesh: str, node: str) -> Rekeyed:
                 (folder / "journal.db").rename(folder / f"journal.db.{aside}")
             next_journal.rename(folder / "journal.db")
             write_private(key, new.to_openssh())
+            (folder / REFUSED_COPY).unlink(missing_ok=True)
             (folder / "identity_ed25519.pub").write_text(new.pub_openssh(f"node of {mesh}") + "\n")
         except OSError as why:
             raise LocalError(f"{folder}: {why.strerror}; it needs a writable disk with free space") from why

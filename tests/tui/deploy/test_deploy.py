@@ -23,6 +23,7 @@ from unittest.mock import AsyncMock
 import pytest
 from packaging.requirements import Requirement
 
+from agent.context.node_folder import REFUSED_COPY
 from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
@@ -41,7 +42,7 @@ from tui.deploy.membership import handed_on, lost
 from tui.deploy.node_names import node_name
 from tui.deploy.packages import bundle_for, gathered, this_machine
 from tui.deploy.platform import Platform
-from tui.deploy.procedure import _prepare, plan_text
+from tui.deploy.procedure import _prepare, _run, plan_text
 from tui.deploy.python_choice import own_python
 from tui.deploy.service_choice import Request
 from tui.deploy.ssh_login import destination
@@ -363,6 +364,26 @@ def test_host_that_is_up_to_date_fails_if_no_node_reaches_it() -> None:
     work = HostTask("web", host, Settings("lab", "web", "compute"), packages.Bundle("1", "1-a", Path()))
     asyncio.run(_prepare(work, membership))
     assert work.status and work.row["reason"].endswith("can reach it; open port 7420, TCP and UDP")
+
+
+@pytest.mark.parametrize(("state", "starts"), [("alive", False), ("dead", True)])
+def test_refused_copy_is_started_only_if_no_other_runs_with_its_key(state: str, starts: bool) -> None:
+    host: Any = AsyncMock(node=None, original="1", is_new=False)
+    host.run.return_value = {"id": "1", "addr": "127.0.0.1:7420", "build": "a"}
+    membership: Any = AsyncMock(mesh="lab")
+    membership.row.return_value = {"name": "web", "addr": "127.0.0.2:7420", "state": state}
+    work = HostTask("clone", host, Settings("lab", "web", "compute"), packages.Bundle("1", "1-a", Path()))
+    asyncio.run(_run(work, membership))
+    assert host.run.called is starts
+    assert starts or "is a copy of web, which runs at 127.0.0.2:7420" in work.row["reason"]
+
+
+def test_host_tells_that_its_agent_was_refused_as_a_copy(tmp_path: Path) -> None:
+    here = LocalHost(tmp_path)
+    assert not here.order("stand")["done"]["copy"]
+    (folder := here.code / "home/state/lab/web").mkdir(parents=True)
+    (folder / REFUSED_COPY).write_text("127.0.0.2:7420\n")
+    assert here.order("stand")["done"]["copy"]
 
 
 def test_typed_tags_add_to_those_of_a_node() -> None:

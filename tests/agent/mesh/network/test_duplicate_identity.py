@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from agent.mesh.network.duplicate_identity import REPORT_MAX_AGE_S, DuplicateIdentity, encode_process
 from discovery.bounded_dict import NOTES_MAX
@@ -31,6 +32,22 @@ def test_old_process_reporting_after_new_one_is_duplicate() -> None:
     assert twins.problems() == []
 
 
+def test_finding_that_members_pass_to_and_fro_still_ends() -> None:
+    clock = [0.0]
+    one, other = (DuplicateIdentity(lambda text: None, lambda: clock[0]) for _ in range(2))
+    for start in (1, 2, 1):
+        clock[0] += 1
+        one.observe(9, encode_process("web1", f"b:{start}", start))
+    clock[0] += REPORT_MAX_AGE_S - 1
+    for nonsense in (b"", msgspec.msgpack.encode([(8, "x", -1e9)])):
+        other.merge(nonsense)
+    other.merge(one.findings())
+    one.merge(other.findings())
+    assert len(other.problems()) == 1 and other.problems() == one.problems()
+    clock[0] += 1
+    assert other.problems() == one.problems() == []
+
+
 def test_duplicate_is_found_after_any_number_of_former_members() -> None:
     reported: list[str] = []
     twins = DuplicateIdentity(reported.append, itertools.count(step=0.001).__next__)
@@ -44,13 +61,42 @@ def test_duplicate_is_found_after_any_number_of_former_members() -> None:
 def test_copy_of_running_node_is_refused_until_rekeyed(tmp_path: Path) -> None:
     with Fleet(tmp_path / "home") as fleet:
         fleet.init()
-        fleet.agent("web1").start().wait("node.ready")
+        original = fleet.agent("web1").start()
+        original.wait("node.ready")
         shutil.copytree(fleet.home, tmp_path / "copy", ignore=shutil.ignore_patterns("run"))
         with Fleet(tmp_path / "copy") as copied:
             copy = copied.agent("web1").start()
             assert copy.wait_exit(60) == 2
             assert "already runs at 127.0.0.1:" in copy.lines[-1] and "qd rekey web1" in copy.lines[-1]
             assert fleet.qd("rekey", "web1").returncode == 1  # it runs
+            original.stop()
+            assert copy.start().wait_exit(60) == 2
+            assert all(
+                cure in copy.lines[-1] for cure in ("has run at 127.0.0.1:", "qd rekey web1", "qd deploy")
+            )
             assert copied.qd("rekey", "web2").returncode == 2
             assert copied.qd("rekey", "web1").returncode == 0
             copy.start().wait("node.ready")
+
+
+@pytest.mark.slow
+def test_command_for_twins_is_refused_with_both_addresses_by_each_agent(tmp_path: Path) -> None:
+    with Fleet(tmp_path / "home") as fleet, Fleet(tmp_path / "copy") as copied:
+        fleet.init()
+        other, original = fleet.boot("web1", "web2")
+        original.stop()
+        shutil.copytree(fleet.home, copied.home, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
+        copy = copied.agent("web2", "--join", fleet.addr(other)).start()
+        copy.wait("node.ready")
+        original.start().wait("node.ready")
+        for agent in (other, original, copy):
+            agent.wait("node.twins")
+        for home, via in ((fleet, "web1"), (fleet, "web2"), (copied, "web2")):
+            for words in (("run", "web2", "--", "true"), ("cordon", "web2")):
+                refused = home.qd(words[0], "--via", via, "--yes", *words[1:])
+                said = refused.stdout + refused.stderr
+                assert refused.returncode and fleet.addr(original) in said and copied.addr(copy) in said, said
+            assert home.qd("nodes", "--via", via).returncode == 0
+        job = fleet.qd("run", "--via", "web1", "--yes", "--rolling", "web2", "--", "true")
+        assert job.returncode and "have the same key" in job.stdout + job.stderr
+        assert fleet.qd("run", "--via", "web1", "--yes", "web1", "--", "true").returncode == 0
