@@ -7,7 +7,8 @@ spoil the signature of a record inside the run. The scrub finds such a record, a
 another member.
 
 A feed is the sequence of one writer's records in one chain. Two signed records with the same number are a fork.
-Every node then freezes the feed below that number. Pure.
+Every node then freezes the feed below that number. A journal goes on when its writer has signed a record that
+resumes it above both branches, as after its disk was restored from a snapshot. Pure.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ from discovery.identity import id_text, node_id
 NUMBER_MAX = 2**40 - 1
 """Highest record number; no feed gets this long."""
 NODE_CHAIN = "node/"
+FORKED = "forked"
+"""Key in the `chain.damage` record that resumes a journal after a fork. Versions up to 0.4.0 see only lost records in it."""
 NUMBERS_A_MINUTE = 64
 NUMBERS_FROM_MINUTE = 28_927_000
 """A minute in 2024. No record is older."""
@@ -95,6 +98,10 @@ class Feed(msgspec.Struct, frozen=True):
         return node_id(self.writer)
 
     @property
+    def is_journal(self) -> bool:
+        return self.chain == NODE_CHAIN + id_text(self.node)
+
+    @property
     def missing(self) -> int:
         """Number of records between `base` and `head` that are not here."""
         return sum(last - first + 1 for first, last in self.holes)
@@ -147,9 +154,21 @@ def unused_number(now_ms: int) -> int:
     return max(0, now_ms // 60_000 - NUMBERS_FROM_MINUTE) * NUMBERS_A_MINUTE
 
 
-def verify_run(feed: Feed, parcel: RecordRun, held: Callable[[int], Row | None], verify: Verify) -> Verdict:
-    """Compares a run with the feed and returns the result. `held` returns the stored record with a number."""
-    return _Verifier(feed, parcel, held, verify).check()
+def resumes(record: Record) -> bool:
+    """Returns True for a record that ends all forks before it in a journal."""
+    return _lost_numbers(record) is not None and (record.body or {}).get(FORKED) is True
+
+
+def verify_run(
+    feed: Feed,
+    parcel: RecordRun,
+    held: Callable[[int], Row | None],
+    verify: Verify,
+    resumed_at: Callable[[], int] = lambda: 0,
+) -> Verdict:
+    """Compares a run with the feed and returns the result. `held` returns the stored record with a number, and
+    `resumed_at` the number of the last stored one that `resumes` it."""
+    return _Verifier(feed, parcel, held, verify, resumed_at).check()
 
 
 class _StopReading(Exception):
@@ -158,9 +177,15 @@ class _StopReading(Exception):
 
 class _Verifier:
     def __init__(
-        self, feed: Feed, parcel: RecordRun, held: Callable[[int], Row | None], verify: Verify
+        self,
+        feed: Feed,
+        parcel: RecordRun,
+        held: Callable[[int], Row | None],
+        verify: Verify,
+        resumed_at: Callable[[], int],
     ) -> None:
         self.feed, self.parcel, self.held, self.verify = feed, parcel, held, verify
+        self.resumed_at = resumed_at
         self.verdict = Verdict(feed)
         self.head, self.base = feed.head, feed.base
         self.holes = list(feed.holes)
@@ -220,7 +245,10 @@ class _Verifier:
             self.verdict.error = f"record number {record.id}"
             raise _StopReading
         if self.frozen is not None and record.id >= self.frozen:
-            raise _StopReading
+            is_above = self.feed.is_journal and record.id > max(self.frozen, self.head.id)
+            if not (is_above and resumes(record) and self._is_signed(digest, sig)):
+                raise _StopReading
+            self.frozen = None
         if record.id <= self.head.id:
             self._check_old_number(record, digest, row)
         else:
@@ -306,9 +334,9 @@ class _Verifier:
         self.pending_from = (self.head, list(self.holes))
 
     def _freeze_at_fork(self, one: Row, other: Row) -> None:
-        """Freezes the feed if these two records prove a fork below the known one."""
+        """Freezes the feed if these two records prove a fork below the known one, and none that is over."""
         found = forked_number(one, other, self.parcel.writer, self.verify)
-        if found is not None and (self.frozen is None or found < self.frozen):
+        if found is not None and (self.frozen is None or found < self.frozen) and found >= self.resumed_at():
             self.frozen = found
             self.verdict.fork = Fork(found, (one, other))
 

@@ -409,12 +409,14 @@ class NodeChains:
         return found
 
     def _damage(self) -> list[str]:
-        """Returns lost, altered and forked chains. Forks of nodes that are gone are left out: they no longer matter."""
+        """Returns lost, altered and forked chains. Forks of nodes that are gone are left out, and so are those in a
+        journal that others hold now: they no longer matter."""
         live = self._swim.present
         frozen = (
             feed for feed in self.store.forked_feeds() if feed.node in live or feed.node == self._context.id
         )
-        forked = [self.store.fork_problem(feed) for feed in frozen]
+        held = (feed for feed in frozen if not feed.is_journal or self.replicas.is_kept(feed.chain))
+        forked = [self.store.fork_problem(feed) for feed in held]
         problems = dict.fromkeys([*self.store.problems, *forked])
         return [
             *self._losses,

@@ -3,6 +3,7 @@ show it."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -137,6 +138,32 @@ def test_copy_of_a_disk_does_not_start_while_the_original_runs(fleet: Fleet, tmp
         assert second.wait_exit() != 0
         wait_for(lambda: any("with the same key" in line for line in second.lines), "it says why")
     assert a.running
+
+
+def test_node_that_was_restored_from_a_snapshot_goes_on_and_others_keep_its_records(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    a, b = fleet.boot("a", "b")
+    folder = fleet.home / "state/alpha/b"
+    b.stop()
+    snapshot = shutil.copytree(folder, tmp_path / "snapshot")
+
+    def work() -> None:
+        fleet.converged([a, b.start()])
+        for verb in ("cordon", "uncordon"):
+            assert fleet.qd(verb, "b", "--via", "b", "--yes").returncode == 0
+
+    work()
+    b.stop()
+    shutil.rmtree(folder)
+    snapshot.rename(folder)
+    work()
+    assert fleet.qd("run", "b", "--yes", "--", "true", "since the restore").returncode == 0
+    copy = fleet.home / "state/alpha/a"
+    wait_for(lambda: any(b"since the restore" in f.read_bytes() for f in copy.glob("chains.db*")), "a has it")
+    for name in "ab":
+        checks = json.loads(fleet.qd("doctor", "--via", name, "--json").stdout)["checks"]
+        assert {check["ok"] for check in checks if check["what"] in ("chains", "journal")} == {True}, checks
 
 
 def test_former_address_of_a_node_is_not_taken_for_a_duplicate(fleet: Fleet) -> None:

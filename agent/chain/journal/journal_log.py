@@ -40,7 +40,7 @@ from agent.chain.record import (
     sign,
 )
 from agent.chain.sqlite_file import ChainFile, NewerFormat, is_damaged, move_aside
-from agent.chain.verify import Link, unused_number
+from agent.chain.verify import FORKED, Link, unused_number
 from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
@@ -228,6 +228,18 @@ class JournalLog:
             return 0
         self.append("chain.mended", {"records": len(statements)})
         return len(statements)
+
+    def resume_above(self, number: int) -> None:
+        """Continues the chain above a record of this writer that other nodes hold and this file never had, and records
+        that. They have frozen the chain, or would. Refused `journal_full`."""
+        before = len(self._pending)
+        self._head = Link(max(self._head.id, number), self._head.hash)
+        reason = (
+            "other nodes hold other records of this node, as after its disk was restored from an old copy"
+        )
+        body = {"first": None, "last": self._head.id, "reason": reason, FORKED: True}
+        self._add_pending("chain.damage", body, DISPATCHED, None)
+        self._write([], durable=True, undo_to=before)
 
     def verify(self, *, repair: bool = False) -> Report:
         """Verifies every record: bytes, signature, links and gaps. Takes about 0.1 ms a record. `repair` moves

@@ -382,7 +382,11 @@ class FeedStore(FeedReader):
         for parcel in parcels:
             feed = self._feed(chain, parcel.writer)
             db = self._file.db
-            weighed = verify_run(feed, parcel, partial(feed_tables.read_row, db, feed), verify)
+            held, resumed_at = (
+                partial(feed_tables.read_row, db, feed),
+                partial(feed_tables.resumed_at, db, feed),
+            )
+            weighed = verify_run(feed, parcel, held, verify, resumed_at)
             self._note_verdict(chain, feed, weighed, taken)
             now = weighed.feed
             if weighed.rows:

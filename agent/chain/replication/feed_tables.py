@@ -11,9 +11,20 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.record import SIGNATURE_CONTEXT, UnsupportedVersion, decode, record_hash
+from agent.chain.record import SIGNATURE_CONTEXT, UnsupportedVersion, decode, is_readable, record_hash
 from agent.chain.sqlite_file import QUARANTINE_MAX, WAL_PAGES_MAX, NewerFormat
-from agent.chain.verify import NUMBER_MAX, Feed, Fork, Link, Row, Span, feed_genesis_hash
+from agent.chain.verify import (
+    FORKED,
+    NUMBER_MAX,
+    Feed,
+    Fork,
+    Link,
+    Row,
+    Span,
+    feed_genesis_hash,
+    resumes,
+    subtract_span,
+)
 from discovery.errors import RemoteError
 from discovery.identity import verify
 
@@ -91,6 +102,14 @@ def fork_rows(db: sqlite3.Connection, feed: int) -> list[Row]:
         return msgspec.msgpack.decode(found[0], type=list[tuple[bytes, bytes]]) if found else []
     except (msgspec.MsgspecError, TypeError):
         return []
+
+
+def resumed_at(db: sqlite3.Connection, feed: Feed) -> int:
+    """Returns the number of the last record that resumes a journal after a fork; 0 if none is here."""
+    span = (row_key(feed.id, 0), row_key(feed.id, NUMBER_MAX))
+    rows = db.execute(SELECT_CONTAINING, (*span, FORKED.encode(), -1)) if feed.is_journal else ()
+    records = (decode(row[1]) for row in rows if is_intact(row) and is_readable(row[1]))
+    return max((record.id for record in records if resumes(record)), default=0)
 
 
 def put_note(db: sqlite3.Connection, key: str, value: bytes) -> None:
@@ -230,6 +249,8 @@ def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
             at = record_number(key)
         if at < feed.head.id:
             holes.append((at + 1, feed.head.id))
+    if holes:  # before the end of a fork, other nodes may have records of the other branch
+        holes = subtract_span(holes, (0, resumed_at(db, feed)))
     return msgspec.structs.replace(feed, holes=tuple(holes), bytes=size)
 
 

@@ -3,19 +3,23 @@ store does not hold it."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
 from agent.chain.journal.journal_log import JournalLog
-from agent.chain.record import record_hash
+from agent.chain.record import record_hash, verify_record
 from agent.chain.replication.feed_reader import FetchRequest, FetchResult, take_rows, vector_checksum
-from agent.chain.verify import Feed, Head, Link, RecordRun, Span
+from agent.chain.verify import Feed, Head, Link, RecordRun, Span, resumes, subtract_span
+from discovery.errors import RemoteError
+from discovery.identity import verify
 
 READ_ROWS = 128
+DAMAGE_RECORDS_READ = 1000
 
 
 class JournalFeed:
     """Serves the committed records of a journal. It never writes to the journal, except to restore lost
-    records."""
+    records, and to end a fork."""
 
     def __init__(self, journal: JournalLog, pub: bytes, chain: str) -> None:
         self.chain = chain
@@ -23,6 +27,7 @@ class JournalFeed:
         self._pub = pub
         self._problems_seen = -1
         self._missing: list[Span] = []
+        self._resumed_at: int | None = None
 
     def on_commit(self, call: Callable[[], None]) -> None:
         """Sets the function to call after records were committed."""
@@ -35,7 +40,33 @@ class JournalFeed:
         if self._missing or self._problems_seen != known_problems:
             self._problems_seen = known_problems
             self._missing = self._journal.missing()
+            if self._missing:  # before the end of a fork, other nodes may have records of the other branch
+                self._missing = subtract_span(self._missing, (0, self.resumed_at()))
         return self._missing
+
+    def resumed_at(self) -> int:
+        """Returns the number of the last record that has ended a fork; 0 if the journal has none."""
+        if self._resumed_at is None:
+            records = self._journal.newest_of(["chain.damage"], DAMAGE_RECORDS_READ)
+            self._resumed_at = max((record.id for record in records if resumes(record)), default=0)
+        return self._resumed_at if self._resumed_at > self._journal.base.id else 0
+
+    def is_foreign(self, link: Link) -> bool:
+        """Returns True for a record that the journal never had: it has another one of that number, or ends before it."""
+        own = self.hashes(self.chain, self._pub, link.id, link.id)
+        return link.id > self._journal.committed.id or own not in ([], [link])
+
+    def end_fork(self, parcels: Sequence[RecordRun]) -> None:
+        """Resumes the journal above the foreign records in a holder's runs, if this node's key has signed them and no
+        earlier record has ended their fork. Refused `journal_full`."""
+        top = 0
+        for blob, sig in (row for parcel in parcels for row in (*parcel.rows, *parcel.forks)):
+            with contextlib.suppress(RemoteError):
+                record, digest = verify_record(blob, sig, pub=self._pub, verify=verify)
+                top = max(top, record.id) if self.is_foreign(Link(record.id, digest)) else top
+        if top and top >= self.resumed_at():
+            self._journal.resume_above(top)
+            self._resumed_at = None
 
     def fill(self, parcels: Sequence[RecordRun]) -> int:
         """Restores lost records from the runs of a member that holds them. Returns how many."""

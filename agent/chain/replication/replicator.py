@@ -7,7 +7,8 @@ before it stores it.
 
 A commit returns when the record is on disk here and, if other members are present, on one of them. Before the
 first commit of a process the node asks others for the head of its own feed. So a node that was set back to an
-old copy of its disk fetches its later records and does not write others with the same numbers.
+old copy of its disk fetches its later records and does not write others with the same numbers. Its
+journal can't wait for that, and is resumed above the records that its holders have.
 """
 
 from __future__ import annotations
@@ -172,7 +173,11 @@ class Replicator(FeedServer):
     async def _push(self, member: Peer, chain: str) -> None:
         source, pub = self._source(chain), self.store.pub
         key = (member.id, chain)
+        journal = self._journal if self._is_own(chain) else None
         try:
+            if journal is not None and key not in self._acked:  # first, so that no record of a fork is sent
+                for held in await self._fetch_heads(member, chain):
+                    self._acked[key] = await self._journal_start(member, journal, held)
             while (head := source.heads(chain).get(pub)) is not None:
                 known = self._acked.get(key)
                 if known is not None and known.id >= head.link.id:
@@ -192,10 +197,11 @@ class Replicator(FeedServer):
                 )
                 if theirs is None:
                     return
-                stuck = key in self._acked and theirs.link.id <= self._acked[key].id
-                self._acked[key] = theirs.link
-                self._confirm(chain, member.id, theirs.link.id)
-                if stuck or theirs.fork is not None:
+                link = theirs.link if journal is None else await self._journal_start(member, journal, theirs)
+                stuck = key in self._acked and link.id <= self._acked[key].id
+                self._acked[key] = link
+                self._confirm(chain, member.id, link.id)
+                if stuck or (theirs.fork is not None and journal is None):
                     return
         except QuarterdeckError as why:
             self.counters["push_failed"] += 1
@@ -203,6 +209,18 @@ class Replicator(FeedServer):
             if not isinstance(why, Refused):
                 self._failed_pushes.add(key)
                 self._has_work.set()
+
+    async def _journal_start(self, member: Peer, journal: JournalFeed, theirs: Head) -> Link:
+        """Returns the link after which a holder needs the journal. If it has records of another branch, that is where
+        the journal was resumed, now or before."""
+        if theirs.fork is None and not journal.is_foreign(theirs.link):
+            return theirs.link
+        if max(number := theirs.link.id, theirs.fork or 0) >= journal.resumed_at():
+            pub, chain = self.store.pub, journal.chain
+            params = {"chain": chain, "wants": [(pub, theirs.link)], "spans": [(pub, [(number, number)])]}
+            answer = await self._call(member, "chain_pull", params, CALL_TIMEOUT_S)
+            journal.end_fork(parse_answer(chain, answer, "parcels", list[RecordRun]))
+        return Link(journal.resumed_at() - 1, bytes(32)) if journal.resumed_at() > number else theirs.link
 
     def _confirm(self, chain: str, node: int, number: int) -> None:
         for name, wanted, future in self._waiting:

@@ -13,11 +13,13 @@ from agent.chain import Failed, Journal
 from agent.chain.journal.postmortem import fold_postmortem
 from agent.chain.record import DISPATCHED, Record, encode, record_hash, sign
 from agent.chain.replication import rendezvous, replicator
+from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.journal_feed import JournalFeed
+from agent.chain.verify import Link, RecordRun
 from agent.core.ops.message import build_op, new_ulid
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
-from tests.agent.chain.chain_nodes import LIMIT_S, Peer, mesh, until
+from tests.agent.chain.chain_nodes import LIMIT_S, Net, Node, Peer, mesh, until
 from tests.agent.chain.chain_records import NODES, NOW_MS
 
 
@@ -247,3 +249,86 @@ def test_fold_of_a_chain_keeps_little_however_long_it_is() -> None:
     box = fold_postmortem(long())
     assert box.records == 20_000 and len(box.failures) == 256 and box.failures[-1]["at_ms"] == 19_999
     assert len(msgspec.msgpack.encode(box)) < 64 * 1024
+
+
+async def restarted(net: Net, node: Node, journal: bytes | None = None) -> Node:
+    """Starts a node again; with `journal` from that old copy of its journal's file."""
+    await node.close()
+    if journal is not None:
+        (node.place / "journal.db").write_bytes(journal)
+    return net.add(node.identity)
+
+
+async def written(net: Net, node: Node, kind: str, count: int, holders: list[Node]) -> None:
+    """Appends records to a journal, and waits until these holders have its newest one."""
+    for n in range(count):
+        node.journal.append(kind, {"n": n}, durable=n == count - 1)
+    await net.tick()
+    pub = node.identity.pub
+    await until(lambda: all(h.store.head_of(node.chain, pub) == node.journal.committed for h in holders))
+
+
+@pytest.mark.parametrize("since_restore", [3, 20, 40])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
+    tmp_path: Path, since_restore: int, is_frozen: bool
+) -> None:
+    async def scenario() -> None:
+        async with mesh(tmp_path, 3) as (net, [one, two, three]):
+            await written(net, one, "common", 10, [two, three])
+            await one.close()
+            snapshot = (one.place / "journal.db").read_bytes()
+            one = net.add(one.identity)
+            await written(net, one, "lost", 20, [two, three])
+            one = await restarted(net, one, snapshot)
+            for n in range(since_restore):
+                one.journal.append("early", {"n": n}, durable=True)
+            for holder in (two, three) if is_frozen else ():  # as by a node of 0.4.0
+                runs = one.replicas._source(one.chain).fetch_spans(
+                    one.chain, one.identity.pub, [(11, 11)], 999
+                )
+                await holder.store.take(one.chain, runs, durable=False)
+                assert holder.store.forked_feeds()
+            proof = two.store.fetch(
+                one.chain, [FetchRequest(one.identity.pub, Link(30, bytes(32)))], 999
+            ).runs
+            await written(net, one, "early", 1, [two, three])
+            await written(net, one, "new", 2, [two, three])
+            assert one.journal.committed.id == max(30, 11 + since_restore) + 3
+            assert one.journal.verify().ok and not one.journal.problems
+
+            await two.store.take(one.chain, proof, durable=False)  # from a holder that stays frozen
+            one, two = await restarted(net, one), await restarted(net, two)
+            late = net.add(NODES[3])
+            await written(net, one, "new", 1, [two, three, late])
+            for holder in (two, three, late):
+                kinds = [stored.record.kind for stored in holder.store.records(one.chain)]
+                assert (
+                    kinds[-4:] == ["chain.damage", "new", "new", "new"] and kinds.count("chain.damage") == 1
+                )
+                assert not (
+                    holder.store.forked_feeds() or holder.store.missing() or await holder.store.scrub()
+                )
+            assert three.store.counters["forks"] == is_frozen
+            assert [row["missing"] for row in one.replicas.rows() if row["own"]] == [0]
+
+    asyncio.run(scenario())
+
+
+def test_fork_is_ended_only_for_and_by_a_record_with_the_writers_signature(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with mesh(tmp_path, 2) as (net, [one, two]):
+            await written(net, one, "common", 5, [two])
+            pub, start = one.identity.pub, Link(0, bytes(32))
+            JournalFeed(one.journal, pub, one.chain).end_fork(
+                [RecordRun(pub, start, [forged(two.identity, 99)])]
+            )
+            assert one.journal.head.id == 5
+            await two.store.take(one.chain, [RecordRun(pub, start, [forged(one.identity, 5)])], durable=False)
+            one.journal.resume_above(5)
+            ((_, blob, sig),) = one.journal.rows(6, 6, 1)
+            for signature, is_frozen in ((sign(record_hash(blob), two.identity.sign), True), (sig, False)):
+                await two.store.take(one.chain, [RecordRun(pub, start, [(blob, signature)])], durable=False)
+                assert bool(two.store.forked_feeds()) is is_frozen
+
+    asyncio.run(scenario())
