@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from discovery.errors import RemoteError
 from discovery.identity import KIND_NAME, MESH_NAME, NODE_NAME, node_id
-from discovery.lifecycle import Cause, Evidence, State
+from discovery.lifecycle import Cause, CauseCode, Evidence, State
 
 RECORD_MAX_BYTES = 900
 RECORD_CONTEXT = b"quarterdeck/member/1\0"
@@ -109,6 +109,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def max_role(self) -> str:
         """The highest role that anybody has on the node."""
         return MAX_ROLES[max(0, len(MAX_ROLES) - 1 - self.limit)]
+
+    @property
+    def has_wrong_clock(self) -> bool:
+        """True if its node has found that its clock differs from those of the others."""
+        return any(cause.code == CauseCode.CLOCK for cause in self.causes or ())
 
     @property
     def has_cordon(self) -> bool:

@@ -5,16 +5,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.alerts.alert_record import DETAILS_MAX, Alert
+from agent.alerts.alert_record import DETAILS_MAX, LISTED_MAX, Alert
 from agent.core import formatting
 from agent.core.formatting import mappings, number
 from agent.core.lists.changes import CHANGES, KINDS
-from agent.core.lists.checks import CHECKS, DOWN
+from agent.core.lists.checks import CHECKS, DOWN, UP, ports_of
 from agent.core.lists.disks import DELETED, DISKS, DU, FILLING, FULL, STATE_WORDS
 from agent.core.lists.failures import FAILED, FAILURES
 from agent.core.lists.hardware import FAILING
@@ -45,18 +45,19 @@ LARGEST_NAMED = 3
 
 class DetailSources(NamedTuple):
     """Asks other nodes. `last_seen(node)` returns that part of a dead node's page, without asking the node.
-    `last_line(node, service)` returns the last line of a log."""
+    `last_line(node, service)` returns the last line of a log. `failing_now(names)` has checks probed at once."""
 
     gather: Callable[[ListSpec[Any], Query], Awaitable[Listing]]
     last_seen: Callable[[int], Awaitable[Row]]
     last_line: Callable[[int, str], Awaitable[str]]
+    failing_now: Callable[[Collection[str]], Awaitable[Mapping[str, str]]]
 
 
-async def with_details(alert: Alert, sources: DetailSources) -> Alert:
-    """Returns an alert that begins, with the further lines of its message."""
-    if alert.node_id is None or alert.cause == CUT_OFF:
+async def with_details(alert: Alert, sources: DetailSources, ports: Collection[str] = ()) -> Alert:
+    """Returns an alert that begins, with the further lines of its message. `ports`: as `Trouble.serves`."""
+    if alert.node_id is None:
         return alert
-    node, now_ms = alert.node_id, wall_ms()
+    node, now_ms, checks = alert.node_id, wall_ms(), set(alert.checks)
 
     async def changed() -> list[str]:
         query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - CHANGED_BEFORE_MS), brief=True)
@@ -74,7 +75,22 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
         return report_lines(await sources.last_seen(int(node, 16)), now_ms)
 
     async def checked() -> list[str]:
-        return owned_lines((await sources.gather(CHECKS, Query(nodes=(node,)))).rows, node)
+        rows = (await sources.gather(CHECKS, Query(nodes=(node,)))).rows
+        return [*owned_lines(rows, node), *unchecked_lines(rows)]
+
+    async def answering() -> list[str]:
+        rows = CHECKS.parse((await sources.gather(CHECKS, Query(nodes=(node,)))).rows)
+        names = [row.name for row in rows if row.every_ms and row.state == UP and row.group == node]
+        good = sorted(set(names) - (await sources.failing_now(names)).keys()) if names else []
+        return [f"Its checks still answer, so only its agent may be gone: {some_names(good)}"] * bool(good)
+
+    async def unchecked() -> list[str]:
+        return unchecked_lines((await sources.gather(CHECKS, Query())).rows)
+
+    async def on_ports() -> list[str]:
+        rows = CHECKS.parse((await sources.gather(CHECKS, Query(nodes=(node,)))).rows) if ports else []
+        checks.update(row.name for row in rows if not set(ports).isdisjoint(ports_of(row)))
+        return []
 
     async def logged() -> list[str]:
         """The reason of a unit or daemon has its last line already, but not that of a container."""
@@ -94,16 +110,11 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     async def shared() -> list[str]:
         return sharing_lines((await sources.gather(DISKS, Query(brief=True))).rows, alert)
 
-    own = (
-        (checked, reported)
-        if alert.cause == DEAD
-        else (largest, shared)
-        if alert.state in STATE_WORDS
-        else (killed, logged)
-    )
-    asking = [asyncio.ensure_future(ask()) for ask in (*own, changed, waiting)]
+    own = (largest, shared) if alert.state in STATE_WORDS else (killed, logged, on_ports)
+    questions = {CUT_OFF: (unchecked,), DEAD: (answering, checked, reported, changed, waiting)}
+    asking = [asyncio.ensure_future(ask()) for ask in questions.get(alert.cause, (*own, changed, waiting))]
     try:
-        done, _ = await asyncio.wait(asking, timeout=DEAD_WAIT_S if alert.cause == DEAD else WAIT_S)
+        done, _ = await asyncio.wait(asking, timeout=DEAD_WAIT_S if alert.cause in questions else WAIT_S)
     finally:
         for task in asking:
             task.cancel()
@@ -111,7 +122,8 @@ async def with_details(alert: Alert, sources: DetailSources) -> Alert:
     for task in filter(done.__contains__, asking):
         with contextlib.suppress(QuarterdeckError):
             lines += [shorten(clean(strip_colours(line)), LINE_CHARS) for line in task.result()]
-    return msgspec.structs.replace(alert, details=list(dict.fromkeys([*lines, *alert.details]))[:DETAILS_MAX])
+    details = list(dict.fromkeys([*lines, *alert.details]))[:DETAILS_MAX]
+    return msgspec.structs.replace(alert, details=details, checks=sorted(checks)[:LISTED_MAX])
 
 
 def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
@@ -220,3 +232,9 @@ def owned_lines(rows: list[Row], node_id: str) -> list[str]:
         if any(h.node_id == node_id for h in row.hosts)
     ]
     return [f"Its checks: {some_names(names)}"] if names else []
+
+
+def unchecked_lines(rows: list[Row]) -> list[str]:
+    """Returns the line about the checks that only hosts which are away can probe."""
+    names = [row.name for row in CHECKS.parse(rows) if row.away]
+    return [f"No other host can probe: {some_names(names)}"] if names else []

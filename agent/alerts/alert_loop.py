@@ -13,10 +13,11 @@ from typing import Any
 
 from agent.alerts.alert_manager import UNSETTLED_S, AlertManager
 from agent.alerts.alert_record import Alert
+from agent.alerts.blame import Seat
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.dispatch import dispatch
 from agent.alerts.evaluation import Now
-from agent.alerts.evaluator import FIGURES_EVERY_S, GREET_BEFORE_S, Evaluator, Seat
+from agent.alerts.evaluator import FIGURES_EVERY_S, GREET_BEFORE_S, Evaluator
 from agent.alerts.gossip_peers import GossipPeers
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import with_daemons
@@ -161,7 +162,12 @@ class AlertLoop:
         rows, gone = self._rows.changes(
             every_row=evaluator.wants_every_row, figures=evaluator.wants_figures(now)
         )
-        evaluator.muting.set_turns(self._rows.hosts_at_work(), now)
+        turns = self._rows.turns()
+        evaluator.muting.set_turns(turns.muted, now, turns.unmuted)
+        evaluator.former, evaluator.has_wrong_clock = (
+            self._alerts.former_rules(),
+            self._alerts.has_wrong_clock,
+        )
         if evaluator.put_fleet(rows, gone, self._rows.planned, now):
             self._leading.clear()
         for view in self._polls.take_due(now.s, self._notifies_of):
@@ -172,12 +178,18 @@ class AlertLoop:
         view, awaits_news = self.evaluator.views.get(name), False
         try:
             rows, silent = await self._remote_rows.rows(name)
+            unlisted = [] if view is None else self.evaluator.unlisted_alerts(view, rows, silent)
+            whole = (
+                await self._remote_rows.whole_list(name, [each.node_id for each in unlisted])
+                if unlisted
+                else None
+            )
             if view is not None and view is self.evaluator.views.get(name):
-                self.evaluator.put_rows(view, rows, silent, _now())
+                self.evaluator.put_rows(view, rows, silent, _now(), whole)
                 rules = {rule.name for rule in view.alerts}
                 is_pending = any(key[0] in rules for key in self.evaluator.evaluation.pending)
                 is_announced = self._remote_rows.is_announced(name) and self._rows.do_all_announce()
-                awaits_news = is_announced and not silent and not is_pending
+                awaits_news = is_announced and not silent and not is_pending and not unlisted
         except QuarterdeckError:
             pass  # the next poll tries again
         finally:
@@ -190,14 +202,14 @@ class AlertLoop:
         if not alert.is_firing and not alert.is_event:
             return alert
         if alert.cause != DEAD or alert.node_id is None:
-            return await self._remote_rows.with_details(alert)
+            return await self._remote_rows.with_details(alert, self.evaluator.ports_of(alert))
         alert, names = await asyncio.gather(
             self._remote_rows.with_details(alert), self._alerts.last_daemons(alert.node_id)
         )
         return with_daemons(alert, sorted({*names, *self.evaluator.daemons_behind(alert)}))
 
     async def _send(self, message: Message) -> None:
-        alerts, news = self._alerts, [(notice.alert, notice.word) for notice in message.notices]
+        alerts, news = self._alerts, [notice.news for notice in message.notices]
         try:
             notification = make_digest(news, self._mesh, wall_ms())
             if not await dispatch(alerts.contacts, message, notification, self._peers):
@@ -222,28 +234,29 @@ class AlertLoop:
             self.wake()
         await alerts.commit(changed)
 
+    def waiting_contacts(self) -> dict[str, tuple[int, str]]:
+        return self.delivery.waiting_contacts(_now())
+
     def pending(self) -> list[dict[str, Any]]:
         """Rows of matches that have not lasted long enough to fire."""
-        now_ms, found, evaluation = wall_ms(), [], self.evaluator.evaluation
-        for key, waiting in evaluation.pending.items():
-            match = evaluation.matches[key]
-            if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key):
-                found.append(
-                    {
-                        "id": waiting.id,
-                        "name": key[0],
-                        "mesh": self._mesh,
-                        "node": match.node,
-                        "subject": match.subject,
-                        "text": match.text,
-                        "state": "pending",
-                        "since_ms": max(0, now_ms - waiting.since_ms),
-                        "told_at_ms": None,
-                        "by": None,
-                        "node_id": match.node_id,
-                        "to": self._alerts.receivers(key[0]),
-                        "count": 1,
-                        "reason": None,
-                    }
-                )
-        return found
+        now = _now()
+        return [
+            {
+                "id": waiting.id,
+                "name": key[0],
+                "mesh": self._mesh,
+                "node": match.node,
+                "subject": match.subject,
+                "text": match.text,
+                "state": "pending",
+                "since_ms": max(0, now.ms - waiting.since_ms),
+                "told_at_ms": None,
+                "by": None,
+                "node_id": match.node_id,
+                "to": self._alerts.receivers(key[0]),
+                "count": 1,
+                **hold.fields(),
+            }
+            for key, waiting, match, hold in self.evaluator.waiting(now)
+            if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key)
+        ]

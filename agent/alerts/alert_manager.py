@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from agent.alerts import holds
 from agent.alerts.alert_record import RECORD_KIND, Alert, KnownAlerts, with_news
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.candidacy import Candidacy
@@ -37,7 +38,7 @@ from agent.process.ticker import tick
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
-from agent.spec.alert_rules import AlertRule
+from agent.spec.alert_rules import AlertRule, needs_of
 from agent.spec.builtin_alerts import rules_in_force
 from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.bounded_dict import BoundedDict
@@ -76,6 +77,7 @@ class Loop(Protocol):
     def apply_rules(self) -> None: ...
     def admin_changed(self, state: AdminState) -> None: ...
     def pending(self) -> list[dict[str, Any]]: ...
+    def waiting_contacts(self) -> dict[str, tuple[int, str]]: ...
     async def run(self) -> None: ...
     async def close(self) -> None: ...
 
@@ -107,6 +109,9 @@ class AlertManager:
         )
         self.spec: dict[str, AlertRule] = {}
         """The rules in force, by name."""
+        self._former: dict[str, AlertRule] = {}
+        self._unwritten: set[str] = set()
+        """Ids of the alerts whose last change the disk has refused."""
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
         self.capabilities = Capabilities()
@@ -152,10 +157,13 @@ class AlertManager:
             {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
             any_contact=len(self._stored) > len(pinged),
         )
-        before = self.spec, self._pinged
+        before, sent = (self.spec, self._pinged), set(filter(self.is_notifier, self.spec))
         self.spec, self._pinged = {rule.name: rule for rule in rules}, sorted(pinged)
         if (self.spec, self._pinged) == before:
             return
+        self._former |= {
+            name: rule for name, rule in before[0].items() if name in sent and name not in self.spec
+        }
         if self._contacts_check is None or self._contacts_check.done():
             self._contacts_check = self._tasks.keep_running(self._check_contacts)
         self.capabilities = Capabilities(rules, self._pinged)
@@ -165,6 +173,20 @@ class AlertManager:
         self.contacts_changed()
         if self._loop is not None:
             self._loop.apply_rules()
+
+    def former_rules(self) -> dict[str, AlertRule]:
+        """Returns the rules that this node sent until they left the spec, while their receivers have yet to hear that."""
+        told = {alert.name for alert in self.known_alerts.unclosed() if alert.told_ms} if self._former else ()
+        self._former = {
+            name: rule for name, rule in self._former.items() if name in told and name not in self.spec
+        }
+        return {
+            name: rule for name, rule in self._former.items() if not self.contacts.missing(needs_of(rule))
+        }
+
+    @property
+    def has_wrong_clock(self) -> bool:
+        return self._candidacy.has_wrong_clock
 
     def members_changed(self) -> None:
         """Elects again if a member's capabilities changed: the notifier may have left."""
@@ -244,7 +266,7 @@ class AlertManager:
         elif is_elected and self._loop is None:
             self._loop = self._make_loop(self)
             self._tasks.keep_running(self._loop.run)
-        elif not is_elected:
+        elif not is_elected and not self.former_rules():
             self._end_loop()
 
     def _end_loop(self) -> None:
@@ -259,8 +281,9 @@ class AlertManager:
 
     async def _check_contacts(self) -> None:
         """Looks again and again if contact files or programs have come or gone."""
-        while self.spec or self._pinged:
+        while self.spec or self._pinged or self._loop is not None:
             await tick(CONTACTS_CHECK_S)
+            await self._write_again()
             await self._check_programs()
 
     async def _check_programs(self) -> None:
@@ -318,12 +341,19 @@ class AlertManager:
                     self._keep_unwritten(some)
                 self.read_chain()
 
+    async def _write_again(self) -> None:
+        """Writes what the disk has refused, once it takes records again: else another sender would repeat it."""
+        if self._unwritten and ALERTS not in self._chains.store.unwritable:
+            ids, self._unwritten = self._unwritten, set()
+            await self.commit(filter(None, map(self.known_alerts.alerts.get, ids)))
+
     def _keep_unwritten(self, alerts: list[Alert]) -> None:
         """Keeps alerts in memory, except new ones that the next notifier begins under its own ids."""
         has_changed = self._note_disk()
         for alert in alerts:
             if alert.id in self.known_alerts.alerts or self.is_notifier(alert.name):
                 self.known_alerts.put(alert)
+                self._unwritten.add(alert.id)
             else:
                 has_changed = True
                 self._end_loop()  # it takes that alert for begun
@@ -397,13 +427,33 @@ class AlertManager:
                 )
         return found[-ACKED_SHOWN:]
 
-    def muted_by(self, alert: Alert) -> dict[str, str | None]:
-        """Returns what mutes an alert, for its row: a silence, or the reason. Empty if this node doesn't evaluate alerts."""
-        if self._loop is None or not alert.quiet or not alert.is_firing:
+    def failures(self) -> dict[str, str]:
+        """Returns the receivers that each alert waits for, and why, by its id."""
+        return {} if self._loop is None else self._loop.delivery.reasons()
+
+    def waiting_contacts(self) -> dict[str, tuple[int, str]]:
+        """Returns for each contact that a message or ping waits for here: for how many milliseconds, and the last error."""
+        found = {} if self._loop is None else self._loop.waiting_contacts()
+        for name in self._pings.waiting():
+            result = self.contacts.result_of(contact := self._stored[name])
+            found[name] = max(0, wall_ms() - (result.failing_since_ms or contact.at_ms)), result.error or ""
+        return found
+
+    def as_of_now(self, alert: Alert, failures: Mapping[str, str]) -> dict[str, str | None]:
+        """Returns the keys of an alert's row that only its sender knows: the present text, and what holds it back."""
+        if self._loop is None:
             return {}
-        if self._loop.evaluator.is_planned(alert.name, alert.node_id):
-            return {"reason": f"muted by planned work on {alert.node}"}
-        return {"silence": self._loop.evaluator.silence_of(alert, time.monotonic())}
+        evaluator, hold = self._loop.evaluator, self._loop.delivery.holds.get(alert.id)
+        found: dict[str, str | None] = {"text": evaluator.as_of_now(alert).text}
+        if alert.quiet and evaluator.is_planned(alert.name, alert.node_id) and not alert.is_closed:
+            hold = holds.worded(holds.PLANNED, alert.node)
+        elif alert.quiet and alert.is_firing:
+            found["silence"], hold = evaluator.silence_of(alert, time.monotonic()), holds.SILENCED
+        elif alert.is_firing and not self.receivers(alert.name):
+            hold = holds.NO_RECEIVER
+        if why := failures.get(alert.id):
+            found["not_sent"], hold = why, holds.worded(holds.NOT_DELIVERED, why)
+        return found | (hold.fields() if hold else {})
 
     @property
     def admin_state(self) -> AdminState:
@@ -423,14 +473,6 @@ class AlertManager:
     def pending(self) -> list[dict[str, Any]]:
         """Rows of matches that have not lasted long enough to fire. Empty on a node that doesn't evaluate."""
         return [] if self._loop is None else self._loop.pending()
-
-    def with_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Returns the rows with the reason why a notification failed, where one did."""
-        troubles = {} if self._loop is None else self._loop.delivery.reasons()
-        return [
-            {**row, "reason": troubles.get(row["id"], row["reason"]), "not_sent": troubles.get(row["id"])}
-            for row in rows
-        ]
 
     def doctor_checks(self) -> list[dict[str, Any]]:
         """Checks for `qd doctor`: lists alerts that fewer than two nodes can notify about, and alerts that
@@ -453,7 +495,7 @@ class AlertManager:
             f"{path}: other users can read it; run `chmod 600 {shlex.quote(str(path))}`"
             for path in self.contacts.readable_by_others()
         ]
-        waiting = Counter(() if self._loop is None else self._loop.delivery.reasons().values())
+        waiting = Counter(self.failures().values())
         warnings += [f"{counted(count, 'message')} not sent to {why}" for why, count in waiting.items()]
         idle = [
             f"{alert.name}: never fires: {why}"

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from agent.alerts import holds
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.alert_silence import silences_by_alert
@@ -60,7 +61,13 @@ def alert_row(alert: Alert, mesh: str, to: Sequence[str], state: AdminState, now
         else "firing"
     )
     has_sent_end = bool(alert.ended) or (alert.notified is None and alert.told_ms is not None)
-    withheld = "another alert has reported its cause" if alert.covered and alert.told_ms is None else None
+    hold = holds.COVERED if alert.covered and alert.told_ms is None else None
+    if acked is not None and alert.is_firing:
+        hold = holds.worded(holds.ACKED, acked.by)
+    elif not alert.is_firing and not alert.owed:
+        hold = holds.WAS_MUTED
+    elif alert.is_closed and alert.told_ms is None and to:
+        hold = hold or (holds.WAS_DOUBTFUL if alert.doubtful else holds.WAS_REPLACED)
     since_ms = alert.began_ms if alert.over_ms is None else alert.over_ms
     return {
         "id": alert.id,
@@ -77,7 +84,9 @@ def alert_row(alert: Alert, mesh: str, to: Sequence[str], state: AdminState, now
         "to": list(to),
         "notified": _notified(alert, to, state),
         "count": alert.count,
-        "reason": f"acked by {acked.by}" if acked is not None and alert.is_firing else withheld,
+        "reason": hold and hold.why,
+        "held_until": hold.until if hold and not alert.is_closed else None,
+        "not_sent": None,
     }
 
 
@@ -130,15 +139,15 @@ class AlertMethods:
     def _own_rows(self) -> list[Row]:
         """Rows of the alerts as this node knows them."""
         alerts, now_ms = self._alerts, wall_ms()
-        rows = []
+        rows, failures = [], alerts.failures()
         for alert in alerts.known_alerts.alerts.values():
             if alert.is_firing and alert.name not in alerts.spec:
                 continue  # its rule left the spec, so no notifier will end it
             row = alert_row(
                 alert, self._context.mesh, alerts.receivers(alert.name), alerts.admin_state, now_ms
             )
-            rows.append({**row, **alerts.muted_by(alert)})
-        return alerts.with_failures(rows) + alerts.pending()
+            rows.append({**row, **alerts.as_of_now(alert, failures)})
+        return rows + alerts.pending()
 
     async def _mesh_rows(self) -> tuple[list[Row], Unanswered]:
         """Rows of this mesh, completed by the notifiers, and the notifiers that didn't answer.

@@ -23,6 +23,7 @@ RECEIVERS_MAX, LISTED_MAX = 1_024, 64
 """Number of receivers that an alert keeps track of, and of those in the lists that 0.3.0 reads too."""
 CLOSED_KEPT_MS = 24 * 3600 * 1000
 """Milliseconds for which a closed alert is listed."""
+FUTURE_MS = 120_000
 POSITIONS_KEPT_MS = 8 * 24 * 3600 * 1000
 """Milliseconds for which positions of dropped alerts are kept, to recognise old records. Chains keep records
 for a shorter time."""
@@ -58,6 +59,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True while the alert is silenced, by an operator or because its node is in planned work."""
     owed: bool = False
     """True if receivers must be notified, because the alert was not silenced all the time."""
+    owed_ms: UnixMs | None = None
+    """Since when."""
     told_ms: UnixMs | None = None
     """Time at which a receiver last accepted the notification that the alert fires."""
     notified: Annotated[dict[ShortText, UnixMs], Meta(max_length=RECEIVERS_MAX)] | None = None
@@ -99,6 +102,18 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if it happened once and doesn't last: one message, and none for an end."""
     planned: bool = False
     """True while it is `quiet` because its node is in planned work."""
+    steps: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] | None = None
+    """`Trouble.steps` that it has had. None up to 0.4.0."""
+    worse_ms: UnixMs | None = None
+    """Time of the last further step. Receivers that were notified before it are notified again."""
+    removed: bool = False
+    """True if it is over because its thing or its rule has gone, and not by a cure."""
+    company: ShortText = ""
+    not_to: ShortText = ""
+    checks: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
+    """Names of the checks on the ports of its service. Its message names them, and they get none of their own."""
+    is_untimed: bool = False
+    """True if a wrong clock has given its start or its end."""
 
     @property
     def key(self) -> AlertKey:
@@ -126,7 +141,10 @@ def with_news(alert: Alert, other: Alert) -> Alert:
         return alert
     news: dict[str, Any] = {}
     if alert.over_ms is None and other.over_ms is not None:
-        news |= {"over_ms": other.over_ms, "end": other.end}
+        news |= {"over_ms": other.over_ms, "end": other.end, "removed": other.removed}
+    if other.steps is not None:
+        news["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
+        news["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None
     last = other if (other.told_ms or 0) > (alert.told_ms or 0) else alert
     if last is other:
         news |= {"told_ms": other.told_ms, "by": other.by, "left": other.left, "word": other.word}
@@ -216,9 +234,10 @@ class KnownAlerts:
         return self._latest.get(key)
 
     def prune(self, now_ms: int) -> None:
-        """Drops alerts that closed long ago, and the oldest if there are too many."""
+        """Drops alerts that closed long ago, and the oldest if there are too many. So go those that closed in the future,
+        by a wrong clock here or there: they would seem to explain all that happens until then."""
         over = sorted((a.over_ms or 0, a.id) for a in self.alerts.values() if a.is_closed)
-        old = [(at, one) for at, one in over if now_ms - at > CLOSED_KEPT_MS]
+        old = [(at, one) for at, one in over if not -FUTURE_MS <= now_ms - at <= CLOSED_KEPT_MS]
         for _, gone in {*old, *over[: max(0, len(over) - CLOSED_MAX)]}:
             alert = self.alerts.pop(gone)
             if self._latest.get(alert.key) is alert:

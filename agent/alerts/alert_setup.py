@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.candidacy import Candidacy
 from agent.context.node_context import NodeContext
+from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.shutdown import Shutdown
 from agent.programs.engine import Engine
@@ -36,7 +37,7 @@ def make_alerts(
     inventory: Inventory,
     others: Callable[[], RemoteRows],
     daemons_by_spec: Callable[[int], set[str]],
-    hosts_at_work: Callable[[], set[str]],
+    turns: Callable[[], Turns],
 ) -> AlertManager:
     """Returns the manager of one node's alerts.
 
@@ -51,11 +52,11 @@ def make_alerts(
     def rows() -> LocalRows:
         from agent.alerts.local_rows import LocalRows  # late: loads agent.views, which only notifiers need
 
-        return LocalRows(pool.swim, view, inventory, hosts_at_work)
+        return LocalRows(pool.swim, view, inventory, turns)
 
     def make_loop(alerts: AlertManager) -> AlertLoop:
         from agent.alerts.alert_loop import AlertLoop  # late, as above
-        from agent.alerts.evaluator import Seat
+        from agent.alerts.blame import Seat
         from agent.alerts.gossip_peers import GossipPeers
 
         seat = Seat(me.mesh, me.id, me.name, pool.swim.local.record.is_host, settled_at)

@@ -7,8 +7,16 @@ import time
 from collections.abc import Collection, Container, Iterator
 from itertools import chain
 
-from agent.alerts.notifier_election import BEHIND_MS, STOPPED, Candidate, Capabilities, rank_notifiers
+from agent.alerts.notifier_election import (
+    BEHIND,
+    STOPPED,
+    WRONG_CLOCK,
+    Candidate,
+    Capabilities,
+    rank_notifiers,
+)
 from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.network.clock_skew import was_set_back
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
@@ -18,6 +26,8 @@ from discovery.member import Member
 AGREE_S = 2.0
 """Seconds after a change of this node's capabilities in which the others may not have published theirs yet."""
 STEP_BACK_EVERY_S = 300.0
+CLOCK_JUDGED_S = 600.0
+"""Seconds after its start by which a node has compared its clock with those of the others."""
 
 
 class Candidacy:
@@ -27,7 +37,9 @@ class Candidacy:
         self._pool = pool
         self._life = life
         self._inventory = inventory
-        self._since_ms = start_ms
+        self._start_ms = self._since_ms = start_ms
+        self._started_s = time.monotonic()
+        self.has_wrong_clock = was_set_back(start_ms)
         self._capabilities = Capabilities()
         self._able: Collection[str] = ()
         self._stored: Container[str] = ()
@@ -46,10 +58,15 @@ class Candidacy:
         self._read_all_members()
 
     def set_behind(self, is_behind: bool) -> bool:
-        """Ranks this node after the other hosts while its disk refuses records. Returns True if that has changed."""
-        if is_behind == self._is_behind:
+        """Ranks this node after the other hosts while its disk refuses records, or its clock is wrong. Returns True if that
+        has changed."""
+        is_unjudged = time.monotonic() < self._started_s + CLOCK_JUDGED_S or not self._pool.swim.present
+        is_wrong = self._pool.swim.local.record.has_wrong_clock or (
+            is_unjudged and was_set_back(self._start_ms)
+        )
+        if (is_behind, is_wrong) == (self._is_behind, self.has_wrong_clock):
             return False
-        self._is_behind = is_behind
+        self._is_behind, self.has_wrong_clock = is_behind, is_wrong
         if self._since_ms != STOPPED:  # the node that took over stays the sender
             self._since_ms = wall_ms()
         self._read_all_members()
@@ -101,8 +118,8 @@ class Candidacy:
         swim, able = self._pool.swim, self._able
         if not (on_host := swim.local.record.is_host):
             able = self._capabilities.lacked_by_hosts(able, self._tells_of_hosts(), self._stored)
-        since_ms = min(STOPPED, self._since_ms + BEHIND_MS * self._is_behind)
-        tells = self._capabilities.pack(since_ms, able, is_host=on_host)
+        handicap = WRONG_CLOCK if self.has_wrong_clock else BEHIND * self._is_behind
+        tells = self._capabilities.pack(self._since_ms, able, is_host=on_host, handicap=handicap)
         if tells == self._published:
             return False
         self._published, self._published_s = tells, time.monotonic()

@@ -17,6 +17,7 @@ class ContactResult(msgspec.Struct, frozen=True):
     error: str | None = None
     sent_at_ms: int | None = None
     """Time of the last attempt that succeeded, at some targets at least."""
+    failing_since_ms: int | None = None
 
 
 class ContactResults:
@@ -34,7 +35,9 @@ class ContactResults:
         """Notes an attempt, and forgets the other contacts that are not `in_force`. `in_part`: some targets have the
         message."""
         now_ms = wall_ms()
-        result = ContactResult(now_ms, error, self.of(digest).sent_at_ms if error and not in_part else now_ms)
+        last, result = self.of(digest), ContactResult(now_ms, error, now_ms)
+        if error and not in_part:
+            result = ContactResult(now_ms, error, last.sent_at_ms, last.failing_since_ms or now_ms)
         kept = {other: each for other, each in self._all().items() if other in in_force}
         self._journal.set(FACT, kept | {digest: result})
 

@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
-from agent.alerts.notices import Notice, Round, after_delivery, keeps_incidents
+from agent.alerts.holds import Hold
+from agent.alerts.notices import Notice, Round, after_delivery, company_of, name_of
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
 from agent.core.lists.trouble import DEAD
-from agent.spec.alert_rules import AlertRule
+from agent.spec.alert_rules import AlertRule, reminder_ms
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0
 BUSY_S = 20.0
@@ -29,6 +30,7 @@ DIGEST_MAX = 30
 """Number of alerts that one message can name."""
 HANDOVER_ALL_S, HANDOVER_SOME_S = 30.0, 600.0
 """Seconds of failures after which another node should try: if no receiver of a rule works, and if some can't be reached."""
+LATE_MS = 5_000
 REPORT_EVERY_S = 300.0
 REST_FIRST_S, REST_MAX_S, REST_FOR_S = 5.0, 300.0, 24 * 3600.0
 """Pauses between attempts at the targets of a URL that lack a message which others have, and the time until they end."""
@@ -102,6 +104,7 @@ class Delivery:
         self._name = name
         self._queues: dict[object, Queue] = {}
         self._rests: list[Rest] = []
+        self.holds: dict[str, Hold] = {}
         self.next_s = NEVER
         """Time at which a message may be due without any news."""
 
@@ -109,8 +112,9 @@ class Delivery:
         """Returns what is due for the rules in `leads`. The changed alerts are in the known alerts already."""
         sending = [n for queue in self._queues.values() if queue.sending for n in queue.sending.notices]
         look = Round(self._evaluator, self._receivers_for, sending, now)
-        if leads and self._evaluator.may_notify:
+        if (leads or self._evaluator.former) and self._evaluator.may_notify:
             look.run(leads)
+        self.holds = look.holds
         for queue in self._queues.values():
             queue.waiting = []
         for notice in look.notices:
@@ -176,7 +180,7 @@ class Delivery:
         by_alert = {notice.alert.id: notice for notice in reversed(queue.waiting)}  # a URL may have two names
         due = sorted(by_alert.values(), key=lambda n: (queue.rejections[n.alert.id], *_order(n)))
         first, superseded = due[0], []
-        if not _takes_digests(first.receiver) or queue.rejections:
+        if not first.receiver.takes_digests or queue.rejections:
             due = [first]
         elif queue.has_waited or now.s - queue.busy_since_s > BUSY_S:
             due = due[:DIGEST_MAX]
@@ -185,9 +189,16 @@ class Delivery:
             due = [notice for notice in due if notice not in superseded]
         else:
             old = [n for n in due if n.word == FIRING and self._evaluator.was_wrong_before(n.alert)]
-            due = old[:DIGEST_MAX] if first in old else [first]
-        missed = (node for n in due if n.word == FIRING for node in self._evaluator.missed_nodes(n.alert))
-        return Message(key, tuple(due), tuple(superseded), queue.tries > 0, frozenset(missed))
+            alike = [n for n in due if company_of(n) == company_of(first)] if company_of(first) else [first]
+            due = (old if first in old else alike)[:DIGEST_MAX]
+        missed = (
+            node for n in due if n.word == FIRING for node in self._evaluator.blame.missed_nodes(n.alert)
+        )
+        # another sender may have tried before
+        is_retry = queue.tries > 0 or any(
+            abs(now.ms - at) > LATE_MS for n in due for at in n.alert.began[-1:]
+        )
+        return Message(key, tuple(due), tuple(superseded), is_retry, frozenset(missed))
 
     def accepted(self, message: Message, now: Now) -> list[Alert]:
         """Notes that a receiver has a message. Returns the alerts whose records have to be written."""
@@ -202,7 +213,7 @@ class Delivery:
         for notice in (*message.notices, *message.superseded):
             queue.rejections.pop(notice.alert.id, None)
             alert = self._known.alerts.get(notice.alert.id, notice.alert)
-            rule = self._evaluator.rules.get(alert.name)
+            rule = self._evaluator.rule(alert.name)
             receivers = [] if rule is None else list(self._receivers_for(rule))
             words = [notice.word]
             if len(message.notices) > 1 and notice.word == FIRING and not notice.alert.is_firing:
@@ -265,6 +276,29 @@ class Delivery:
                 found.setdefault(notice.alert.id, []).append(reason)
         return {alert: "; ".join(reasons) for alert, reasons in found.items()}
 
+    def waiting_contacts(self, now: Now) -> dict[str, tuple[int, str]]:
+        """Returns for each contact how long its oldest message has waited, also on other senders, and the last error."""
+        found: dict[str, tuple[int, str]] = {}
+        for queue in self._queues.values():
+            failing_ms = round(max(0.0, now.s - queue.failing_since_s) * 1000)
+            for notice in queue.waiting:
+                if (name := notice.receiver.contact_name) is not None:
+                    waited_ms = max(failing_ms, now.ms - (self._due_ms(notice) or now.ms))
+                    wait = waited_ms, queue.failure.reason if queue.failure else ""
+                    found[name] = max(wait, found.get(name, wait))
+        return found
+
+    def _due_ms(self, notice: Notice) -> int | None:
+        """Returns since when a notice is due, as far as the record says."""
+        alert, rule = notice.alert, self._evaluator.rule(notice.alert.name)
+        if notice.word == OVER or notice.is_worse:
+            return alert.over_ms or alert.worse_ms
+        told_ms = (alert.notified or {}).get(name_of(notice.receiver))
+        if told_ms is not None:
+            return told_ms + ((reminder_ms(rule) or 0) if rule else 0)
+        contact = self._evaluator.state.contacts.get(notice.receiver.contact)
+        return max(alert.owed_ms, contact.at_ms if contact else 0) if alert.owed_ms else None
+
     def stuck_rules(self, now: Now) -> set[str]:
         """Returns the rules whose receivers another node may reach better. None while a message may still arrive, or a
         receiver has asked for a pause of which that node wouldn't know."""
@@ -292,7 +326,3 @@ def _order(notice: Notice) -> tuple[bool, int, str]:
 
 def _all_among(receivers: Iterable[Receiver], targets: Container[object]) -> bool:
     return all(receiver.target in targets for receiver in receivers)
-
-
-def _takes_digests(receiver: Receiver) -> bool:
-    return not receiver.program and not keeps_incidents(receiver)

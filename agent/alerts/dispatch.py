@@ -14,7 +14,7 @@ from agent.core.lists.trouble import CUT_OFF
 from agent.secrets.contact_url import is_plain_json
 from agent.spec.alert_rules import AlertRule
 
-GREETING_S, LAST_GREETING_S = 2.0, 0.2
+GREETING_S, LAST_GREETING_S = 5.0, 0.2
 """Seconds for the answer of a missing node: if this node's line may just have come back, and otherwise."""
 SLOW_CONNECT_S = 0.9
 """Time for a connection from which its first packet was lost, so that the line may have come back only now."""

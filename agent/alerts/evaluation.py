@@ -7,6 +7,7 @@ expired timers are looked at, so the cost doesn't grow with the size of the mesh
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import msgspec
@@ -21,6 +22,8 @@ FLAPPING_RATES = ((6, 60_000), (12, 3_600_000))
 """Firings within so many milliseconds from which on an alert flaps. Receivers are notified once, and again
 when it has been calm."""
 FLAPPING_CALM_S = 300.0
+UNSTEADY = (3, 600_000)
+"""At this rate an end already waits, for twice the longest time between these firings."""
 EVENTS_APART_MS = 3_600_000
 """Milliseconds after an event in which its repetitions send nothing."""
 SAME_EVENT_MS = 20_000
@@ -31,7 +34,8 @@ UNSURE_S = 0.2
 """Seconds after which a match is looked at again that may be an error of this node."""
 LASTS_S = 5.0
 NEVER = float("inf")
-FIRING, OVER = "firing", "over"
+FIRING, WORSE, OVER = "firing", "worse", "over"
+FLAPS = "; flapping, "
 
 
 class Now(NamedTuple):
@@ -91,7 +95,7 @@ class Evaluation:
         if match.is_event:
             new = key not in self.pending and self._is_new_event(key, since_ms)
         if new:
-            self._add_pending(key, since_ms, for_s - match.since_s, now)
+            self._add_pending(key, since_ms, 0.0 if match.is_urgent else for_s - match.since_s, now)
 
     def _add_pending(self, key: AlertKey, since_ms: int, wait_s: float, now: Now) -> None:
         until_s = now.s + max(0.0, wait_s)
@@ -113,9 +117,12 @@ class Evaluation:
         if self.matches.pop(key, None) is not None:
             self.pending.pop(key, None)
         if (firing := self.known_alerts.firing_for(key)) and key not in self._cleared:
-            calm_s = FLAPPING_CALM_S if any(is_flapping(alert.began, now.ms) for alert in firing) else 0.0
+            calm_s = max(_calm_s(alert.began, now.ms) for alert in firing)
             self._cleared[key] = now.s + calm_s
             self.next_s = min(self.next_s, now.s + calm_s)
+
+    def waits_for_calm(self, key: AlertKey, now: Now) -> bool:
+        return self._cleared.get(key, 0.0) > now.s
 
     # --- alerts
 
@@ -192,8 +199,8 @@ class Evaluation:
         ]
         began = [*recent, now.ms][-FLAPPING_RATES[-1][0] :]
         text = match.text
-        if is_flapping(began, now.ms) and not match.is_event:
-            text = f"{text}; flapping, {len(began)} times in {span_text(now.ms - began[0])}"
+        if _calm_s(began, now.ms) and not match.is_event:
+            text = f"{text}{FLAPS}{len(began)} times in {span_text(now.ms - began[0])}"
         return Alert(
             id=waiting.id,
             name=key[0],
@@ -202,8 +209,10 @@ class Evaluation:
             over_ms=now.ms if match.is_event else None,
             quiet=hushed,
             owed=not hushed,
+            owed_ms=None if hushed else now.ms,
             count=len(began),
             began=began,
+            steps=match.steps,
             **described_by(match._replace(text=text)),
         )
 
@@ -223,7 +232,19 @@ def described_by(match: Trouble) -> dict[str, Any]:
         "more": match.more,
         "causes": list(match.causes),
         "is_event": match.is_event,
+        "company": match.company[:256],
+        "not_to": match.not_to[:256],
     }
+
+
+def _calm_s(began: Iterable[int], now_ms: int) -> float:
+    """Returns the time for which an alert with these start times has to be well before it ends."""
+    times = [at for at in began if 0 <= now_ms - at <= FLAPPING_RATES[-1][1]]
+    if is_flapping(times, now_ms):
+        return FLAPPING_CALM_S
+    recent = [at for at in times if now_ms - at <= UNSTEADY[1]]
+    longest_ms = max(later - at for at, later in pairwise(recent)) if len(recent) >= UNSTEADY[0] else 0
+    return min(FLAPPING_CALM_S, 2 * longest_ms / 1000)
 
 
 def is_flapping(began: Iterable[int], now_ms: int) -> bool:

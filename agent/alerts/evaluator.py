@@ -6,27 +6,38 @@ Only the notifier writes records and sends. `alert_loop` does the I/O; `tests/si
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.alerts.alert_record import Alert, AlertKey, KnownAlerts, causes_of, new_alert_id
-from agent.alerts.evaluation import NEVER, Evaluation, Now, Rule, described_by
-from agent.alerts.event_rows import OUTAGE, is_part_of
+from agent.alerts import holds
+from agent.alerts.alert_record import LISTED_MAX, Alert, AlertKey, KnownAlerts, causes_of, new_alert_id
+from agent.alerts.blame import Blame, Seat, is_silent
+from agent.alerts.evaluation import (
+    FIRING_MAX,
+    FLAPS,
+    NEVER,
+    Evaluation,
+    Now,
+    PendingMatch,
+    Rule,
+    described_by,
+)
+from agent.alerts.holds import Hold
 from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows, has_current_state, is_passing
 from agent.alerts.muting import Muting, RowsBehind
-from agent.alerts.partition import MeshSight, Peers
-from agent.alerts.row_matches import make_match, troubles_of
+from agent.alerts.partition import Peers
+from agent.alerts.row_matches import removal_text, troubles_of
 from agent.chain.admin.admin_state import AdminState
-from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, PAUSED, Trouble, death
-from agent.core.safe_text import shorten
+from agent.core.lists import LISTS
+from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, PAUSED, Rank, Trouble, death
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.views.fleet import NodeRow
 from agent.views.registry import LocatorError
 from discovery.identity import id_text
-from discovery.wording import some_names
+from discovery.wording import span_text
 
 FIGURES_EVERY_S = 5.0
 """Seconds between evaluations of conditions on figures and ages, which change without news."""
@@ -40,24 +51,17 @@ GREET_BEFORE_S = 3.0
 """Seconds before an alert about a missing node fires in which that node is greeted: the network may be back."""
 FIRST_CONTACT_MS = 120_000
 """Milliseconds after the first contact was added in which a first look at a view shows what was wrong before."""
-OUTAGE_KNOWN_S = 15.0
-"""Seconds after the wait for the last host by which the outage of all hosts has become an alert."""
-OTHER_TROUBLE_S = 60.0
-"""Seconds for which another trouble of a row has to last before it replaces an alert."""
-TITLE_NAMES_CHARS = 70
-"""Length of a title with the names of missing nodes, which leaves room for `over: `."""
+WORSE_AFTER_S, OTHER_STATE_S = 10.0, 60.0
+"""Seconds for which a further step has to last, and one that is another state, unless the rule's `for` is shorter."""
+REMOVED_AFTER_S = 4.0
+"""Seconds for which a thing has to be gone: a container that is made anew is, for a moment."""
 
 
-class Seat(NamedTuple):
-    """Describes the node that evaluates."""
+class WholeList(NamedTuple):
+    """All rows of a view, also those that are well or ignored, and the names of the nodes that may have more."""
 
-    mesh: str
-    node: int
-    name: str
-    is_host: bool = True
-    """False for a console or workstation."""
-    settled_at: float = 0.0
-    """Time from which nodes that were not seen since this node's start may be reported."""
+    rows: Iterable[Any] = ()
+    unsure: Collection[str] = ()
 
 
 class Evaluator:
@@ -70,14 +74,26 @@ class Evaluator:
         self._node_id = id_text(seat.node)
         self._peers = peers
         self.known_alerts = known_alerts
-        self.sight = MeshSight(peers, seat.settled_at, is_host=seat.is_host)
+        self.blame = Blame(
+            seat,
+            known_alerts,
+            peers,
+            lambda: self._fleet,
+            lambda: any(r.builtin for r in self.rules.values()),
+        )
+        self.sight, self._sees = self.blame.sight, self.blame.sees
+        self.has_wrong_clock = False
         self.muting = Muting()
         self.evaluation = Evaluation(
             known_alerts, lambda key, began_ms: new_alert_id(seat.mesh, key, began_ms, seat.node)
         )
-        self._groups = MatchGroups(self.evaluation, self._place)
+        self._groups = MatchGroups(self.evaluation, self.blame.place)
         self._start_timeouts_s = start_timeouts_s
         self.rules: dict[str, AlertRule] = {}
+        self.former: dict[str, AlertRule] = {}
+        """Rules that have left the spec, and whose receivers this node has yet to tell so."""
+        self._rewritten: dict[str, RuleMatcher] = {}
+        """For the id of an alert whose `when` has changed since it began: the earlier condition."""
         self.state = AdminState()
         self.views: dict[str, ViewRows] = {}
         self._matchers: dict[str, RuleMatcher] = {}
@@ -86,6 +102,8 @@ class Evaluator:
         self._muted_causes: dict[str, tuple[str, str | None]] = {}
         """Cause and node of each alert that an operator has acked or silenced, by its id."""
         self._absent_since: dict[str, float] = {}
+        self._gone_since: dict[AlertKey, float] = {}
+        self._worse_since: dict[str, float] = {}
         self._figures_read_s = 0.0
         self._ends_from_s = 0.0
         self.wants_every_row = True
@@ -99,7 +117,7 @@ class Evaluator:
         matchers, unreadable = [], {}
         for rule in self.rules.values():
             try:
-                matchers.append(RuleMatcher(rule, self._seat.mesh))
+                matchers.append(RuleMatcher(rule, self._seat.mesh, now))
             except LocatorError as why:
                 unreadable[rule.name] = f"this version can't read `when`: {why.text}"
         self.evaluation.set_rules(Rule(rule.name, for_ms(rule) / 1000) for rule in self.rules.values())
@@ -109,7 +127,13 @@ class Evaluator:
         for key in {*self.evaluation.matches, *(alert.key for alert in self.known_alerts.all_firing())}:
             if key[0] in elsewhere:  # the rule now uses another view
                 self.evaluation.clear(key, now)
-        self._matchers = {each.name: each for each in matchers}
+        earlier, self._matchers = self._matchers, {each.name: each for each in matchers}
+        self._rewritten = {
+            alert.id: self._rewritten.get(alert.id, old)
+            for alert in self.known_alerts.all_firing()
+            if (old := earlier.get(alert.name)) and alert.name in self.rules
+            if alert.id in self._rewritten or old.when != self.rules[alert.name].when
+        }
         self.views = {
             view: ViewRows(view, matchers, self._start_timeouts_s)
             for view in {"fleet", *(each.view for each in matchers)}
@@ -150,14 +174,15 @@ class Evaluator:
             row, before = NodeRow(data, now.s), view.rows.get(data["id"])
             if before is not None:
                 has_died |= row.state == "dead" and before.state != "dead"
-                has_returned |= row.present and _is_silent(before)
+                has_returned |= row.present and is_silent(before)
             self._absent_since.pop(row.id, None)
             view.rows[row.id] = row
             fresh.append(row)
         was_cut_off = self.sight.is_cut_off
         if self.sight.update(view.rows.values(), now.s) or has_died:
             self._groups.place_again(now)
-        if was_cut_off or self.sight.is_cut_off:
+        # after a split, the sender of the other part may be the last to be seen again
+        if was_cut_off or self.sight.is_cut_off or (has_returned and any(map(is_silent, view.rows.values()))):
             self.note_absence(now)
         for row in fresh:
             view.put(row, self._groups, now, starting=is_passing(row))
@@ -183,20 +208,68 @@ class Evaluator:
                     self._groups.clear((alert.name, node), now)
                     self.evaluation.clear((alert.name, node), now)
 
-    def put_rows(self, view: ViewRows, rows: Iterable[Any], silent: Collection[str], now: Now) -> None:
-        """Evaluates all rows of a view other than the fleet. `silent`: names of the nodes that didn't answer."""
-        names = {alert.name for alert in view.alerts}
+    def put_rows(
+        self,
+        view: ViewRows,
+        rows: Sequence[Any],
+        silent: Collection[str],
+        now: Now,
+        whole: WholeList | None = None,
+    ) -> None:
+        """Evaluates the rows of a view other than the fleet. `silent`: names of the nodes that didn't answer. `whole` is
+        needed if there are `unlisted_alerts`, unless the rows are all."""
         view.put_all(rows, self._groups, now)
         self._first_read_ms.setdefault(view.view, now.ms)
+        gone, whole = self._gone(view, view.rows, silent), whole or WholeList(rows)
+        others = {name: row for row in whole.rows for name in _names_of(row, now)} if gone else {}
+        self._gone_since = {key: at_s for key, at_s in self._gone_since.items() if key[1] not in view.rows}
+        for key, about in gone.items():
+            if self._needs_evidence(view, key):
+                row = others.get(key[1]) or others.get(_anywhere(about.subject))
+                view.unlisted[self._groups.group_of(key)[1]] = row
+                if row is not None and row.id == key[1] and troubles_of(row, now.s)[0].rank >= Rank.FAILING:
+                    continue
+                is_unsure = bool(whole.unsure) if about.node_id is None else about.node in whole.unsure
+                if row is None and (
+                    is_unsure or now.s < self._gone_since.setdefault(key, now.s) + REMOVED_AFTER_S
+                ):
+                    continue
+            self._gone_since.pop(key, None)
+            self._groups.clear(key, now)
+        firing = {alert.row for alert in self.known_alerts.all_firing()}
+        view.unlisted = {key: row for key, row in view.unlisted.items() if key in firing}
+
+    def unlisted_alerts(
+        self, view: ViewRows, rows: Iterable[Any], silent: Collection[str]
+    ) -> list[Alert | Trouble]:
+        """Returns the alerts that have none of these rows, so that only the whole list says if they are cured or removed."""
+        gone = self._gone(view, {row.id for row in rows}, silent)
+        return [about for key, about in gone.items() if self._needs_evidence(view, key)]
+
+    def _gone(
+        self, view: ViewRows, listed: Container[str], silent: Collection[str]
+    ) -> dict[AlertKey, Alert | Trouble]:
+        """Returns the matches and alerts of a view whose node has answered without their row."""
         if view.view == "meshes":
-            return  # a mesh that is no longer listed has not recovered
-        for key, match in list(self._groups.rows.items()):
-            if key[0] in names and key[1] not in view.rows and self._has_answer(match, silent):
-                self._groups.clear(key, now)
-        for alert in self.known_alerts.all_firing():
-            is_gone = alert.row not in view.rows and not self._groups.rows_of(alert.key)
-            if alert.name in names and is_gone and alert.cause != CUT_OFF and self._has_answer(alert, silent):
-                self.evaluation.clear(alert.key, now)
+            return {}  # a mesh that is no longer listed has not recovered
+        names, groups = {alert.name for alert in view.alerts}, self._groups
+        is_shared = LISTS[view.view].asks == "nobody"
+        found: dict[AlertKey, Alert | Trouble] = {
+            alert.key: alert
+            for alert in self.known_alerts.all_firing()
+            if alert.cause != CUT_OFF and not groups.rows_of(alert.key)
+            if alert.cause != DEAD or self._has_answer(alert, silent)
+        }
+        return {
+            key: about
+            for key, about in (found | groups.rows).items()
+            if key[0] in names and key[1] not in listed
+            if (not silent if is_shared else self._has_answer(about, silent))
+        }
+
+    def _needs_evidence(self, view: ViewRows, key: AlertKey) -> bool:
+        alerts = self.known_alerts.firing_for(self._groups.group_of(key))
+        return any(not _ends_unlisted(view.view, alert) for alert in alerts)
 
     def _has_answer(self, about: Alert | Trouble, silent: Collection[str]) -> bool:
         """Returns True if the node that knows this row has answered, or was forgotten and will never answer."""
@@ -221,23 +294,31 @@ class Evaluator:
             now,
             leads.__contains__,
             lambda key, match: self._is_muted(key, match, now),
-            lambda match: self._is_sure(match, now),
+            lambda match: not match.is_stale and self.blame.is_sure(match, now),
             self._may_last,
         )
-        changed = [self._begun(a) if a.is_firing or a.is_event else self._ended(a, now) for a in changed]
-        return changed + self._changed_causes(leads, now)
+        changed = [self._begun(a, now) if a.is_firing or a.is_event else self._ended(a, now) for a in changed]
+        return changed + self._changed_causes(leads, now) + self._worse(leads, now)
 
     def _may_last(self, alert: Alert) -> bool:
         """Returns True if a row that no longer matches proves no recovery: its node has gone since, or a drain has stopped
         the service."""
         if alert.cause == CUT_OFF:  # other nodes may have come, so that this one sees half of them again
-            missed = self._missed_by(alert)
+            missed = self.blame.missed_by(alert)
             return bool(missed) and not any(row.present for row in missed)
+        if alert.cause == DEAD and not self._sees(alert):  # its rows may have become alerts of their own
+            matches = (match for key, match in self._groups.rows.items() if key[0] == alert.name)
+            return any(alert.node_id in match.missing for match in matches)
         if not alert.owed or alert.node_id not in self._fleet:
             return False
-        if not self.is_in_sight(alert):
-            return not self._is_forgotten(alert.node_id)
+        if not self.blame.is_in_sight(alert):
+            return not self._is_forgotten(alert.node_id) and not self._is_judged_by_others(alert)
         return alert.cause == DAEMON and self.muting.is_planned(alert.node_id)
+
+    def _is_judged_by_others(self, alert: Alert) -> bool:
+        """Returns True if the row of an alert doesn't come from its node, as that of a check."""
+        matcher = self._matchers.get(alert.name)
+        return matcher is not None and matcher.view in LISTS and LISTS[matcher.view].asks == "nobody"
 
     @property
     def may_notify(self) -> bool:
@@ -251,8 +332,7 @@ class Evaluator:
 
     def _changed_causes(self, leads: Container[str], now: Now) -> list[Alert]:
         """Returns the changes of alerts whose row still matches, but for another cause. One about a dead node ends when
-        that is back. One that an operator has muted makes way for a new one: they can't have meant that. So does one
-        that its trouble `replaces`."""
+        that is back. One that an operator has muted makes way for a new one: they can't have meant that."""
         muted = self.state.acks.keys() | {hush.alert_id for hush in self.muting.silences}
         changed, causes = [], {}
         for alert in self.known_alerts.all_firing():
@@ -261,124 +341,107 @@ class Evaluator:
                 continue
             cause = match.cause, match.node_id
             known = self._muted_causes.get(alert.id, cause)
-            is_other = alert.state in match.replaces and match.since_s >= OTHER_TROUBLE_S
-            is_other |= alert.id in muted and bool(match.cause) and cause != known
+            is_other = alert.id in muted and bool(match.cause) and cause != known
             if alert.cause == DEAD and match.cause != DEAD and self._sees(alert):
                 changed.append(self._ended(replace(alert, over_ms=now.ms), now))
-            elif is_other and self._is_sure(match, now):
+            elif is_other and self.blame.is_sure(match, now):
                 over, new = self.evaluation.renew(alert, now, lambda k, m: self._is_muted(k, m, now))
-                changed += [over, self._begun(new)]
+                changed += [over, self._begun(new, now)]
             elif alert.id in muted:
                 causes[alert.id] = known
         self._muted_causes = causes
         return changed
 
-    def _begun(self, alert: Alert) -> Alert:
-        """Returns an alert that begins, with the doubts about it."""
+    def _worse(self, leads: Container[str], now: Now) -> list[Alert]:
+        """Returns the alerts whose trouble is bad in a further way."""
+        changed, before, self._worse_since = [], self._worse_since, {}
+        for alert in self.known_alerts.all_firing():
+            match = self.evaluation.matches.get(alert.key)
+            if (
+                match is None
+                or match.is_stale
+                or match.missing
+                or alert.name not in leads
+                or alert.cause == DEAD
+            ):
+                continue
+            if alert.steps is None:  # an earlier version has begun it
+                self.known_alerts.put(replace(alert, steps=match.steps))
+            elif (steps := sorted({*alert.steps, *match.steps})[:LISTED_MAX]) != sorted(alert.steps):
+                since_s = self._worse_since[alert.id] = before.get(alert.id, now.s)
+                is_other, for_s = match.state != alert.state, for_ms(self.rules[alert.name]) / 1000
+                lasted_s = max(now.s - since_s, match.since_s * is_other)
+                if lasted_s >= min(OTHER_STATE_S if is_other else WORSE_AFTER_S, for_s):
+                    at_ms = max(
+                        now.ms, (alert.worse_ms or 0) + 1, *(at + 1 for at in (alert.notified or {}).values())
+                    )
+                    changed.append(replace(alert, **described_by(match), steps=steps, worse_ms=at_ms))
+        return changed
+
+    def _begun(self, alert: Alert, now: Now) -> Alert:
+        """Returns an alert that begins, with the doubts about it, and with what it explains."""
+        match, matches = self.evaluation.matches.get(alert.key), self._groups.rows.values()
+        alert = replace(
+            alert, doubtful=self.blame.is_doubtful(alert, match, now), is_untimed=self.has_wrong_clock
+        )
         if alert.cause != DEAD or alert.node_id is None:
-            is_alone = self.sight.hosts_seen <= 1 and not alert.is_event and not self._sees(alert)
-            return replace(alert, doubtful=alert.cause == CUT_OFF or is_alone)
-        row = self._fleet.get(alert.node_id)
-        paused = {match.text for match in self._groups.rows.values() if match.cause == PAUSED}
+            ports = set(self.ports_of(alert))
+            checks = {each.subject for each in matches if ports.intersection(each.needs)} if ports else ()
+            return replace(alert, checks=sorted(checks)[:LISTED_MAX])
+        paused = {each.text for each in matches if each.cause == PAUSED}
         return replace(
             alert,
-            doubtful=row is not None and _is_silent(row),
             process_ms=self._peers.started_ms(alert.node_id),
             details=[*alert.details, *sorted(paused)[:1]],
         )
 
+    def ports_of(self, alert: Alert) -> tuple[str, ...]:
+        match = self.evaluation.matches.get(alert.key)
+        return () if match is None else match.serves
+
     def _ended(self, alert: Alert, now: Now) -> Alert:
         """Returns an alert that ends, with the sentence about that."""
-        matcher = self._matchers.get(alert.name)
+        matcher, row, earlier = (
+            self._matchers.get(alert.name),
+            self.row_of(alert),
+            self._rewritten.get(alert.id),
+        )
         if matcher is None:
             return alert
-        return replace(alert, end=matcher.end_text(alert, self.row_of(alert), now.s)[:1024])
+        alert = replace(alert, is_untimed=alert.is_untimed or self.has_wrong_clock)
+        if earlier is not None and (
+            earlier.view != matcher.view
+            or (
+                not self._sees(alert)
+                if alert.cause == DEAD
+                else row is not None and earlier.matches(row, now.s)
+            )
+        ):
+            return replace(alert, removed=True, end=removal_text(alert, "the alert's `when` was changed"))
+        if alert.cause == DEAD:
+            is_removed = not self._sees(alert)
+        elif row is None:
+            is_removed = self._is_forgotten(alert.node_id or "") or not _ends_unlisted(matcher.view, alert)
+        else:
+            is_removed = matcher.trouble_of(row, now.s).is_ignored
+        alert = replace(alert, removed=is_removed and alert.cause != CUT_OFF)
+        return replace(alert, end=matcher.end_text(alert, row, now.s)[:1024])
 
     def row_of(self, alert: Alert) -> Any:
         """Returns the present row of an alert, or that of its node if that was dead; None if it has gone."""
         if alert.cause == DEAD:
             return self._fleet.get(alert.node_id or "")
-        matcher = self._matchers.get(alert.name)
-        return self.views[matcher.view].rows.get(alert.row) if matcher is not None else None
+        if (matcher := self._matchers.get(alert.name)) is None:
+            return None
+        view = self.views[matcher.view]
+        grouped = (row for row in view.rows.values() if troubles_of(row, row.received)[0].group == alert.row)
+        return view.rows.get(alert.row) or view.unlisted.get(alert.row) or next(grouped, None)
 
     def daemons_behind(self, alert: Alert) -> set[str]:
         """Returns the names of the daemons whose rows belong to an alert about a dead node."""
         matcher = self._matchers.get(alert.name)
         keys = self._groups.rows_of(alert.key) if matcher is not None and matcher.view != "checks" else ()
         return {self._groups.rows[key].subject for key in keys if key != alert.key}
-
-    # --- causes
-
-    def _place(self, key: AlertKey, match: Trouble, now: Now) -> tuple[AlertKey, Trouble] | None:
-        """Returns the alert that a matching row belongs to: its own, that of a dead node, or that of this node's own
-        network. None if the row waits for news of a node, is a known boot, or is about this console or workstation."""
-        if not self._seat.is_host and match.node_id == self._node_id:
-            return None
-        if match.is_event:
-            outage = self.known_alerts.latest((key[0], OUTAGE)) if key[1] != OUTAGE else None
-            return None if outage is not None and is_part_of(outage, match, now.ms) else (key, match)
-        fleet, firing = self._fleet, self.known_alerts.firing_for
-        is_owed = any(alert.owed for alert in firing(key))
-        # a daemon that was in trouble before its node went, which nobody has to hear of, as in maintenance
-        gone = [match.node_id] if match.cause == DAEMON and not is_owed and not self._sees(match) else []
-        known = [fleet[node] for node in match.missing or gone if node in fleet]
-        dead = next((row for row in known if row.state == "dead"), None)
-        if dead is None and known:
-            return None
-        own = (key[0], dead.id) if dead is not None and (gone or not firing(key)) else key
-        if dead is not None and key[1] == dead.id and not all(alert.reports_death for alert in firing(key)):
-            own = key[0], death(dead.id)  # the alert about its earlier trouble lasts
-        hidden = dead.id in self.sight.verdict.out_of_sight if dead is not None else not self._sees(match)
-        if self.sight.is_cut_off and hidden and not firing(own) and self._seat.is_host:
-            return (key[0], f"{CUT_OFF} {self._node_id}"), self._cut_off_match()
-        if dead is None and match.group:
-            return (key[0], match.group), match
-        if dead is None:
-            return key, self._blamed_on_deaths(match) if match.cause == PAUSED else match
-        whole = match if own == key else make_match(dead, troubles_of(dead, now.s)[0], now.s)
-        return own, whole._replace(cause=DEAD if own[1] in (dead.id, death(dead.id)) else "")
-
-    def _blamed_on_deaths(self, pause: Trouble) -> Trouble:
-        """Returns the match of a paused job with the dead hosts as its causes, if built-in alerts are in force."""
-        dead = [row.id for row in self._fleet.values() if row.state == "dead" and row.is_host]
-        if not dead or not any(rule.builtin for rule in self.rules.values()):
-            return pause
-        return pause._replace(causes=tuple(map(death, dead[:CAUSES_MAX])))
-
-    def _sees(self, about: Alert | Trouble) -> bool:
-        """Returns True if a match is about a node that is present now."""
-        return about.node_id is not None and self._peers.is_present(about.node_id)
-
-    def _is_sure(self, match: Trouble, now: Now) -> bool:
-        """Returns False while this node has to find out if its own network is the cause of a match."""
-        is_seen = self._sees(match)
-        if match.cause == DEAD:
-            return match.node_id not in self.sight.verdict.unsure and not is_seen
-        if is_seen or match.is_event or match.cause == CUT_OFF:
-            return True
-        return self.sight.has_contact(now.s)
-
-    def _cut_off_match(self) -> Trouble:
-        sight, name = self.sight, self._seat.name
-        names = list(sight.missing.values())
-        text = (
-            f"{name} sees only {sight.seen} of {sight.total} nodes, so its own network may be down; "
-            f"no answer from {', '.join(names)}"
-        )
-        titles = (f"{name} lost contact to {some_names(names, most)}" for most in range(8, 0, -1))
-        title = next((each for each in titles if len(each) <= TITLE_NAMES_CHARS), f"{name} lost contact")
-        match = Trouble(
-            name, name, self._node_id, since_ms=sight.lasted_s * 1000, text=shorten(text, 1000), cause=CUT_OFF
-        )
-        return match._replace(title=title, causes=tuple(map(death, sight.missing))[:CAUSES_MAX])
-
-    def _missed_by(self, alert: Alert) -> list[NodeRow]:
-        """Returns the rows of the nodes of which an alert says that they don't answer."""
-        if alert.cause == CUT_OFF:
-            missed = set(alert.causes)
-            return [row for row in self._fleet.values() if death(row.id) in missed]
-        row = self._fleet.get(alert.node_id or "") if alert.cause == DEAD else None
-        return [] if row is None else [row]
 
     def _end_alerts_of_others(self, now: Now) -> None:
         """Ends alerts of other nodes whose rows don't match here: those nodes had lost sight of a part of the mesh."""
@@ -387,7 +450,8 @@ class Evaluator:
             if self._groups.rows_of(alert.key):
                 continue
             if alert.cause == CUT_OFF:
-                is_over = self._has_contact_again(alert, now)
+                is_heard = self._sees(alert) or self._is_forgotten(alert.node_id or "")
+                is_over = is_heard and self.blame.has_contact_again(alert, now)
             else:
                 node = (alert.node_id or "") if alert.cause == DEAD else alert.row
                 row = self._fleet.get(node) if alert.name in names else None
@@ -399,16 +463,6 @@ class Evaluator:
                     continue
             if is_over:
                 self.evaluation.clear(alert.key, now)
-
-    def _has_contact_again(self, alert: Alert, now: Now) -> bool:
-        """Returns True if the node that had lost contact has answered since one of those that it missed is back. It may
-        have gone itself, and still count as present."""
-        node, missed = alert.node_id or "", self._missed_by(alert)
-        if not self._sees(alert) and not self._is_forgotten(node):
-            return False
-        answered_s = self._peers.answered_at(node) if self._sees(alert) else now.s
-        returns_s = [now.s - (row.since_ms(now.s) or 0.0) / 1000 for row in missed if row.present]
-        return not missed or any(answered_s >= at_s for at_s in returns_s)
 
     def to_greet(self, leads: Container[str], now: Now) -> tuple[set[str], float]:
         """Returns the ids of the missing nodes that are about to be reported, and the time at which the next ones are."""
@@ -425,25 +479,41 @@ class Evaluator:
 
     # --- questions of `notices`
 
+    def rule(self, name: str) -> AlertRule | None:
+        return self.rules.get(name) or self.former.get(name)
+
     def rank(self, name: str) -> int:
         """Returns the place of a rule among those that match one cause. The first one notifies."""
         matcher = self._matchers.get(name)
         return 1 if matcher is None else matcher.rank
 
     def as_of_now(self, alert: Alert) -> Alert:
-        """Returns an alert with the words and causes of its row, if it was muted so far or has other causes by now."""
+        """Returns an alert with the present text of its row; and with all its words and causes, if it was muted so far or
+        has other causes by now."""
         match = self.evaluation.matches.get(alert.key) if alert.is_firing else None
         if match is None or match.missing or alert.cause == DEAD:
             return alert
         is_same = alert.owed and causes_of(match) == causes_of(alert)
         if alert.cause == CUT_OFF:
             is_same = list(match.causes) == alert.causes
-        return alert if is_same else replace(alert, **described_by(match))
+        if not is_same:
+            return replace(alert, **described_by(match))
+        text = (match.text + "".join(alert.text.partition(FLAPS)[1:]))[:1024]
+        return alert if text == alert.text else replace(alert, text=text)
 
-    def lag_ms(self, alert: Alert) -> int:
-        """Returns `Trouble.lag_ms` of an alert's row."""
-        match = self.evaluation.matches.get(alert.key)
-        return 0 if match is None else match.lag_ms
+    def match_of(self, alert: Alert) -> Trouble:
+        """Returns the trouble that an alert's row has now; a plain one if it has none."""
+        return self.evaluation.matches.get(alert.key) or Trouble(alert.subject, alert.node, alert.node_id)
+
+    def services_coming(self, check: Trouble, until_s: float, now: Now) -> list[str]:
+        """Returns the names of the rules that will fire by then for a service on a port of this check."""
+        return [
+            key[0]
+            for key, waiting in self.evaluation.pending.items()
+            if waiting.until_s <= until_s
+            and set((match := self.evaluation.matches[key]).serves) & set(check.needs)
+            and not self._is_muted(key, match, now)
+        ]
 
     def coming(self, alert: Alert, now: Now) -> list[str]:
         """Returns the names of rules that say more about the causes of an alert, and will soon fire for them."""
@@ -456,11 +526,6 @@ class Evaluator:
             and causes & causes_of(match := self.evaluation.matches[key])
             and not self._is_muted(key, match, now)
         ]
-
-    def missed_nodes(self, alert: Alert) -> list[str]:
-        """Returns the ids of the nodes whose answer would show that a doubtful alert isn't true any more."""
-        missed = self._missed_by(alert) if alert.doubtful and alert.is_firing else []
-        return [row.id for row in missed if not self._peers.is_present(row.id)]
 
     def may_begin(self, alert: Alert) -> bool:
         """Returns False for an alert that fires, but is known here to be over or may not be sent from here."""
@@ -478,20 +543,9 @@ class Evaluator:
         return is_matched and self.may_begin(alert) and self.is_in_sight(alert)
 
     def is_in_sight(self, alert: Alert) -> bool:
-        """Returns False for an alert about a missing node, unless it reports that: nobody knows how things are there."""
-        return alert.node_id is None or alert.cause == DEAD or self._sees(alert)
-
-    def has_happened(self, alert: Alert) -> bool:
-        """Returns False for an alert that is over, and may have been no more than the network of the node that saw it."""
-        if not alert.doubtful or alert.cause != DEAD or alert.process_ms is None:
-            return not alert.doubtful
-        return self._peers.started_ms(alert.node_id or "") not in (None, alert.process_ms)
-
-    def may_be_outage(self, alert: Alert, now: Now) -> bool:
-        """Returns True for a death from before this node's start, while the message about an outage of all hosts, which
-        would cover it, may still come."""
-        is_earlier = alert.cause == DEAD and alert.began_ms < (self._peers.started_ms(self._node_id) or 0)
-        return is_earlier and self.sight.is_after_outage(now.s - OUTAGE_KNOWN_S)
+        """Returns False if nobody knows how things are, because the node of an alert is missing."""
+        is_judged = self._is_judged_by_others(alert) and not self.match_of(alert).missing
+        return is_judged or self.blame.is_in_sight(alert)
 
     def may_end(self, alert: Alert, now: Now) -> bool:
         """Returns False while nodes that this one has lost sight of, or did until a moment ago, may send this end."""
@@ -501,9 +555,29 @@ class Evaluator:
 
     def was_wrong_before(self, alert: Alert) -> bool:
         """Returns True if an alert's row matched already when the first contact was added."""
-        rule, matcher = self.rules[alert.name], self._matchers.get(alert.name)
-        read_ms = self._first_read_ms.get(matcher.view) if matcher is not None and rule.builtin else None
+        rule, matcher = self.rule(alert.name), self._matchers.get(alert.name)
+        read_ms = self._first_read_ms.get(matcher.view) if matcher is not None else None
+        if rule is None or not rule.builtin or alert.worse_ms is not None:
+            return False
         return read_ms is not None and alert.began_ms <= read_ms <= rule.since_ms + FIRST_CONTACT_MS
+
+    def waiting(self, now: Now) -> Iterator[tuple[AlertKey, PendingMatch, Trouble, Hold]]:
+        """Yields the matches that aren't alerts yet, each with the reason."""
+        for key, waiting in self.evaluation.pending.items():
+            match, hold = self.evaluation.matches[key], holds.TOO_MANY
+            if waiting.until_s > now.s:
+                hold = holds.worded(holds.TOO_SHORT, span_text(for_ms(self.rules[key[0]])))
+            elif match.is_stale or len(self.known_alerts.all_firing()) < FIRING_MAX:
+                hold = holds.NOT_READ if match.is_stale else holds.OWN_NETWORK
+            yield key, waiting, match, hold
+        for key in self._groups.undecided():
+            match, alert_id = self._groups.rows[key], new_alert_id(self._seat.mesh, key, 0, self._seat.node)
+            yield (
+                key,
+                PendingMatch(alert_id, now.ms - round(match.since_s * 1000), NEVER),
+                match,
+                holds.HOST_UNDECIDED,
+            )
 
     # --- silences
 
@@ -542,6 +616,18 @@ class Evaluator:
         return found
 
 
-def _is_silent(row: NodeRow) -> bool:
-    """Returns True for a node that is dead by the sole evidence that it doesn't answer."""
-    return row.state == "dead" and row.evidence[0] == "silent"
+def _ends_unlisted(view: str, alert: Alert) -> bool:
+    """Returns True if the end of an alert needs no row."""
+    watch = LISTS[view].watch if view in LISTS else None
+    return alert.cause in (DEAD, CUT_OFF) or (watch is not None and watch.ends_unlisted(alert.state))
+
+
+def _anywhere(subject: str) -> str:
+    return f"anywhere {subject}"
+
+
+def _names_of(row: Any, now: Now) -> list[str]:
+    """Returns the names under which a row is evidence for the end of an alert."""
+    trouble = troubles_of(row, now.s)[0]
+    has_moved = trouble.moves and trouble.is_current and trouble.rank < Rank.FAILING
+    return [row.id, *filter(None, (trouble.group, has_moved and _anywhere(trouble.subject)))]

@@ -24,11 +24,12 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
     """Returns the rows that alerts look at. Of the events of one program and host that is the newest, with an id that all
     of them share. `everybody_here`: all hosts have answered."""
     kills = [row for row in rows if row.source == "oom" and (row.age_ms(now) or 0.0) >= KILL_WAIT_MS]
+    undos = [row for row in rows if row.source == "unconfirmed"]
     boots = _with_outages([row for row in rows if row.source == "boot"], now, everybody_here)
     outage_ms = min((row.age_ms(now) or 0.0 for row in boots if OUTAGE in row.data), default=0.0)
     boots = [row for row in boots if OUTAGE not in row.data or (row.age_ms(now) or 0.0) == outage_ms]
     newest = {}
-    for row in sorted([*kills, *boots], key=lambda row: -(row.age_ms(now) or 0.0)):
+    for row in sorted([*kills, *undos, *boots], key=lambda row: -(row.age_ms(now) or 0.0)):
         row.id = OUTAGE if OUTAGE in row.data else f"{row.node_id}/{row.source}/{row.target}"[:256]
         newest[row.id, row.node_id] = row
     return [*first_failures([row for row in rows if not row.is_event]), *newest.values()]

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agent.core.planned_work import is_planned
+from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND
 from agent.process.event_log import wall_ms
@@ -26,10 +27,9 @@ class LocalRows:
         swim: Swim,
         member_rows: MemberRows,
         inventory: Inventory,
-        hosts_at_work: Callable[[], set[str]] = set,
+        turns: Callable[[], Turns] = Turns,
     ) -> None:
-        self.hosts_at_work = hosts_at_work
-        """Returns the ids of the hosts that have their turn in a job."""
+        self.turns = turns
         self._swim = swim
         self._member_rows = member_rows
         self._inventory = inventory

@@ -54,6 +54,15 @@ class MatchGroups:
             else:
                 self._leave(before, key, now)
 
+    def note_stale(self, key: AlertKey, now: Now) -> None:
+        """Notes that a row is only the last known one. If it has matched, it goes on to, but doesn't begin to fire."""
+        if key in self.rows:
+            self.add_match(key, self.rows[key]._replace(is_stale=True), now)
+
+    def undecided(self) -> list[AlertKey]:
+        """Returns the matching rows that wait for news of a node."""
+        return [key for key, match in self.rows.items() if key not in self._group_of and match.missing]
+
     def clear(self, key: AlertKey, now: Now) -> None:
         """Notes that a row no longer matches, or was forgotten."""
         self.rows.pop(key, None)
@@ -83,6 +92,10 @@ class MatchGroups:
         for key in [key for key in self.rows if key[0] in names]:
             del self.rows[key]
             self._rows_of.pop(self._group_of.pop(key, key), None)
+
+    def group_of(self, key: AlertKey) -> AlertKey:
+        """Returns the alert that a row belongs to."""
+        return self._group_of.get(key, key)
 
     def rows_of(self, group: AlertKey) -> list[AlertKey]:
         """Returns the matching rows behind an alert."""

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from agent.alerts.alert_record import Alert, AlertKey
+from agent.alerts.alert_record import FUTURE_MS, Alert, AlertKey
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
@@ -22,8 +22,9 @@ from agent.alerts.row_matches import end_text, lasted_text, make_match, troubles
 from agent.chain.admin.admin_state import Silence
 from agent.core import formatting
 from agent.core.lists.disks import DISKS, FULL
-from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Trouble, same_row
+from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Rank, Trouble, same_row
 from agent.host.disks.space import FULL_FROM
+from agent.host.services.service import CRASH_SHOWN_MS
 from agent.spec.alert_rules import AlertRule, with_view
 from agent.views.alerts import AlertRow
 from agent.views.figure_columns import UNITS
@@ -48,6 +49,7 @@ STATE_COLUMNS = frozenset(
         "away",
         "expired",
         "daemon",
+        "lost",
     }
 )
 """Columns that don't change while a row's state lasts, so that a match is as old as that state."""
@@ -64,9 +66,14 @@ NEAR_THRESHOLD_S = 24 * 3600.0
 """Time after which an alert also ends if its figure has stayed just short of the threshold."""
 FIRST_CHECKS_S = 30.0
 """Time that an agent needs after its start to find again that a service is unhealthy or in a crash loop."""
+NEXT_CRASHES_S = 180.0
+"""That time for a service that has just crashed: they may be most of a minute apart."""
 EVENT_NEWS_MS = 12 * 3_600_000
 """Age up to which an event causes an alert. Alerts are remembered for longer, so that none is sent twice."""
+CLOCK_BACK_MS = 24 * 3_600_000
 FLEET_VIEWS = frozenset({"fleet", "map"})
+NULL_IS_UNKNOWN = frozenset({"fleet", "disks", "hardware", "patches"})
+"""Views in which a figure that is missing wasn't read. Elsewhere it doesn't apply, as the load of a stopped service."""
 START_TIMEOUT_S = 90.0
 """Seconds that a service may take to start, if the spec doesn't say."""
 
@@ -102,7 +109,7 @@ def _with_margin(term: Term, schema: Schema) -> Term:
 class RuleMatcher:
     """Matches rows against the condition of one `[[alert]]`."""
 
-    def __init__(self, alert: AlertRule, mesh: str) -> None:
+    def __init__(self, alert: AlertRule, mesh: str, now: Now | None = None) -> None:
         """Raises LocatorError if this build can't parse the condition."""
         locator = parse_locator(with_view(alert.when))
         self.name = alert.name
@@ -115,7 +122,12 @@ class RuleMatcher:
         self._near = (
             None if wider == locator else compile_filter(wider, table.schema, table.search, table.tags)
         )
-        self._since_ms = alert.since_ms
+        self.when = alert.when
+        is_known = now is not None and alert.since_ms <= now.ms + FUTURE_MS
+        self._since_s = now.s - (now.ms - alert.since_ms) / 1000 if now and is_known else -inf
+        """Events before this time are no news. It is no wall time, since the clock of their host may be wrong."""
+        compared = (term.column for term in locator.terms if term.kind == "compare")
+        self._needed = [table.schema[column] for column in compared if self.view in NULL_IS_UNKNOWN]
         self.rank = {"fleet": 0, "failures": 2}.get(self.view, 1)
         """Place among the rules with one cause. Those on failures come last, because they don't end when all is well."""
         self._mesh = mesh if self.view != "meshes" else None
@@ -125,7 +137,7 @@ class RuleMatcher:
         columns = {term.column for term in locator.terms if term.kind in ("match", "compare")}
         self._figures = {c: table.schema[c] for c in sorted(columns & FIGURE_COLUMNS)}
         """Figures in the condition, to be shown in the alert's text."""
-        self._has_state_age = columns <= STATE_COLUMNS and bool(columns & {"state", "expired"})
+        self._has_state_age = columns <= STATE_COLUMNS and bool(columns & {"state", "expired", "lost"})
         self.asks_health = not columns.isdisjoint(("failing", "trouble", "health"))
         self._asks_failing = columns - STATE_COLUMNS == {"failing"}
         about = [
@@ -155,11 +167,12 @@ class RuleMatcher:
         return next((each for each in others if self._columns.intersection(each.columns)), first)
 
     def _is_news(self, event: Any, now: float) -> bool:
-        return (event.age_ms(now) or 0.0) <= EVENT_NEWS_MS and (event.at_ms or 0.0) >= self._since_ms
+        return bool((event.age_ms(now) or 0.0) <= min(EVENT_NEWS_MS, (now - self._since_s) * 1000))
 
     def is_near(self, row: Any, now: float) -> bool:
-        """Returns True if the condition would match with a margin around its thresholds."""
-        return self._near is not None and self._near(row, now)
+        """Returns True if the condition would match with a margin around its thresholds, or lacks a figure to compare."""
+        is_unknown = any(column.value(row, now) is None for column in self._needed)
+        return (is_unknown and has_current_state(row)) or (self._near is not None and self._near(row, now))
 
     def names_state(self, row: Any) -> bool:
         """Returns True if the condition names this node's state, so that the state alone is reason enough."""
@@ -184,6 +197,8 @@ class RuleMatcher:
             )
         elif is_well and self._condition:
             found = found._replace(text=f"{found.text}, but {self._condition}")
+        if self._asks_load and self.view != DISKS.name:  # it isn't about the state of its row
+            found = found._replace(rank=Rank.WELL, worse=())
         has_failed = self._asks_failing and row.text("state") == "failed"
         return found if self._has_state_age or has_failed or found.is_event else found._replace(since_ms=None)
 
@@ -206,6 +221,7 @@ class RuleMatcher:
         gone."""
         if (
             alert.cause not in (DEAD, CUT_OFF)
+            and not alert.removed
             and row is not None
             and (figures := self._figures_text(row, now))
         ):
@@ -254,6 +270,8 @@ class ViewRows:
         self.alerts = [alert for alert in alerts if alert.view == view]
         self.rechecked = [alert for alert in self.alerts if alert.needs_recheck]
         self.rows: dict[str, Any] = {}
+        self.unlisted: dict[str, Any] = {}
+        """For alerts whose row isn't among these: the row that the whole list has."""
         self._near_since_s: dict[AlertKey, float] = {}
         """Since when the figure of a firing alert has been just short of its threshold."""
         self._matched_s: dict[AlertKey, float] = {}
@@ -283,7 +301,10 @@ class ViewRows:
         """Returns True if a service may only seem well, because its agent has started since it was last seen in trouble."""
         age_ms: float | None = row.figure("agent_age_ms") if alert.asks_health else None
         key = alert.name, row.id
-        if age_ms is None or age_ms / 1000 >= FIRST_CHECKS_S or not due.is_firing(key):
+        if age_ms is None or not due.is_firing(key):
+            return False
+        has_crashed = row.figure("restarts") and (row.figure("age_ms") or 0) < CRASH_SHOWN_MS
+        if age_ms / 1000 >= (NEXT_CRASHES_S if has_crashed else FIRST_CHECKS_S):
             return False
         return self._matched_s.get(key, float("-inf")) < now.s - age_ms / 1000
 
@@ -299,9 +320,12 @@ class ViewRows:
         """Evaluates a new or changed row. `starting` adds no alert, because the row shows a start that may well
         succeed."""
         self.rows[row.id] = row
+        is_stale = not isinstance(row, NodeRow) and troubles_of(row, now.s)[0].is_stale
         for alert in self.alerts:
             key = alert.name, row.id
-            if not self._matches(alert, row, due, now):
+            if is_stale:
+                due.note_stale(key, now)
+            elif not self._matches(alert, row, due, now):
                 if has_current_state(row) and not self._may_not_know_yet(alert, row, due, now):
                     self._matched_s.pop(key, None)
                     due.clear(key, now)
@@ -371,5 +395,5 @@ class SilenceMatcher:
 
 
 def active_silences(silences: Iterable[Silence], now_ms: int) -> list[SilenceMatcher]:
-    """Returns matchers of the silences that have not expired."""
-    return [SilenceMatcher(silence) for silence in silences if silence.until_ms > now_ms]
+    """Returns matchers of the silences that have not expired. A clock that is far back revives none."""
+    return [SilenceMatcher(each) for each in silences if each.at_ms - CLOCK_BACK_MS < now_ms < each.until_ms]

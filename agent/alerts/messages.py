@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
+from agent.alerts.row_matches import lasted_text
 from agent.core.lists.trouble import CUT_OFF, DEAD, REPORT
 from agent.core.safe_text import clean, elide, shorten
 from agent.process.system.textfiles import strip_colours
-from discovery.wording import counted, span_text
+from discovery.wording import counted, some_names, span_text
 
 TITLE_CHARS = 80
 NAME_CHARS = 30
@@ -23,11 +26,11 @@ LINE_CHARS = 240
 """Length of one alert's line in a message about several."""
 
 
-def title_of(name: str, place: str, prefix: str = "") -> str:
+def title_of(name: str, place: str, prefix: str = "", suffix: str = "") -> str:
     """Returns `service failed: nginx on web-1`. Long names lose their middle, so that the host stays."""
-    room = TITLE_CHARS - len(prefix) - 2
+    room = TITLE_CHARS - len(prefix + suffix) - 2
     name = _fitted(clean(name), max(NAME_CHARS, room - len(place)))
-    return f"{prefix}{name}: {_fitted(clean(place), room - len(name))}"
+    return f"{prefix}{name}: {_fitted(clean(place), room - len(name))}{suffix}"
 
 
 def _fitted(text: str, chars: int) -> str:
@@ -36,34 +39,37 @@ def _fitted(text: str, chars: int) -> str:
 
 def alert_title(alert: Alert, word: str = FIRING) -> str:
     """Returns the title of the message that an alert fires or is over."""
-    prefix = "over: " if word == OVER else ""
+    prefix, suffix = "" if word == FIRING else f"{word}: ", ", removed" * (word == OVER and alert.removed)
     if alert.cause == CUT_OFF and alert.title:
-        return prefix + _fitted(clean(alert.title), TITLE_CHARS - len(prefix))
-    return title_of(alert.name, alert.title or alert.subject, prefix)
+        return prefix + _fitted(clean(alert.title), TITLE_CHARS - len(prefix + suffix)) + suffix
+    return title_of(alert.name, alert.title or alert.subject, prefix, suffix)
 
 
 def _sentence(alert: Alert, word: str) -> str:
     """Returns the first line of a message."""
-    lasted = span_text((alert.over_ms or alert.began_ms) - alert.began_ms)
     if word == OVER:
-        return strip_colours(alert.end) or f"{alert.title or alert.subject}: over after {lasted}"
+        return strip_colours(alert.end) or f"{alert.title or alert.subject}: over after {lasted_text(alert)}"
     if alert.is_firing or alert.is_event:
         return strip_colours(alert.text)
-    return f"Over by now, after {lasted}; this message comes late: {strip_colours(alert.text)}"
+    how = "Removed" if alert.removed else "Over"
+    return f"{how} by now, after {lasted_text(alert)}; this message comes late: {strip_colours(alert.text)}"
 
 
 def _fits(text: str) -> bool:
     return len(text) <= TEXT_CHARS and len(text.encode()) <= TEXT_BYTES
 
 
-def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notification:
-    """Returns the notification for an alert that fires or is over."""
-    over = word == OVER
-    lines = [_sentence(alert, word), *(() if over else map(strip_colours, alert.details))]
+def make_notification(
+    alert: Alert, word: str, mesh: str, now_ms: int, more: Sequence[str] = ()
+) -> Notification:
+    """Returns the notification for an alert that fires, is worse or is over. `more`: lines that follow the first."""
+    over, checks = word == OVER, [f"Checks on its port: {some_names(alert.checks)}"] * bool(alert.checks)
+    lines = [_sentence(alert, word), *more, *(() if over else (*checks, *map(strip_colours, alert.details)))]
     foot = [*([f"More: {alert.more}"] if alert.more and not over else []), f"(mesh {mesh}, alert {alert.id})"]
     while not _fits("\n".join([*lines, *foot])):
         lines = lines[:-1] or [shorten(lines[0][: len(lines[0]) * 3 // 4] + "…", len(lines[0]))]
-    title, kind = alert_title(alert, word), "info" if alert.state == REPORT else APPRISE_TYPES[word]
+    title, state = alert_title(alert, word), OVER if over else FIRING
+    kind = "info" if alert.state == REPORT else APPRISE_TYPES[state]
     since_ms = alert.over_ms if over and alert.over_ms is not None else alert.began_ms
     fields = {
         "id": alert.id,
@@ -73,11 +79,21 @@ def make_notification(alert: Alert, word: str, mesh: str, now_ms: int) -> Notifi
         "subject": alert.subject,
         "title": title,
         "text": "\n".join([*lines, *foot[:-1]]),
-        "state": word,
+        "state": state,
         "since_ms": max(0, now_ms - since_ms),
         "daemons": alert.daemons if alert.cause == DEAD else None,
     }
-    return Notification(title, "\n".join([*lines, *foot]), kind, fields)
+    return Notification(title, "\n".join([*lines, *foot]), kind, fields, over and alert.removed)
+
+
+def _make_shared(alerts: Sequence[Alert], word: str, mesh: str, now_ms: int) -> Notification:
+    """Returns the notification for alerts of one company, which names them all."""
+    names = [alert.title or alert.subject for alert in alerts]
+    more = [f"{counted(len(names), 'check')}: {', '.join(shorten(name, 40) for name in names)}"] * (
+        len(names) > 3
+    )
+    more += [shorten(_sentence(alert, word), LINE_CHARS) for alert in alerts[1:4]]
+    return make_notification(replace(alerts[0], title=some_names(names, 3)), word, mesh, now_ms, more)
 
 
 def _urgency(alert: Alert, word: str) -> tuple[bool, bool, bool, int]:
@@ -100,6 +116,9 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
     first = make_notification(*ordered[0], mesh, now_ms)
     if len(ordered) == 1:
         return first
+    kinds = {(alert.name, alert.company, word, alert.is_firing, alert.removed) for alert, word in ordered}
+    if len(kinds) == 1 and ordered[0][0].company and (ordered[0][0].is_firing or ordered[0][1] == OVER):
+        return _make_shared([alert for alert, _ in ordered], ordered[0][1], mesh, now_ms)
     titles = [alert_title(alert, word) for alert, word in ordered]
     heads = [f"{title} ({_age(*each, now_ms)})" for title, each in zip(titles, ordered, strict=True)]
     full = [
@@ -113,7 +132,9 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
         text, shown = "\n".join([*heads[:shown], *rest, foot]), min(shown - 1, TEXT_CHARS // 8)
     more = f", and {len(titles) - 1} more"
     title = _fitted(titles[0], TITLE_CHARS - len(more)) + more
-    return Notification(title, text, first.type, {**first.fields, "title": title, "text": text})
+    return Notification(
+        title, text, first.type, {**first.fields, "title": title, "text": text}, first.is_removal
+    )
 
 
 def make_test_notification(name: str, node: str, mesh: str) -> Notification:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from agent.alerts.evaluation import Now
@@ -25,6 +25,7 @@ class Muting:
         self._valid_until_ms = 0
         self._planned_until: dict[str, float] = {}
         self._turn_until: dict[str, float] = {}
+        self._overdue: Container[str] = ()
 
     def set_silences(self, silences: Iterable[Silence]) -> None:
         """Takes the silences of the admin chain. They count from the next `expire`."""
@@ -41,8 +42,10 @@ class Muting:
             if row.state == "dead" and row.evidence[0] == "left":  # it was shut down, and nobody planned that
                 self._planned_until.pop(row.id, None)
 
-    def set_turns(self, hosts: Iterable[str], now: Now) -> None:
-        """Takes the hosts that have their turn in a job now. Without a drain that mutes only their checks."""
+    def set_turns(self, hosts: Iterable[str], now: Now, overdue: Container[str] = ()) -> None:
+        """Takes the hosts that have their turn in a job now. Without a drain that mutes only their checks. `overdue`: those
+        that a job has drained too long ago."""
+        self._overdue = overdue
         self._turn_until |= dict.fromkeys(hosts, now.s + PLANNED_GRACE_S)
 
     def has_turn(self, node_id: str | None) -> bool:
@@ -59,7 +62,7 @@ class Muting:
 
     def is_planned(self, node_id: str | None) -> bool:
         """Returns True if a node is in planned work, or was a moment ago."""
-        return node_id in self._planned_until
+        return node_id in self._planned_until and node_id not in self._overdue
 
     def is_silenced(self, name: str, behind: RowsBehind, alert_id: str | None, now_s: float) -> bool:
         """Returns True if every row behind an alert of the rule `name` is silenced."""

@@ -5,7 +5,7 @@ capability, which is one bit in the member record. Among the nodes that have it,
 the next stands by. So the task moves only when a node ends. Consoles and workstations offer only what no host has.
 
 A host that is *behind* can't store what the others agree on, because its disk is full: it would miss new contacts and
-silences, and nobody would learn what it has sent. It ranks after the other hosts.
+silences, and nobody would learn what it has sent. It ranks after the other hosts, and one with a wrong clock after that.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from agent.spec.assignment_bits import HASH_BYTES, AssignmentBits
 START_BYTES = 6
 STOPPED = 2 ** (8 * START_BYTES) - 1
 """Start time of a node that is ending. Its record still says what it could send, for the time that it is away."""
-HOST_LEAD_MS = 2**40
-"""Hosts publish their start as so much earlier, and so rank before workstations and before nodes of 0.3.0, in the eyes of
-those too. A notifier of 0.3.0 would close the built-in alerts, whose rules it doesn't know."""
-BEHIND_MS = HOST_LEAD_MS // 2
-"""A host that is behind publishes its start as so much later than other hosts do."""
+HOST_TICK_MS = 16
+"""Hosts publish their start in this unit, and so rank before all nodes of earlier versions and before workstations, in the
+eyes of those too. An earlier version would close the built-in alerts whose rules it doesn't know."""
+BEHIND, WRONG_CLOCK = 12 * 10**11, 15 * 10**11
+"""Added by such a host. Hosts of 0.4.0 publish about 7 * 10**11, and 12 * 10**11 if behind; workstations Unix time."""
 CAPABILITIES_MAX, FURTHER_MAX = 256, 16
 """Number of capabilities that fit into a member record, for the spec and for the mesh's contacts. Further alerts go to the
 first node, able or not."""
@@ -69,12 +69,12 @@ class Capabilities:
         self.needs[needs.text] = needs
         return needs.text
 
-    def pack(self, start_ms: int, able: Collection[str], *, is_host: bool = True) -> bytes:
+    def pack(self, start_ms: int, able: Collection[str], *, is_host: bool = True, handicap: int = 0) -> bytes:
         """Returns the bytes for the record of a node that began at `start_ms`; empty if it has no capability."""
         if not able:
             return b""
-        if is_host and start_ms != STOPPED:
-            start_ms = max(0, start_ms - HOST_LEAD_MS)
+        if start_ms != STOPPED:
+            start_ms = min(STOPPED - 1, max(0, start_ms) // (HOST_TICK_MS if is_host else 1) + handicap)
         tells = start_ms.to_bytes(START_BYTES, "big") + self._bits.encode(able)
         further = self._further_bits.encode(able)
         return tells.ljust(self._further_at, b"\0") + further if further else tells

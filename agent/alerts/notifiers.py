@@ -53,6 +53,8 @@ class Notification(msgspec.Struct, frozen=True):
     text: str
     type: str
     fields: Mapping[str, Any]
+    is_removal: bool = False
+    """True for an end that is no cure. It closes an incident, but people don't see the sign of success."""
 
 
 def contact_test(name: str, node: str, mesh: str) -> Notification:
@@ -94,9 +96,8 @@ async def notify(receiver: Receiver, word: Notification, connected: Connected | 
     elif is_plain_json(receiver.url):
         await _post(receiver.url, word, connected)
     else:
-        asked = SendRequest(
-            receiver.url, word.title, word.text, word.type, word.fields["id"], done=receiver.done
-        )
+        kind = "info" if word.is_removal and not receiver.is_for_programs else word.type
+        asked = SendRequest(receiver.url, word.title, word.text, kind, word.fields["id"], done=receiver.done)
         if connected is not None:
             await _by_apprise(msgspec.structs.replace(asked, action="connect"))
             await connected()

@@ -34,7 +34,12 @@ class Pings:
         self._contacts = contacts
         self._tasks = tasks
         self._is_sender = is_sender
+        self._failing: set[str] = set()
         self._timers: dict[tuple[str, Contact], asyncio.Task[None]] = {}
+
+    def waiting(self) -> list[str]:
+        """Returns the names of the contacts whose last request from here has failed."""
+        return [name for name, _ in self._timers if name in self._failing]
 
     def set_contacts(self, contacts: Mapping[str, Contact]) -> None:
         """Starts and stops timers, so that each of these contacts has one."""
@@ -62,4 +67,5 @@ class Pings:
                         self._hand_over()
             else:
                 fails_since_s = math.inf
+            (self._failing.discard if fails_since_s == math.inf else self._failing.add)(name)
             await asyncio.sleep(next_s - time.monotonic())

@@ -24,6 +24,7 @@ FOLDER = "contacts"
 URLS_MAX = 32
 FILE_MAX_BYTES = 64 * 1024
 CONCURRENT_MAX = 16
+INCIDENT_SERVICES = ("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree")
 PROGRAM = "run"
 """Receiver name of an alert's own program."""
 
@@ -59,6 +60,24 @@ class Receiver(NamedTuple):
     def target(self) -> object:
         """Returns a value that is equal for receivers with another name but the same URL or program."""
         return self.program or self.url or self.name
+
+    @property
+    def contact_name(self) -> str | None:
+        """Name of its contact, also if a file has that; None for a program, and for a URL in the spec."""
+        return None if self.program or self.url == self.name else self.name.partition(" ")[0]
+
+    @property
+    def keeps_incidents(self) -> bool:
+        """True for a service that opens and closes an incident for each alert, so that alerts can't share a message."""
+        return self.url.lower().startswith(INCIDENT_SERVICES)
+
+    @property
+    def takes_digests(self) -> bool:
+        return not self.program and not self.keeps_incidents
+
+    @property
+    def is_for_programs(self) -> bool:
+        return self.keeps_incidents or self.url.lower().startswith(("json", "xml", "form"))
 
 
 async def _program_problem(program: str) -> str:

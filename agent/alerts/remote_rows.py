@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
+from agent.alerts.evaluator import WholeList
 from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.mesh.federation.federation import Federation
-from agent.rpc.judged_rows import judged_rows
+from agent.rpc.judged_rows import judged_rows, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from agent.views.meshes import mesh_rows
@@ -35,9 +36,9 @@ class RemoteRows:
         self._sources = sources
         self._rules = rules
 
-    async def with_details(self, alert: Alert) -> Alert:
+    async def with_details(self, alert: Alert, ports: Collection[str] = ()) -> Alert:
         """Returns an alert that begins, with what other nodes know of its cause. Takes a few seconds at most."""
-        return await with_details(alert, self._sources)
+        return await with_details(alert, self._sources, ports)
 
     def is_announced(self, view: str) -> bool:
         """Returns True if hosts announce every change that the rules about a view look at. Nobody announces jobs."""
@@ -65,3 +66,11 @@ class RemoteRows:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()
             rows = failures_for_alerts(rows, now, everybody_here=everybody_here)
         return rows, silent
+
+    async def whole_list(self, view: str, nodes: Collection[str | None]) -> WholeList:
+        """Returns all rows of a list, at least for these nodes. None among them stands for all."""
+        spec, asked = LISTS[view], tuple(sorted({node for node in nodes if node}))
+        is_narrow = spec.asks != "nobody" and None not in nodes
+        found = await whole_list(self._sources.gather, spec, self._mesh, asked if is_narrow else None)
+        unsure = {*found.missing.names, *(each.node for each in found.unread if not each.is_absent)}
+        return WholeList(VIEWS[view].items(found.rows, time.monotonic()), unsure)

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.alerts.alert_record import Alert
+from agent.alerts.alert_record import FUTURE_MS, Alert
 from agent.core.lists import LISTS
-from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, Trouble, failing, with_reason
+from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, Trouble, failing, place, with_reason
 from agent.views.fleet import NodeRow
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments
@@ -27,7 +27,7 @@ def troubles_of(row: Any, now: float) -> list[Trouble]:
 def make_match(row: Any, trouble: Trouble, now: float) -> Trouble:
     """Returns a trouble of a row as of now."""
     since_ms = None if trouble.since_ms is None else trouble.since_ms + (now - row.received) * 1000
-    return trouble._replace(text=trouble.text or row.paragraph(now), since_ms=since_ms)
+    return trouble._replace(text=trouble.text or row.paragraph(now), since_ms=since_ms, read_s=row.received)
 
 
 def _of_node(row: NodeRow) -> Trouble:
@@ -68,6 +68,8 @@ def end_text(alert: Alert, view: str, trouble: Trouble | None) -> str:
     if alert.cause == DEAD:
         here = trouble is not None and trouble.is_current
         return f"{alert.subject} is back {after}" if here else f"{alert.subject} is no longer missed, {after}"
+    if alert.removed:
+        return removal_text(alert)
     watch = LISTS[view].watch if view in LISTS else None
     if watch is not None and alert.state in watch.ends:
         return watch.ends[alert.state].format(
@@ -79,5 +81,12 @@ def end_text(alert: Alert, view: str, trouble: Trouble | None) -> str:
     return f"{title} no longer fails, {after}" if alert.cause == DAEMON else f"{title}: over {after}"
 
 
+def removal_text(alert: Alert, why: str = "it was removed, or is ignored now") -> str:
+    where = place(alert.subject, alert.node)
+    what = where if where in alert.title else alert.title or alert.subject
+    return f"{what} is no longer watched, after {lasted_text(alert)}: {why}"
+
+
 def lasted_text(alert: Alert) -> str:
-    return span_text((alert.over_ms or alert.began_ms) - alert.began_ms)
+    lasted_ms = (alert.over_ms or alert.began_ms) - alert.began_ms
+    return "a while" if alert.is_untimed or lasted_ms < -FUTURE_MS else span_text(max(0, lasted_ms))

@@ -317,6 +317,7 @@ def _host(record: Record, *, present: bool) -> Host:
         limited=record.limit > 0,
         is_old=not supports(record, CHECKS),
         planned=is_planned(record, record.state if present else State.DEAD),
+        has_wrong_clock=record.has_wrong_clock,
         incarnation=record.incarnation,
         addresses=tuple(host for host, _ in record.addrs),
         outside=str(ipaddress.ip_address(record.outside)) if len(record.outside) == 4 else "",

@@ -12,7 +12,8 @@ import msgspec
 from agent.checks.pages import ask_pages, page_of
 from agent.context.node_context import NodeContext
 from agent.core.lists.checks import CHECKS, UP, ListedCheck
-from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.listing import Listing, Note, Query, Unread
+from agent.core.ops.endpoint import parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.tasks import Tasks
@@ -37,6 +38,8 @@ class CheckManager:
     """Follows the spec, and serves the list `checks` and the methods between hosts."""
 
     def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
+        self.ports: set[int] = set()
+        """The ports that checks try, on whichever host."""
         self._context = context
         self._swim = swim
         self._inventory = inventory
@@ -64,6 +67,8 @@ class CheckManager:
             loop.files.remove()
             self._tasks.spawn(loop.close())
         self._checks = checks
+        self.ports.clear()
+        self.ports.update(parse_check_url(check.url).port for check in spec.check if check.url)
         self._follow_heartbeats()
 
     def _follow_heartbeats(self) -> None:
@@ -82,6 +87,10 @@ class CheckManager:
         elif self._inbox is not None:
             inbox, self._inbox = self._inbox, None
             self._removal = self._tasks.spawn(inbox.close(remove=True))
+
+    def unread(self) -> list[Unread]:
+        """Returns an entry while the reports of this host's heartbeats can't be taken."""
+        return [] if self._inbox is None else self._inbox.spool.unread()
 
     def members_changed(self) -> None:
         if self._running is not None:

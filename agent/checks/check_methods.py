@@ -72,16 +72,17 @@ class CheckMethods:
             return None
         certificates = {name: each.history.certificate for name, each in keeper.standings.items()}
         return (
-            [(each.verdict.state, each.verdict.hosts) for each in keeper.standings.values()],
+            [(each.verdict.state, each.verdict.hosts, each.answer) for each in keeper.standings.values()],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
             self.loop.node.excused_checks(now().s),
             line_down(keeper) is None,
         )
 
     async def listing(self, query: Query) -> Listing:
-        """Returns the rows of the first keeper that answers. This node comes first, unless it has only just become one."""
+        """Returns the rows of the first keeper that answers. This node comes first, unless it has only just become one, or
+        has a wrong clock."""
         node = self.loop.node
-        if node.is_keeper and now().s >= node.keeper.settled_s:
+        if node.is_keeper and now().s >= node.keeper.settled_s and not node.has_wrong_clock:
             return await self.kept(query)
         found = Listing()
         for member in self.loop.members(node.keeper.roster.keepers):

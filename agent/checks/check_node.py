@@ -33,6 +33,8 @@ SEND_WITHIN_S = 5.0
 """Longest time for which results that change no verdict are collected."""
 VIEW_SPACING_S = 0.25
 """Mean time between the first messages that a keeper gets from hosts that probe nothing. Each needs a new link."""
+CONFIRM_S = 60.0
+"""Time in which a host that gives no sign of life is found dead, if it is."""
 BACK_S = 30.0
 """Time that a host which is back has to start its services, before their checks count as trouble of their own."""
 
@@ -83,6 +85,11 @@ class CheckNode:
         self._look_due_s = inf
         self._is_looking = False
         self._prune_due_s = -inf
+
+    @property
+    def has_wrong_clock(self) -> bool:
+        me = self.keeper.roster.hosts.get(self._me)
+        return me is not None and me.has_wrong_clock
 
     # --- news
 
@@ -293,7 +300,7 @@ class CheckNode:
             elif kind == "runs" and host in keeper.runs.get(name, ()):
                 news.runs.append((name, host, keeper.runs[name][host]))
                 news.reported += [name] * (host == self._me and name in self._reported)
-            elif kind == "history" and name in keeper.standings:
+            elif kind == "history" and name in keeper.standings and not self.has_wrong_clock:
                 keeper.count_time(keeper.standings[name], now)
                 news.histories[name] = keeper.standings[name].history
         return news
@@ -318,7 +325,8 @@ class CheckNode:
     def _is_absent(self, host: str, standing: Standing, now_s: float) -> bool:
         wait_s = SETTLE_S if standing.target is None else BACK_S + standing.target.every_s
         back_s = self._back_s.get(host, self._restarted_s)
-        return self._is_unconfirmed(host, standing) or now_s < back_s + wait_s
+        is_awaited = self._is_unconfirmed(host, standing) and now_s < standing.since_s + CONFIRM_S
+        return is_awaited or now_s < back_s + wait_s
 
     def excused_checks(self, now_s: float) -> list[str]:
         """Returns the names of the checks that are down, and whose hosts don't answer or are only just back."""

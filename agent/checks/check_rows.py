@@ -6,8 +6,21 @@ from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
 
-from agent.checks.keeper import Keeper, Now, Standing
-from agent.core.lists.checks import DOWN, UNKNOWN, UP, CheckHost, Fault, HostResult, LineDown, ListedCheck
+from agent.checks.keeper import WAITING, Keeper, Now, Standing
+from agent.checks.probers import Host
+from agent.core.lists.checks import (
+    CONNECT,
+    DOWN,
+    NAME,
+    TLS,
+    UNKNOWN,
+    UP,
+    CheckHost,
+    Fault,
+    HostResult,
+    LineDown,
+    ListedCheck,
+)
 from agent.core.lists.listing import Query
 
 NEWS_S = 30.0
@@ -23,6 +36,7 @@ def check_rows(
     """Returns the rows that a query selects. A brief list leaves out the past, and the checks of which there is nothing to
     say. `is_absent(host, standing)`: as in `CheckHost`."""
     rows, names_at = [], cache(partial(_names_by_place, keeper))
+    group_sizes = cache(partial(_group_sizes, keeper))
     for name, standing in keeper.standings.items():
         history, verdict = standing.history, standing.verdict
         certificate = history.certificate
@@ -31,13 +45,20 @@ def check_rows(
         if query.name not in (None, name) or (query.brief and is_calm):
             continue
         results = _results(keeper, standing, now)
+        away, is_down = _away_probers(keeper, standing), verdict.state == DOWN
         nodes = {*standing.probers, *standing.owners, *verdict.hosts, *(result.node_id for result in results)}
+        nodes.update(host.key for host in away)
         if query.nodes is not None and nodes.isdisjoint(query.nodes):
             continue
         if not query.brief:
             keeper.count_time(standing, now)
         is_recorded = verdict.state == history.state
         since_ms = now.ms - history.changes[-1].at_ms if is_recorded else (now.s - standing.since_s) * 1000
+        is_planned = bool(away) and all(host.planned or not host.is_server for host in away)
+        has_no_name = is_down and {each.result.step for each in standing.heard if each.result.is_failing} == {
+            NAME
+        }
+        group = NAME if has_no_name else _group(standing)
         rows.append(
             ListedCheck(
                 name=name,
@@ -55,12 +76,47 @@ def check_rows(
                 recent="" if query.brief else history.recent(now.ms),
                 hosts=_hosts(keeper, standing, is_absent),
                 every_ms=None if standing.target is None else round(standing.target.every_s * 1000),
-                fault=_fault(standing, names_at) if verdict.state == DOWN else None,
+                fault=_fault(standing, names_at) if is_down else None,
+                on=standing.check.on.strip() or None,
+                answer=standing.answer if is_down and standing.answer else None,
+                answer_ms=round((now.s - standing.answer_s) * 1000) if is_down and standing.answer else None,
+                up_ms=_up_ms(standing, results, now) if is_down else None,
+                group=group,
+                group_size=group_sizes()[group] if group else None,
+                away=[CheckHost(host.name, host.key, True) for host in away[:NAMES_MAX]],
+                lost=verdict.state == UNKNOWN
+                and bool(history.state)
+                and not is_planned
+                and verdict.reason != WAITING,
                 last_lines=_last_lines(keeper, standing),
                 history=history.listed(now.ms) if query.name else None,
             )
         )
     return rows
+
+
+def _away_probers(keeper: Keeper, standing: Standing) -> list[Host]:
+    if standing.target is None or standing.probers or not standing.is_planned:
+        return []
+    return [host for host in keeper.roster.matching(standing.check.on) if not host.present]
+
+
+def _up_ms(standing: Standing, results: list[HostResult], now: Now) -> int | None:
+    if standing.target is None:
+        return max((result.age_ms or 0 for result in results if result.ok), default=None)
+    return None if standing.up_s is None else round((now.s - standing.up_s) * 1000)
+
+
+def _group(standing: Standing) -> str | None:
+    if (target := standing.target) is None:
+        return None
+    return standing.owners[0] if standing.owners else f"{target.endpoint.host}:{target.endpoint.port}"
+
+
+def _group_sizes(keeper: Keeper) -> Counter[str | None]:
+    sizes = Counter(map(_group, keeper.standings.values()))
+    sizes[NAME] = sum(bool(each.target and each.target.is_name) for each in keeper.standings.values())
+    return sizes
 
 
 def _place(standing: Standing) -> Place | None:
@@ -84,7 +140,7 @@ def _names_by_place(keeper: Keeper) -> dict[Place | None, list[str]]:
 
 def _fault(standing: Standing, names_at: Callable[[], dict[Place | None, list[str]]]) -> Fault | None:
     steps = {heard.result.step for heard in standing.heard if heard.result.is_failing}
-    if len(steps) != 1 or not all(steps) or (place := _place(standing)) is None:
+    if len(steps) != 1 or not steps <= {CONNECT, TLS} or (place := _place(standing)) is None:
         return None
     names = names_at()[place]
     return Fault(steps.pop(), *place, names[:NAMES_MAX], len(names))
@@ -94,7 +150,14 @@ def unjudged_rows(keeper: Keeper, query: Query) -> list[ListedCheck]:
     """Returns the rows of a node that reaches no keeper."""
     reason = "no host that keeps the checks answers"
     return [
-        ListedCheck(name=name, kind=standing.kind, target=standing.target_text, state=UNKNOWN, reason=reason)
+        ListedCheck(
+            name=name,
+            kind=standing.kind,
+            target=standing.target_text,
+            state=UNKNOWN,
+            reason=reason,
+            lost=True,
+        )
         for name, standing in keeper.standings.items()
         if query.name in (None, name)
     ]

@@ -72,7 +72,7 @@ class HeartbeatInbox:
         self._bound: os.stat_result | None = None
         self._taking = asyncio.Lock()
         self._retry: asyncio.Task[None] | None = None
-        self.spool = Reading[dict[Path, Report | None]]("reports of heartbeats", {})
+        self.spool = Reading[dict[Path, Report | None]]("heartbeats", {})
         """The report in each file; None for one that has none."""
         self._tasks = Tasks("heartbeats")
         self._clients = Tasks("heartbeats", expected=(OSError, msgspec.MsgspecError))

@@ -60,6 +60,11 @@ class Standing:
     heard: list[Heard] = field(default_factory=list)
     """The results that the verdict rests on."""
     took_ms: float | None = None
+    up_s: float | None = None
+    """Time of the last good probe."""
+    answer: str = ""
+    answer_s: float = 0.0
+    """The way in which it answers although it fails, and since when."""
     due_s: float = -inf
     """Time at which it has to be judged again."""
 
@@ -208,6 +213,11 @@ class Keeper:
         standing.due_s = min([standing.due_s, *(heard.at_s + fresh_s for heard in fresh)])
         times = [heard.result.took_ms for heard in fresh if not heard.result.failures]
         standing.took_ms = median_low(times) if times else None
+        if standing.verdict.state != DOWN:
+            standing.up_s = max((h.at_s for h in fresh if not h.result.failures), default=standing.up_s)
+        answers = [h.result.answer for h in fresh if h.result.counts and hosts[h.host].present]
+        if (answer := min(filter(None, answers), default="")) != standing.answer:
+            standing.answer, standing.answer_s = answer, now.s
         if seen := [heard.result.certificate for heard in fresh if heard.result.certificate is not None]:
             history.certificate = min(seen)
         elif times:

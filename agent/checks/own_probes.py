@@ -1,21 +1,21 @@
 """The probes of one host: when each is due, its failures in a row, and whether the host's own line is down. Pure.
 
 If the check of a public address fails, the cause may be the line: a proxy or a captive portal answers even then. So that
-failure counts only if it comes again after something else in the internet has worked: another check, or a node with a public
-address. If nothing does, the line is down.
+failure counts only if it comes again after something else in the internet has worked: another check, any answer behind a
+verified certificate, or a node with a public address. If nothing does, the line is down.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 from msgspec.structs import replace
 
 from agent.checks.probers import Target
 from agent.checks.reports import FAILING_FROM, Certificate, HostView, Probed
-from agent.core.lists.checks import CONNECT, TLS
+from agent.core.lists.checks import ANSWERED, CONNECT, NAME, REFUSED, TLS
 from agent.core.ops.probe_result import ProbeResult
 from discovery.nat import is_public
 
@@ -24,8 +24,11 @@ RUNNING_MAX = 200
 BATCH, BATCH_EVERY_S = 10, 0.5
 """New checks begin in batches, which they keep: a process that wakes up once for ten probes costs less."""
 WITNESS_EVERY_S = 5.0
+TOGETHER_S = 5.0
+"""Checks with such a period fail together as it is."""
 CERTIFICATE_PROBES = 3
 """Probes after which a certificate counts as replaced. Old and new ones alternate behind a load balancer."""
+_STEPS = {"tls": TLS, "no_name": NAME}
 
 
 @dataclass(slots=True)
@@ -50,6 +53,8 @@ class _Duty:
     is_proven: bool = False
     """True once such a probe has failed."""
     certificate_missed: int = 0
+    early_s: dict[bool, float] = field(default_factory=dict)
+    """Time before which it isn't probed early again: for a recovery (True), and for a failure."""
 
 
 class OwnProbes:
@@ -138,9 +143,14 @@ class OwnProbes:
             return
         began_s, duty.began_s = duty.began_s, None
         is_unable = result.result == "unable"
-        if result.ok and duty.public:
+        has_answer, has_certificate = (
+            result.result in ("http", "content"),
+            result.cert_expires_at_ms is not None,
+        )
+        is_reached = result.ok or (has_answer and has_certificate and target.check.verify is not False)
+        if is_reached and duty.public:
             self._answered_s = max(self._answered_s, began_s)
-        duty.silent = 0 if result.ok or is_unable or not duty.outward else duty.silent + 1
+        duty.silent = 0 if is_reached or is_unable or not duty.outward else duty.silent + 1
         before = duty.last if duty.last is not None and not duty.last.unable else None
         if before is not None and before.line_down and not result.ok:
             before = None  # failures that the line has caused don't count towards two in a row
@@ -158,11 +168,28 @@ class OwnProbes:
             address=result.address or "",
             certificate=_certificate(duty, result),
             unable=is_unable,
-            step=CONNECT if result.no_connection else TLS if result.result == "tls" else "",
+            step=CONNECT if result.no_connection else _STEPS.get(result.result, ""),
+            answer=ANSWERED
+            if has_answer or (has_certificate and result.result == "tls")
+            else REFUSED * (result.result == "refused"),
         )
+        if before is not None and not is_unable and bool(before.failures) == result.ok:
+            self._probe_alike(duty, before if result.ok else duty.last, now_s)
         if duty.silent or self._is_in_doubt or self.is_line_down:
             self._judge_line(now_s)
         self._publish(duty)
+
+    def _probe_alike(self, changed: _Duty, failure: Probed, now_s: float) -> None:
+        """Brings forward the probes that may fail, or work again, for the same cause. So they share a message."""
+        is_good = failure is not changed.last
+        for duty in self._duties.values():
+            if duty.last is None or duty.began_s is not None or bool(duty.last.failures) != is_good:
+                continue
+            is_alike = (
+                duty.target.is_name if failure.step == NAME else duty.target.host == changed.target.host
+            )
+            if is_alike and duty.target.every_s > TOGETHER_S and now_s >= duty.early_s.get(is_good, -inf):
+                duty.due_s, duty.early_s[is_good] = min(duty.due_s, now_s), now_s + duty.target.every_s
 
     def _judge_line(self, now_s: float) -> None:
         """Finds out whether the line is down, and brings forward the probes that can tell."""
@@ -218,6 +245,7 @@ def _gist(result: Probed) -> tuple[object, ...]:
         result.counts,
         result.stamp,
         result.certificate,
+        result.answer,
     )
 
 

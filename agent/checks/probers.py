@@ -42,6 +42,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     is_old: bool = False
     """True if its version knows no checks."""
     planned: bool = False
+    has_wrong_clock: bool = False
     incarnation: int = 0
     addresses: tuple[str, ...] = ()
     outside: str = ""
@@ -143,13 +144,13 @@ class Roster:
 
     @cached_property
     def keepers(self) -> list[str]:
-        """Ids of the hosts that judge the checks and keep their past."""
+        """Ids of the hosts that judge the checks and keep their past, in the order in which they are asked."""
         present = [
             host for host in self.hosts.values() if host.present and host.kind != CONSOLE and not host.is_old
         ]
         able = [host for host in present if not host.workstation] or present
         able.sort(key=lambda host: (host.limited, _weight("keepers", host)))
-        return [host.key for host in able[:KEEPERS]]
+        return [host.key for host in sorted(able[:KEEPERS], key=lambda host: host.has_wrong_clock)]
 
     @cached_property
     def _away(self) -> list[Host]:

@@ -56,6 +56,8 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
     """True if the host couldn't make the probe, as when a secret is missing."""
     step: str = ""
     """The step at which the probe has failed, if that was before any request was sent."""
+    answer: str = ""
+    """ANSWERED or REFUSED, if it has failed in such a way."""
 
     @property
     def counts(self) -> bool:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from agent.core.lists.listing import Unread
 from discovery.errors import Refused, Unreachable
+from discovery.wording import span_text
 
 T = TypeVar("T")
 NEVER = float("-inf")
+LIMIT_S = 30.0
+"""Time that a source has on a slow host, although whoever asked has stopped waiting."""
 
 
 @dataclass
@@ -31,6 +35,9 @@ class Reading(Generic[T]):
     failed_at: float = NEVER
     """Start of the present failure."""
     is_absent: bool = False
+    late_at: float = NEVER
+    """Start of the attempt under way, if somebody has waited for it in vain."""
+    _attempt: asyncio.Task[None] | None = None
 
     def succeed(self, value: T) -> None:
         self.value, self.reason, self.is_absent = value, "", False
@@ -53,6 +60,34 @@ class Reading(Generic[T]):
             reason = str(why) or f"{self.source}: no answer in time"
             self.fail(reason, is_absent=refuses and self.read_at == NEVER)
 
+    async def refresh(self, read: Callable[[], Awaitable[None]], wait_s: float) -> None:
+        """Runs `read`, which calls `succeed` or `fail`, and waits for it that long. A later answer still counts."""
+
+        async def run() -> None:
+            try:
+                with self.attempt():
+                    async with asyncio.timeout(LIMIT_S):
+                        await read()
+            finally:
+                self.late_at = NEVER
+
+        began_at, earlier = self.clock(), self._attempt
+        if earlier is not None and not earlier.done():
+            await asyncio.wait([earlier], timeout=wait_s)
+        if self._attempt is None or self._attempt.done():
+            self._attempt = asyncio.create_task(run())
+        attempt = self._attempt
+        await asyncio.wait([attempt], timeout=max(0.0, began_at + wait_s - self.clock()))
+        if attempt.done():
+            attempt.result()
+        elif self.late_at == NEVER and self.read_at < began_at:
+            self.late_at = began_at
+
+    @property
+    def ago_ms(self) -> int | None:
+        """Age of `value` if the last attempt has failed or is late; else None."""
+        return max(1, self.age_ms or 0) if self.reason or self.late_at != NEVER else None
+
     @property
     def age_ms(self) -> int | None:
         """Age of the last good answer; None before the first."""
@@ -60,7 +95,15 @@ class Reading(Generic[T]):
 
     def unread(self) -> list[Unread]:
         """Returns the entry for a report, or none if the last attempt was good."""
-        if not self.reason:
+        if self.ago_ms is None:
             return []
-        since_ms = round((self.clock() - self.failed_at) * 1000)
-        return [Unread(self.source, self.reason, since_ms, self.age_ms, self.is_absent)]
+        since_ms = round((self.clock() - (self.failed_at if self.reason else self.late_at)) * 1000)
+        reason = self.reason or f"{self.source}: no answer in time"
+        return [Unread(self.source, reason, since_ms, self.age_ms, self.is_absent)]
+
+
+def stuck(source: str, ended_at: float, limit_s: float) -> list[Unread]:
+    """Returns an entry for regular work whose last round ended more than `limit_s` ago, by the monotonic clock."""
+    late_ms = round((time.monotonic() - ended_at - limit_s) * 1000) if ended_at != NEVER else 0
+    reason = f"{source}: the agent's look at them has not ended for {span_text(late_ms + limit_s * 1000)}"
+    return [Unread(source, reason, late_ms)] if late_ms > 0 else []

@@ -96,7 +96,7 @@ class HostRound:
     @property
     def step(self) -> HostStep:
         """The present stage, for the other nodes."""
-        state = self.state
+        state, now_ms = self.state, wall_ms()
         return HostStep(
             job=state.job,
             host=id_text(self._context.id),
@@ -110,8 +110,10 @@ class HostRound:
             attempt=state.attempt,
             drained=state.drained,
             rebooted=state.rebooted,
+            turn_ms=max(0, (state.waits_from_ms or now_ms) - (state.turn_from_ms or now_ms)),
+            waits=state.waits_from_ms is not None and not self.ended,
             began_ms=state.began_ms,
-            at_ms=wall_ms(),
+            at_ms=now_ms,
         )
 
     def save(self) -> None:
@@ -143,6 +145,7 @@ class HostRound:
                 self._fail(why.result, str(why))
             except (Refused, OSError) as why:
                 self._fail("refused", why.sentence if isinstance(why, Refused) else str(why))
+            self.state.turn_from_ms = self.state.turn_from_ms or wall_ms()
             self.save()
             await self._report(self.step)
 
@@ -324,15 +327,19 @@ class HostRound:
     async def _wait_for_blockers(self, find: Callable[[], Awaitable[list[str]]], outcome: str) -> None:
         """Waits until `find` names no program any more. Raises RoundFailed after BLOCKED_S, and when the job
         is cancelled meanwhile."""
-        until = time.monotonic() + BLOCKED_S
+        until, state = time.monotonic() + BLOCKED_S, self.state
         while blockers := await find():
             names, latest = some_names(blockers, NAMES_MAX), self._latest()
             if latest is not None and latest[0].wanted == "cancelled":
                 raise RoundFailed("refused", f"{outcome}: the job was cancelled while it waited for {names}")
             if time.monotonic() >= until:
                 raise RoundFailed("timed_out", f"{outcome}: waited {span_text(BLOCKED_S * 1000)} for {names}")
+            state.waits_from_ms = state.waits_from_ms or wall_ms()
             await self._say(f"waits for {names}")
             await asyncio.sleep(2 * SLOW_POLL_S)
+        if state.turn_from_ms and state.waits_from_ms:
+            state.turn_from_ms += wall_ms() - state.waits_from_ms
+        state.waits_from_ms = None
         await self._say(None)
 
     async def _check(self, job: Job) -> Stage:

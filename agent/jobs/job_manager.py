@@ -30,9 +30,11 @@ from agent.jobs.job_state import (
     HostStep,
     KnownJobs,
     Progress,
+    Turns,
     next_hosts,
     pick_carrier,
     sight_of,
+    turns_of,
 )
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.router import Router
@@ -413,12 +415,15 @@ class JobManager:
     def name_of(self, host: str) -> str:
         return self._name_of(int(host, 16))
 
-    def hosts_at_work(self) -> set[str]:
-        """Returns the ids of the hosts that have their turn in a job now."""
-        is_idle = self._carrying is None or self._carrying.done()
-        return (
-            set() if is_idle else {host for _, _, progress in self._unfinished() for host in progress.busy()}
-        )
+    def turns(self) -> Turns:
+        """Returns the hosts that jobs mute now, and those whose drain is a job's and has lasted too long."""
+        members, state = (self._swim.local, *self._swim.members.values()), self._chains.admin.state()
+        drained = {id_text(member.id) for member in members if member.record.state is State.DRAINING}
+        if not drained and (self._carrying is None or self._carrying.done()):
+            return Turns()
+        muted, unmuted = turns_of(self._with_progress().values(), wall_ms())
+        by_jobs = (host for host in unmuted & drained if not state.desired(host).planned.keys() - {"cordon"})
+        return Turns(muted, frozenset(by_jobs))
 
 
 def _may_carry(member: Member, job: Job) -> bool:

@@ -7,7 +7,16 @@ from typing import NamedTuple
 
 from agent.chain.admin.admin_state import Job
 from agent.core.lists.list_spec import Row
-from agent.jobs.job_state import Progress, blames_earlier_upgrade, next_hosts, sight_of, state_of, stopped_by
+from agent.jobs.job_state import (
+    Progress,
+    blames_earlier_upgrade,
+    is_overdue,
+    next_hosts,
+    sight_of,
+    state_of,
+    stopped_by,
+    turn_ms,
+)
 from discovery.wording import some_names
 
 OUTPUT_BUDGET_CHARS = 100_000
@@ -96,6 +105,8 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "failed": host in progress.failed,
         "began_at_ms": step and step.began_ms,
         "took_ms": step and max(0, step.at_ms - step.began_ms),
+        "turn_ms": turn_ms(job, progress, host, view.now_ms) if host in progress.busy() else None,
+        "overdue": is_overdue(job, progress, host, view.now_ms),
         "output": step and step.output,
         "upgraded": step.upgraded if step else 0,
         "packages": step and step.packages,

@@ -25,6 +25,9 @@ JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
 REASON_CHARS, OUTPUT_CHARS = 500, 2_000
 PACKAGES_CHARS = 300
+TURN_MS = 3_600_000
+"""Time for which a turn may mute its host."""
+CLOCKS_APART_MS = 120_000
 RETRY_MS = 24 * 3_600_000
 """Time in which a host begins that is to try again, even if the job's own time is over."""
 
@@ -51,6 +54,10 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True in the report of another node that the host was away at its turn in a window."""
     drained: bool = False
     rebooted: bool = False
+    turn_ms: Annotated[int, Meta(ge=0, le=2**53)] | None = None
+    """Time that it has worked since its drain or command began, without waits. Hosts of 0.4.0 don't say."""
+    waits: bool = False
+    """True while it waits for a lock or an inhibitor."""
     began_ms: Annotated[int, Meta(ge=0, le=2**53)]
     at_ms: Annotated[int, Meta(ge=0, le=2**53)]
 
@@ -67,6 +74,8 @@ class Progress(msgspec.Struct):
     """Hosts with which the job stopped, each with the reason, even if they have ended well since."""
     away: set[str] = set()
     """Hosts that a window has left out, because they were away at their turn."""
+    recorded_ms: dict[str, int] = {}
+    """Time of each step by the chain's clock, which is never behind that of another node."""
 
     def has_ended(self, host: str) -> bool:
         return host in self.failed or (host in self.steps and self.steps[host].ended)
@@ -135,6 +144,8 @@ class KnownJobs:
                 found.away.add(host)
                 continue
             found.steps[host] = reports.last_step()
+            if reports.last is not None:
+                found.recorded_ms[host] = reports.last.position.wall_ms
             if (failure := reports.failure()) is not None:
                 found.failed[host] = failure.step.reason or ""
         return found
@@ -202,6 +213,48 @@ def _hosts_left(job: Job, progress: Progress, hosts: Iterable[str]) -> list[str]
 
 def _has_time(job: Job, host: str, now_ms: int) -> bool:
     return now_ms < job.args.until_ms or (host in job.retries and now_ms < job.retried_at_ms + RETRY_MS)
+
+
+def turn_ms(job: Job, progress: Progress, host: str, now_ms: int) -> int:
+    """Returns the time for which a host has been at work, or has been left as it failed."""
+    step = progress.steps[host]
+    if step.stage in ("begin", "done"):
+        return 0
+    at_ms = max(step.at_ms, progress.recorded_ms.get(host, 0))
+    before_ms = max(0, step.at_ms - step.began_ms) if step.turn_ms is None else step.turn_ms
+    if at_ms > now_ms + CLOCKS_APART_MS:  # its clock is ahead, and the turn isn't older than the job
+        return max(before_ms, now_ms - max(job.at_ms, job.retried_at_ms))
+    return before_ms + (0 if step.waits else max(0, now_ms - at_ms))
+
+
+def mute_limit_ms(job: Job) -> int:
+    """Returns the time for which a turn of this job mutes its host."""
+    return TURN_MS if job.window is None else min(TURN_MS, job.args.until_ms - job.window.start_ms)
+
+
+def is_overdue(job: Job, progress: Progress, host: str, now_ms: int) -> bool:
+    """Returns True for a host that is still at work, and shouldn't be."""
+    limit_ms = max(mute_limit_ms(job), (job.args.patch is None and job.args.timeout_ms) or 0)
+    return host in progress.busy() and turn_ms(job, progress, host, now_ms) >= limit_ms
+
+
+class Turns(NamedTuple):
+    """Ids of the hosts whose alerts a job mutes, and of those that it has drained and no longer mutes."""
+
+    muted: frozenset[str] = frozenset()
+    unmuted: frozenset[str] = frozenset()
+
+
+def turns_of(jobs: Iterable[tuple[Job, Progress]], now_ms: int) -> Turns:
+    """Returns the turns in these jobs, which come oldest first."""
+    last = {host: (job, progress) for job, progress in jobs for host in progress.steps}
+    late = {host for host, of in last.items() if turn_ms(*of, host, now_ms) >= mute_limit_ms(of[0])}
+    at_work = (
+        host for host, (_, of) in last.items() if host in of.busy() and of.steps[host].stage != "begin"
+    )
+    return Turns(
+        frozenset(at_work) - late, frozenset(host for host in late if last[host][1].steps[host].drained)
+    )
 
 
 def done_hosts(job: Job, progress: Progress) -> list[str]:

@@ -48,6 +48,9 @@ class RoundState(msgspec.Struct, kw_only=True):
     """Boot in which the reboot was asked for."""
     went_down: bool = False
     """True once the agent was stopped for the reboot."""
+    turn_from_ms: int | None = None
+    """Start of its drain or command, moved on by each wait for a lock or an inhibitor."""
+    waits_from_ms: int | None = None
     result: Result | None = None
     reason: str | None = None
 

@@ -11,7 +11,7 @@ import time
 import traceback
 from collections import deque
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import psutil
@@ -21,6 +21,7 @@ from agent.context.node_context import NodeContext
 from agent.context.node_folder import NodeFolder
 from agent.context.node_topics import NodeTopics
 from agent.core.failure_record import AGENT_SOURCE
+from agent.core.lists.listing import Unread
 from agent.core.settings.config import Settings
 from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
@@ -47,7 +48,18 @@ from discovery.udp_mux import bind_pair
 DEFAULT_PORT = 7420
 REPEAT_S = 30.0
 """Time in which an error that comes again at the same place is only counted."""
+SERIES_MIN, WORKS_AFTER_S = 3, 150.0
+"""Failures in a row from which a part keeps failing, and the time without one after which it works again."""
 WAITING_MAX = 64
+
+
+class _Series(NamedTuple):
+    """Failures of one part in a row. The row ends unless it fails again by `until_s`."""
+
+    since_s: float
+    until_s: float
+    failures: int
+    cause: str
 
 
 class PartFailures:
@@ -60,12 +72,25 @@ class PartFailures:
         """Failures from before the engine ran."""
         self._reported: dict[tuple[str, str | None], tuple[float, int]] = {}
         """By part and place: the time of the last report, and the errors since."""
+        self._series: dict[str, _Series] = {}
         asyncio.get_running_loop().set_exception_handler(self._handle)
 
     def begin(self, engine: Engine) -> None:
         """Has this engine record the failures, also the earlier ones."""
         self._engine = engine
         self._record()
+
+    def unread(self) -> list[Unread]:
+        """Returns an entry if parts keep failing."""
+        now = time.monotonic()
+        failing = {
+            part: each
+            for part, each in self._series.items()
+            if each.failures >= SERIES_MIN and now < each.until_s
+        }
+        reason = "; ".join(f"its part {part} keeps failing: {each.cause}" for part, each in failing.items())
+        since_s = min((each.since_s for each in failing.values()), default=now)
+        return [Unread(AGENT_SOURCE, reason, round((now - since_s) * 1000))] if failing else []
 
     def _handle(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         why, part, pause_s = details.get("exception"), details.get("part"), details.get("pause_s")
@@ -75,6 +100,10 @@ class PartFailures:
         while isinstance(why, BaseExceptionGroup):
             why = why.exceptions[0]
         part, place, now = part or AGENT_SOURCE, _place(why), time.monotonic()
+        last = self._series.get(part)
+        goes_on = last is not None and now < last.until_s
+        since_s, count = (last.since_s, last.failures + 1) if last and goes_on else (now, 1)
+        self._series[part] = _Series(since_s, now + (pause_s or 0.0) + WORKS_AFTER_S, count, cause_text(why))
         at, repeats = self._reported.get((part, place), (float("-inf"), 0))
         if pause_s is None and now - at < REPEAT_S:
             self._reported[part, place] = (at, repeats + 1)

@@ -178,7 +178,9 @@ def _listen(parts: Parts, stack: PartStack) -> None:
     """Opens the SSH server, and serves the same methods on links that this node dials."""
     network, workload, api = parts.network, parts.workload, parts.api
     methods = api.methods.table()
-    clock = ClockSkew(lambda: parts.gossip.swim.present, workload.engine.set_clock_trouble)
+    clock = ClockSkew(
+        lambda: parts.gossip.swim.present, workload.engine.set_clock_trouble, parts.base.context.start_ms
+    )
     notes: dict[str, SyncNotes] = {
         "ring": ContainedNotes("keys", network.keys),
         "chains": ContainedNotes("chains", workload.chains),

@@ -14,6 +14,7 @@ from agent.core.lists.changes import CHANGES
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.defects import DEFECTS
 from agent.core.lists.disks import DISKS, DU, ListedDisk
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
@@ -28,6 +29,7 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.lists.unwatched import UNWATCHED
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.self_test import SelfTest
 from agent.exec.witness import Witnesses
@@ -72,6 +74,7 @@ from agent.rpc.service_methods import ServiceMethods
 from agent.rpc.spec_methods import SpecMethods
 from agent.rpc.sshd_methods import SshdMethods
 from agent.rpc.trouble_changes import NodeTrouble, TroubleChanges
+from agent.rpc.unwatched import Sources, Unwatched
 from agent.rpc.watch_methods import Watchers, WatchMethods
 from discovery.errors import Refused
 from discovery.links import Handler, Link
@@ -115,9 +118,9 @@ class NodeMethods:
         self._make_commands()
         self._make_lists()
         self._make_alerts(member_rows)
-        self._serve_lists()
         self._make_search()
         self._make_doctor(code_watch)
+        self._serve_lists()
 
     def _new_fanout(self) -> Fanout:
         return Fanout(self._gossip.swim, self._network.federation, self._network.router)
@@ -265,6 +268,9 @@ class NodeMethods:
         )
         serve(USAGE, usage.own, usage.gather)
         serve(HARDWARE, workload.hardware.rows)
+        unwatched = Unwatched(self._context, self._gossip.swim, self._fanout, self.lists, self._sources())
+        serve(UNWATCHED, unwatched.own, unwatched.gather)
+        serve(DEFECTS, self._doctor_methods.own_defects, self._doctor_methods.defects)
         serve(SERVICES, services, fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)
@@ -282,6 +288,32 @@ class NodeMethods:
         serve(SECRETS, gather=self._chain_methods.secrets)
         serve(SPECS, gather=self._spec_methods.specs)
 
+    def _sources(self) -> Sources:
+        """Returns all that this agent reads, for the list `unwatched`."""
+        work = self._workload
+        readers = (
+            work.disks,
+            work.hardware,
+            work.patches,
+            work.checks,
+            self.changes.tracker,
+            self._base.failures,
+        )
+        return Sources(
+            lambda: [
+                *work.failed_services.unwatched(),
+                *(each for reader in readers for each in reader.unread()),
+            ],
+            lambda: [
+                *work.host_services.sources(),
+                *work.hardware.names(),
+                *(each.row.mount for each in work.disks.disks),
+            ],
+            work.host_services.states,
+            lambda: {text.partition(" at ")[0]: text for text in work.chains.duplicates.problems()},
+            self.alerts.waiting_contacts,
+        )
+
     def _make_alerts(self, member_rows: MemberRows) -> None:
         self.alerts = make_alerts(
             self._context,
@@ -293,7 +325,7 @@ class NodeMethods:
             self._network.federation.inventory,
             others=self._remote_rows,
             daemons_by_spec=self._missing_daemons.belonging_to,
-            hosts_at_work=self._workload.jobs.hosts_at_work,
+            turns=self._workload.jobs.turns,
         )
         self._alert_methods = AlertMethods(
             self._context, self.alerts, self._fanout, self._watch_methods.watch
@@ -346,7 +378,9 @@ class NodeMethods:
             member = swim.local if node == swim.local.id else swim.members.get(node)
             return await self._service_methods.last_line(member, name) if member and member.present else ""
 
-        sources = DetailSources(self.lists.gather, self._pages.last_seen, last_line)
+        sources = DetailSources(
+            self.lists.gather, self._pages.last_seen, last_line, self._workload.checks.probe_again
+        )
         return RemoteRows(
             self._context.mesh,
             self._network.federation,

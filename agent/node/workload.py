@@ -146,6 +146,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
     checks = CheckManager(context, swim, network.federation.inventory, fanout)
+    host_services.ports.wanted = checks.ports
     health = partial(_job_health, host_services, checks, fanout, name_of)
     jobs = JobManager(context, swim, router, fanout, engine, chains, health, name_of)
     services = ServiceHandlers(DaemonHandlers(context, engine, assignments, name_of), engine, host_services)

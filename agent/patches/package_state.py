@@ -54,6 +54,8 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
     reboot_needed: bool | None = None
     reboot_reason: str | None = None
     can_refresh: bool = False
+    refresh_failure: Refresh | None = None
+    """This agent's last attempt to fetch the lists, if it failed and nobody has fetched them since."""
 
     def as_of(self, now_ms: int) -> PackageState:
         """Returns the state without its packages if the lists are too old by now."""

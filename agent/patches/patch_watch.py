@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import sys
 import time
@@ -19,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.listing import Query, Report
+from agent.core.lists.listing import Query, Report, Unread
 from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.core.reading import Reading
 from agent.patches.package_state import STATE_FILE, PackageState, load, stamp_files
@@ -39,7 +40,9 @@ READ_LIMIT_S, REFRESH_LIMIT_S = 300.0, PATCHES.refresh_s - 10
 READ_AGAIN_S = 600.0
 """Time after which a reading that failed is repeated, though nothing has changed."""
 REFRESH_AGE_MS = 86_400_000
+SOURCE_LOST_MS = 3 * 86_400_000
 FIRST_REFRESH_S, REFRESH_AGAIN_S = 3600.0, 3 * 3600.0
+_URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|(?<=\S)\?\S+")
 COUNT_MAX = 65535
 
 
@@ -132,6 +135,25 @@ class PatchWatch:
         )
         notes = [self._refresh_error] if self._refresh_error and query.refresh else []
         return Report([row], notes, unread=self._reading.unread())
+
+    def unread(self) -> list[Unread]:
+        """Returns what keeps this host from knowing its pending upgrades."""
+        last, found = self._reading.value, self._reading.unread()
+        if last.stamp and last.manager is None:
+            found.append(Unread("packages", last.reason or "no known package manager", is_absent=True))
+        if (failure := last.refresh_failure) is not None and self._context.settings.refresh_patches:
+            failing_ms = max(0, wall_ms() - (failure.fetched_ms or failure.at_ms))
+            is_lost = failure.fetched_ms is not None and failing_ms >= SOURCE_LOST_MS
+            since_ms = failing_ms - SOURCE_LOST_MS if is_lost else 0
+            found.append(
+                Unread(
+                    "package sources",
+                    _URL_SECRETS.sub("", failure.error or ""),
+                    since_ms,
+                    is_absent=not is_lost,
+                )
+            )
+        return found
 
     def _is_refresh_due(self) -> bool:
         last = self._reading.value

@@ -107,6 +107,8 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
         if not manager.has_sources() and manager.fetched_ms() is None:
             return replace(state, reason=f"{manager.name} has no sources")
         last = last_refresh(manager, folder)
+        if last is not None and last.error:
+            state = replace(state, refresh_failure=load(folder / REFRESH_FILE, Refresh))
         if last is None or last.fetched_ms is None:
             why = (last and last.error) or "`qd patches --refresh` fetches them"
             return replace(state, reason=f"it has no lists of packages; {why}")

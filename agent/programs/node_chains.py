@@ -67,6 +67,7 @@ NODE_ID = re.compile(r"\b[0-9a-f]{16}\b")
 GENESIS = "genesis roster"
 """Key of the roster's hash in the push/pull notes, among the names of chains."""
 MAX_OTHER_ROSTERS = 10_000
+SPEC_FETCH_S = 30.0
 MAX_NAMED = 8
 
 
@@ -140,6 +141,8 @@ class NodeChains:
         """The spec in force on this node."""
         self.spec_record: SpecInForce | None = None
         self._unreadable_spec: SpecInForce | None = None
+        self._why_unreadable = ""
+        self._spec_wanted_s = 0.0
         self._chain_spec: SpecInForce | None = None
         """The spec in force by the admin chain, even if its content is missing or unreadable here."""
         self.trial = SpecTrial(me.journal, build_support.hosts, self._end_trial)
@@ -262,7 +265,8 @@ class NodeChains:
     def _apply_spec(self, state: AdminState) -> None:
         from agent.spec.diff import changes_text
 
-        wanted = self._chain_spec = self.trial.spec_in_force(state.spec)
+        if (wanted := self.trial.spec_in_force(state.spec)) != self._chain_spec:
+            self._chain_spec, self._spec_wanted_s = wanted, time.monotonic()
         if wanted is None and self.spec_record is not None:  # the only spec became void
             gone, self.spec, self.spec_record = self.spec_record, FleetSpec(), None
             self._spec_backup.save(None)
@@ -278,7 +282,7 @@ class NodeChains:
         try:
             spec = read_spec(text, in_force=True)
         except LocalError as why:
-            self._unreadable_spec = wanted
+            self._unreadable_spec, self._why_unreadable = wanted, str(why)
             self._context.events.emit("spec.unreadable", op_id=wanted.op_id, by=wanted.by, reason=str(why))
             return
         changes = None if self.spec_record is None else changes_text(self.spec, spec)
@@ -305,6 +309,18 @@ class NodeChains:
         """True if a spec is in force but this node can't apply one: the content has not arrived yet, or was written for a
         later version."""
         return self._chain_spec is not None and self.spec_record is None
+
+    def spec_problems(self) -> list[str]:
+        """Returns a line if this node doesn't follow the spec in force, although it has had the time to fetch it."""
+        if self._chain_spec in (None, self.spec_record):
+            return []
+        result = (
+            "runs none of its daemons and checks" if self.spec_record is None else "goes by the one before"
+        )
+        if self._chain_spec == self._unreadable_spec:
+            return [f"this node can't read the spec in force, and {result}: {self._why_unreadable}"]
+        is_late = time.monotonic() - self._spec_wanted_s > SPEC_FETCH_S
+        return [f"this node gets no copy of the spec in force, and {result}; `qd apply` it again"] * is_late
 
     # --- commits
 

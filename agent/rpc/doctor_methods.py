@@ -10,8 +10,9 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.lists import LISTS
+from agent.core.lists.defects import DEFECTS, ListedDefect
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import UNREAD, Query
+from agent.core.lists.listing import UNREAD, Listing, Query, Report
 from agent.core.lists.services import SERVICES
 from agent.core.lists.trouble import Trouble
 from agent.core.rights import role_of
@@ -90,6 +91,8 @@ class DoctorMethods:
             }
             if "self_test" not in page:
                 pages.missing.old.add(member.record.name)
+        me = id_text(self._swim.local.id)
+        troubles[DEFECTS.name] = [each for each in troubles[DEFECTS.name] if each.node_id not in (None, me)]
         daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
         notes = {
             code: [
@@ -113,6 +116,18 @@ class DoctorMethods:
             **pages.missing.fields(),
         }
 
+    async def own_defects(self, query: Query) -> Report[ListedDefect]:
+        return Report(_defects(self._self_checks.of_files()))
+
+    async def defects(self, query: Query) -> Listing:
+        """Returns what hosts find wrong with themselves; unless brief, also what is wrong with the alerts and names."""
+        found = await self._lists.ask(DEFECTS, query)
+        found.missing.old.clear()  # `qd unwatched` names them
+        if not query.brief and query.nodes is None:
+            of_mesh = Listing.of(_defects([*await self._alert_checks(), *self._name_conflicts.checks()]))
+            found.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in of_mesh.rows]
+        return found
+
     def _adoption_checks(self, daemons: list[Row], notes: list[str]) -> list[dict[str, Any]]:
         """Returns a check for each daemon that adopts a unit or container which no node has. `notes` may say why."""
         unmatched = unmatched_adoptions(self._chains.spec.daemon, {row.get("name") for row in daemons})
@@ -129,6 +144,11 @@ class DoctorMethods:
         if any(daemon.container for daemon in unmatched):
             checks += [{"what": "containers", "ok": None, "text": note} for note in notes]
         return checks
+
+
+def _defects(checks: list[dict[str, Any]]) -> list[ListedDefect]:
+    wrong = with_host_text([check for check in checks if check["ok"] is False])
+    return [ListedDefect(subject=check["what"], reason=check["text"]) for check in wrong]
 
 
 def _other_copies(code: RunningCode) -> list[dict[str, Any]]:
@@ -148,7 +168,7 @@ def _list_checks(name: str, troubles: Sequence[Trouble]) -> list[dict[str, Any]]
         each.text + f"; `{each.more}` shows more" * bool(each.more) for each in troubles[:TROUBLES_NAMED]
     ]
     if (rest := len(troubles) - TROUBLES_NAMED) > 0:
-        texts.append(f"and {rest} more; `qd {LISTS[name].command_name}` lists them")
+        texts.append(f"and {rest} more; `qd {LISTS[name].command_name or 'status'}` lists them")
     what = _RELEASED_NAMES.get(name, name)
     return [{"what": what, "ok": None, "text": text, "of_mesh": True} for text in texts]
 
@@ -176,41 +196,50 @@ class SelfChecks:
         found = {"python": running_python(), "self_test": last_self_test(self._context.place.path)}
         return {key: with_host_text(msgspec.to_builtins(value)) for key, value in found.items()}
 
+    def of_files(self) -> list[dict[str, Any]]:
+        """Returns the checks that cost nothing, and whose trouble no other list shows."""
+        chains, test = self._chains, last_self_test(self._context.place.path)
+        damage = [each for each in chains.problems() if each not in chains.duplicates.problems()]
+        has_failed = test is not None and not test.ok and test.build == self._context.build
+        found = {
+            **self._problems(),
+            "chains": damage,
+            "self-test": [f"it has failed: {test.reason}"] if test and has_failed else [],
+        }
+        return [{"what": what, "ok": not texts, "text": "; ".join(texts)} for what, texts in found.items()]
+
+    def _problems(self) -> dict[str, list[str]]:
+        return {
+            "operators": [str(each) for each in self._chains.authority.problems],
+            "meshes": list(self._federation.authorized_meshes.problems),
+            "chains": self._chains.problems(),
+            "journal": list(self._context.journal.problems),
+            "spec": self._chains.spec_problems(),
+        }
+
     def _rows(self, code: RunningCode) -> list[dict[str, Any]]:
-        me, meshes, stale_code = self._context, self._federation, self._code_watch.stale
-        problems = self._chains.authority.problems
-        listed, backbone = meshes.authorized_meshes.problems, meshes.backbone
+        meshes, stale_code, problems = self._federation, self._code_watch.stale, self._problems()
+
+        def row(what: str, if_well: str) -> dict[str, Any]:
+            return {"what": what, "ok": not problems[what], "text": "; ".join(problems[what]) or if_well}
+
         return [
             {
                 "what": "code",
                 "ok": not stale_code,
-                "text": f"runs build {me.build}" + (f", stale: {stale_code}" if stale_code else ""),
+                "text": f"runs build {self._context.build}"
+                + (f", stale: {stale_code}" if stale_code else ""),
             },
             *_other_copies(code),
             {"what": "clock", "ok": None, "text": "wall clock", "wall_ms": wall_ms()},
-            {
-                "what": "operators",
-                "ok": not problems,
-                "text": "; ".join(str(p) for p in problems) or "authorized_operators is valid",
-            },
-            {
-                "what": "meshes",
-                "ok": not listed,
-                "text": "; ".join(listed) or f"sees {', '.join(meshes.mesh_names())}",
-            },
+            row("operators", "authorized_operators is valid"),
+            row("meshes", f"sees {', '.join(meshes.mesh_names())}"),
             {
                 "what": "backbone",
-                "ok": backbone.healthy or not meshes.candidate,
-                "text": backbone.status_text,
+                "ok": meshes.backbone.healthy or not meshes.candidate,
+                "text": meshes.backbone.status_text,
             },
-            {
-                "what": "chains",
-                "ok": not (damage := self._chains.problems()),
-                "text": "; ".join(damage) or "chains intact",
-            },
-            {
-                "what": "journal",
-                "ok": not me.journal.problems,
-                "text": "; ".join(me.journal.problems) or "journal intact",
-            },
+            row("chains", "chains intact"),
+            row("journal", "journal intact"),
+            *[row("spec", "")] * bool(problems["spec"]),
         ]

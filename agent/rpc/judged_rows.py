@@ -20,9 +20,14 @@ Gather = Callable[[ListSpec[Any], Query], Awaitable[Listing]]
 async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: bool) -> Listing:
     """Returns a list of one mesh. Units and containers stand among the daemons, unless they are stopped: most hosts have
     dozens of those, and they are no trouble."""
-    found = await gather(spec, Query(mesh=mesh, all=spec is DAEMONS, brief=brief))
-    if spec is DAEMONS:
-        services, starts = await gather(SERVICES, Query(mesh=mesh, brief=brief)), found.more.get("starts", {})
+    if spec is not DAEMONS:
+        found = await gather(spec, Query(mesh=mesh, brief=brief))
+    else:
+        found, services = await asyncio.gather(
+            gather(DAEMONS, Query(mesh=mesh, all=True, brief=True)),
+            gather(SERVICES, Query(mesh=mesh, brief=brief)),
+        )
+        starts = found.more.get("starts", {})
         unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
         rows = with_absent_nodes(with_services(found, services.rows).rows)
         found = Listing.join(found, Listing(missing=services.missing, unread=services.unread))
@@ -39,11 +44,26 @@ async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: 
     return found
 
 
+async def whole_list(
+    gather: Gather, spec: ListSpec[Any], mesh: str, nodes: tuple[str, ...] | None
+) -> Listing:
+    """Returns a list with the rows that are left out by default. Of units and containers only those of `nodes`."""
+    if spec is not DAEMONS:
+        return await gather(spec, Query(mesh=mesh, nodes=nodes, all=True))
+    daemons, services = await asyncio.gather(
+        gather(DAEMONS, Query(mesh=mesh, all=True, brief=True)),
+        gather(SERVICES, Query(mesh=mesh, nodes=nodes, all=True)),
+    )
+    return Listing.join(
+        with_services(daemons, services.rows), Listing(missing=services.missing, unread=services.unread)
+    )
+
+
 async def mesh_troubles(
     gather: Gather, mesh: str, role: str | None, *, brief: bool
 ) -> dict[str, list[Trouble]]:
-    """Returns the warnings and failures of each watched list, as this role may see them. A list that can't be gathered has
-    a warning that says so."""
+    """Returns the warnings, failures and blind spots of each watched list, as this role may see them. A list that can't be
+    gathered has a warning that says so."""
 
     async def of_list(spec: ListSpec[Any]) -> list[Trouble]:
         try:
@@ -52,7 +72,8 @@ async def mesh_troubles(
             return [
                 Trouble(f"the list of {spec.name}", None, None, Rank.WARNING, "unknown", str(why)).completed()
             ]
-        return [found for row in rows if (found := worst(spec.troubles(row))).rank >= Rank.WARNING]
+        found = (worst(spec.troubles(row)) for row in rows)
+        return [each for each in found if each.rank >= Rank.WARNING or each.is_blind_spot]
 
     return dict(zip(WATCHED, await asyncio.gather(*(of_list(LISTS[name]) for name in WATCHED)), strict=True))
 

@@ -38,6 +38,8 @@ from discovery.member import Member
 Read = Callable[[Query], Awaitable[Report[Any]]]
 Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
+BRIEF_S = 6.0
+"""Least time for an answer to a brief query. No person waits for it, and a slow host must not go unheard."""
 ONLY_COPIES = "only what other nodes have copied of it is listed"
 
 
@@ -117,7 +119,7 @@ class Lists:
                 require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
         except Refused as why:
             refused[me.name], is_mine = why, False
-        limit_s = spec.timeout_s + spec.refresh_s * query.refresh
+        limit_s = max(spec.timeout_s, BRIEF_S * query.brief) + spec.refresh_s * query.refresh
         others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, limit_s))
         try:
             own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []

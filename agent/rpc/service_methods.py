@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from typing import Any, cast
 
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, SentLine, messages, select_lines
+from agent.host.services.container_ends import ENDS, WatchedEnds
 from agent.host.services.host_services import HostServices
 from agent.mesh.network.call_params import mapping, text_of
 from agent.programs.assignments import Assignments
@@ -130,4 +132,5 @@ def make_host_services(
         adopted=lambda: engine.adopting.daemon_names(),
         stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
         ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
+        ends=WatchedEnds(me.journal.get(ENDS, [], list[str]), partial(me.journal.set, ENDS)),
     )

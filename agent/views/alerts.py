@@ -76,9 +76,11 @@ class AlertRow(ReportedRow):
         return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
 
     def detail(self, now: float) -> str:
-        """Returns the line below an alert that waits for a receiver; empty for others."""
-        why = clean(self.data.get("not_sent"))
-        return f"not sent to {why}" if why else ""
+        """Returns the line below an alert whose message is held back; empty for others. An operator has a column."""
+        why, until = clean(self.data.get("not_sent")), clean(self.data.get("held_until"))
+        if why:
+            return f"not sent to {why}" + f"; it is tried until {until}" * bool(until)
+        return f"not sent: {self.note}; until {until}" if until and not self.operator else ""
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""
@@ -96,6 +98,7 @@ class AlertRow(ReportedRow):
             if notified
             else "no notification sent",
             "" if taken and self.note == f"acked by {self.operator}" else self.note,
+            f"held back until {until}" if (until := clean(self.data.get("held_until"))) else "",
             f"alert {self.id}",
         ]
         return "; ".join(part for part in parts if part)

@@ -102,7 +102,7 @@ VIEW = list_view(
         cut=shorten, grows=(2,),
     )),
     hidden=(
-        hidden("trouble", "flag", "whether it has failed, or waits for a majority", is_failing),
+        hidden("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
         hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
     ),
     model=lambda: FleetAnswers(JobRow),

@@ -33,6 +33,7 @@ from agent.views import (
     secrets,
     services,
     specs,
+    unwatched,
 )
 from agent.views import locator as locators
 from agent.views.events import EventRow
@@ -98,12 +99,15 @@ _TAILORED = {
         secrets,
         services,
         specs,
+        unwatched,
     )
 }
 LIST_VIEWS: dict[str, PolledView] = {
-    name: _TAILORED.get(name) or list_view(spec) for name, spec in LISTS.items() if spec.command_name
+    name: _TAILORED.get(name) or list_view(spec)
+    for name, spec in LISTS.items()
+    if spec.command_name or spec.watch
 }
-"""The view of each list that has a command. Unless a module chooses its columns, it shows every field."""
+"""The view of each list that has a command, or trouble. Unless a module chooses its columns, it shows every field."""
 
 SECOND_NAMES = {"services": "daemons"}
 """Names that are accepted everywhere beside the view's own."""

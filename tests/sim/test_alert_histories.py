@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from agent.alerts.evaluator import Evaluator
+from agent.alerts.blame import Blame
 from agent.alerts.matchers import RuleMatcher
 from agent.alerts.partition import MeshSight
 from tests.sim.alerts.history import History
@@ -33,8 +33,8 @@ def take_a_full_disk_for_the_failure_of_a_daemon(patch: pytest.MonkeyPatch) -> N
 
 
 def send_without_checking(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Evaluator, "missed_nodes", lambda self, alert: [])
-    patch.setattr(Evaluator, "has_happened", lambda self, alert: True)
+    patch.setattr(Blame, "missed_nodes", lambda self, alert: [])
+    patch.setattr(Blame, "has_happened", lambda self, alert: True)
 
 
 def forget_who_has_not_answered(patch: pytest.MonkeyPatch) -> None:

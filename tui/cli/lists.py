@@ -18,6 +18,7 @@ from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
+from agent.core.lists.unwatched import UNWATCHED
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
@@ -181,6 +182,12 @@ hardware = list_command(
     HARDWARE,
     "List drives, RAID arrays, pools and temperature sensors, with a verdict and its reason. Trouble comes first.",
     refresh="Read them now. No sleeping disk is woken.",
+)
+unwatched = list_command(
+    UNWATCHED,
+    "List what can't be seen now, so that a quiet phone says nothing about it: systemd or a container engine that doesn't "
+    "answer, a check without a verdict, a contact that takes no messages.\n\n"
+    "LOST: it was watched before. After 15 minutes that is trouble, and the alert `not watched` rings.",
 )
 chains = list_command(
     CHAINS,

@@ -8,10 +8,12 @@ from collections.abc import Iterable, Sequence
 import click
 
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import AWAY, CUT
+from agent.core.lists.listing import AWAY, CUT, Listing
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE
 from agent.core.lists.services import SERVICES
+from agent.core.lists.trouble import place
 from discovery.errors import Refused
+from discovery.wording import some_names
 from tui.cli.common import node_names, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.targets import is_term
@@ -65,10 +67,17 @@ async def _services(scope: Scope, words: Sequence[str]) -> int:
     found.rows = sorted(rows if scope.json else distinct_services(rows), key=service_key)
     if scope.json or found.rows:
         return print_list(scope, SERVICES, found, by_name=bool(nodes))
-    if found.missing.names or any(not each.is_absent for each in found.unread):
-        out("no failed service is known, but not all could be read")
-    else:
-        out(_all_well((await read_list(scope, SERVICES, nodes, all=True, brief=True)).rows))
+    if not found.missing.names and all(each.is_absent for each in found.unread):
+        found = Listing.join(found, await read_list(scope, SERVICES, nodes, all=True, brief=True))
+    unread = [
+        *found.missing.names,
+        *(place(each.source, each.node) for each in found.unread if not each.is_absent),
+    ]
+    out(
+        f"no failed service is known, but not all could be read: {some_names(unread)}"
+        if unread
+        else _all_well(found.rows)
+    )
     return say_missing(found, by_name=bool(nodes))
 
 

@@ -15,8 +15,9 @@ import msgspec
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.unwatched import UNWATCHED
 from agent.views.fleet import Fleet
 from agent.views.plain_text import without_signs
 from agent.views.registry import LIST_VIEWS
@@ -29,7 +30,7 @@ from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
-from tui.model.overview import NOTED, WAITING, TroubleLine, notice, overview
+from tui.model.overview import NOTED, WAITING, TroubleLine, all_is_well, notice, overview
 from tui.model.status_lines import ranked_notices
 from tui.model.trouble_text import trouble_sentence
 from tui.ops.scope import Scope
@@ -45,6 +46,7 @@ LINES_MAX = 12
 class Status(NamedTuple):
     fleet: Fleet
     troubles: list[TroubleLine]
+    unwatched: list[Row]
 
 
 class MeshLists(NamedTuple):
@@ -72,12 +74,12 @@ def status(scope: Scope) -> int:
     Example:
       qd status
     """
-    fleet, troubles = run(read_status(scope))
+    fleet, troubles, unwatched = run(read_status(scope))
     wrong = [trouble for trouble in troubles if not trouble.is_note]
     notes = [trouble for trouble in troubles if trouble.is_note]
     hosts = sum(row.is_host for row in {**fleet.away, **fleet.rows}.values())
     if scope.json:
-        listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes))}
+        listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes)), "unwatched": unwatched}
         document({"well": not wrong, "hosts": hosts, **msgspec.to_builtins(listed)})
     else:
         count = sum(len(trouble.cases) or 1 for trouble in wrong)
@@ -86,7 +88,7 @@ def status(scope: Scope) -> int:
             lines.append(f"note: {fleet.alert_gap.sentence}")
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
-        verdict = counted(count, "problem") if wrong else "all is well"
+        verdict = counted(count, "problem") if wrong else all_is_well(notes)
         out("\n  ".join([f"{counted(hosts, 'host')}: {verdict}", *lines]))
     return FAILED if wrong else OK
 
@@ -123,7 +125,8 @@ async def read_status(scope: Scope) -> Status:
         alerts=rows(ALERTS.name),
         notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
     )
-    return Status(fleet, troubles)
+    unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
+    return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))
 
 
 async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
@@ -159,7 +162,8 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
 
 
 def sentence(trouble: TroubleLine) -> str:
-    return without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)).replace("…", "..."))
+    text = without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)).replace("…", "..."))
+    return text + "; nothing is sent" * trouble.is_unsent
 
 
 def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:

@@ -18,8 +18,9 @@ from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.listing import Listing, Note, Query, Unread
 from agent.core.lists.services import SERVICES, gaps_of, with_services
+from agent.core.lists.trouble import place
 from agent.views.alerts import Alerts
 from agent.views.chains import mesh_source
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
@@ -27,6 +28,7 @@ from agent.views.fleet import NodeRow
 from agent.views.fleet_answers import SILENT_KEPT_S
 from agent.views.logs import LogSource, item_text
 from agent.views.registry import LIST_VIEWS
+from discovery.errors import Refused
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.console.mesh_queries import ask_list
 from tui.model.last_seen import short_text
@@ -71,11 +73,18 @@ class ServicePoll(Poll):
     def has_answer(self) -> bool:
         return self._rows is not None
 
+    def unread(self) -> list[str]:
+        """Returns the sources that gave no answer, as `systemd on web-1`, and the hosts that gave none."""
+        lost = (place(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
+        return [*lost, *sorted(self._gaps.missing.silent)]
+
     async def ask(self, client: Any, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         self.run(every_s, lambda: self._ask(client, mesh))
         daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
-        services = [{**row, "ago_ms": (now - at) * 1000} for at, row in self._rows or ()]
+        services = [
+            {**row, "ago_ms": (now - at) * 1000 + (row.get("ago_ms") or 0)} for at, row in self._rows or ()
+        ]
         return Listing.join(with_services(daemons, services), self._gaps)
 
     async def _ask(self, client: Any, mesh: str | None) -> None:
@@ -87,6 +96,7 @@ class ServicePoll(Poll):
             silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
         except Exception as why:  # no answer, or an agent of an earlier build: daemons are shown all the same
             self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {why}")])
+            self._gaps.unread = [] if isinstance(why, Refused) else [Unread("units and containers", str(why))]
         now = self._app.now()
         before = [
             (at, row)

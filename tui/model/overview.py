@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
-from agent.core.lists.trouble import Rank, Trouble, place, worst
+from agent.core.lists.trouble import DAEMON, Rank, Trouble, place, worst
 from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
@@ -71,6 +71,9 @@ class TroubleLine:
     """Time until it is tried again, shown where there is room for it."""
     brief: str = ""
     """A few words in place of a whole sentence in `what`."""
+    is_blind_spot: bool = False
+    is_unsent: bool = False
+    """True if somebody might expect a message about it, and no built-in alert sends one."""
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -114,6 +117,11 @@ def overview(
     listed.update(
         t.subject for of in lists.values() for row in of for t in row.troubles if t.rank > Rank.NOTE
     )
+    alerts = list(alerts)
+    sent = {alert.subject for alert in alerts if alert.state != "over"}
+    found = [
+        replace(each, is_unsent=False) if sent & {c.subject for c in each.cases} else each for each in found
+    ]
     found += _alerts(alerts, listed, now)
     return sorted(found, key=lambda trouble: trouble.rank)
 
@@ -194,7 +202,7 @@ SETTLING_MS = 5_000
 def _of_list(name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str]) -> list[TroubleLine]:
     """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are many.
     `dead`: ids of the dead hosts, which have their own lines."""
-    kinds: dict[tuple[Rank, str], list[tuple[Trouble, Case]]] = {}
+    kinds: dict[tuple[Rank, str, bool], list[tuple[Trouble, Case]]] = {}
     for row in rows:
         found, passed_ms = worst(row.troubles), (now - row.received) * 1000
         if found.rank == Rank.WELL:
@@ -206,17 +214,31 @@ def _of_list(name: str, rows: Iterable[ReportedRow], now: float, dead: Container
         node = found.node if LISTS[name].asks != "nobody" else None
         since_ms = None if found.since_ms is None else found.since_ms + passed_ms
         case = Case(row.id, found.label, node or "", row.mesh, found.reason or "", since_ms)
-        kinds.setdefault((found.rank, found.plural or found.words), []).append((found, case))
+        kinds.setdefault((found.rank, found.plural or found.words, found.is_blind_spot), []).append(
+            (found, case)
+        )
     lines = []
     for of_kind in kinds.values():
         groups: dict[tuple[str, str], list[tuple[Trouble, Case]]] = {}
         for found, case in of_kind:
             groups.setdefault((case.subject, case.reason), []).append((found, case))
         lines += [
-            _line(name, *zip(*of, strict=True))
+            _marked(_line(name, *zip(*of, strict=True)), of[0][0])
             for of in (groups.values() if len(groups) <= LINES_MAX else [of_kind])
         ]
     return lines
+
+
+def _marked(line: TroubleLine, first: Trouble) -> TroubleLine:
+    is_unsent = first.rank == Rank.WARNING or (first.is_ignored and first.cause == DAEMON)
+    rank = min(line.rank, AWAY) if first.is_blind_spot else line.rank
+    return replace(line, rank=rank, is_blind_spot=first.is_blind_spot, is_unsent=is_unsent)
+
+
+def all_is_well(troubles: Iterable[TroubleLine], words: str = "all is well") -> str:
+    """Returns these words, with what is no longer seen."""
+    names = [name for each in troubles if each.is_blind_spot for name in each.names]
+    return f"{words}, but not watched: {name_list(names, 3)}" if names else words
 
 
 def _line(name: str, troubles: Sequence[Trouble], cases: tuple[Case, ...]) -> TroubleLine:

@@ -14,6 +14,7 @@ from agent.core.lists.changes import CHANGES
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.defects import DEFECTS
 from agent.core.lists.disks import DISKS, DU
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
@@ -28,6 +29,7 @@ from agent.core.lists.services import SERVICES
 from agent.core.lists.specs import SPECS
 from agent.core.lists.trouble import Watch
 from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.lists.unwatched import UNWATCHED
 
 LISTS: dict[str, ListSpec[Any]] = {
     spec.name: spec
@@ -39,6 +41,8 @@ LISTS: dict[str, ListSpec[Any]] = {
         DU,
         USAGE,
         HARDWARE,
+        UNWATCHED,
+        DEFECTS,
         CHAINS,
         FAILURES,
         ALERTS,

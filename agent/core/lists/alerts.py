@@ -33,7 +33,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
         tuple[str, ...] | None, Doc("the receivers that have accepted its last notification; null: not known")
     ] = None
     count: Annotated[int | None, Doc("how often it fired recently")] = None
-    reason: Annotated[str | None, Doc("who could not be notified, and why; or who acknowledged it")] = None
+    reason: Annotated[str | None, Doc("why a message about it wasn't sent, or who acknowledged it")] = None
     operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None
     operator_ms: Annotated[int | None, Doc("time since an operator did that")] = None
     note: Annotated[str | None, Doc("why, in the operator's words")] = None
@@ -43,6 +43,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     builtin: Annotated[bool, Doc("true for a built-in alert, also one that the spec changes")] = False
     quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
     not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
+    held_until: Annotated[str | None, Doc("what ends the wait that `reason` names")] = None
 
 
 ALERTS = ListSpec(

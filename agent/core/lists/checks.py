@@ -3,21 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import inf
 from typing import Annotated, Any
 
 import msgspec
 
 from agent.core import formatting
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
-from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, last_lines, same_row, with_reason
+from agent.core.lists.trouble import (
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    last_lines,
+    port_of,
+    same_row,
+    with_reason,
+)
+from agent.core.ops.endpoint import parse_check_url
 from agent.core.safe_text import shorten
+from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names, span_text
 
 DOWN, PARTIAL, UNKNOWN, PENDING, UP = STATES = ("down", "partial", "unknown", "pending", "up")
 """States of a check, trouble first."""
 KINDS = ("http", "tcp", "tls", "dns", "ping", "heartbeat")
-CONNECT, TLS = "connect", "tls"
-"""Values of `Fault.step`."""
+CONNECT, TLS, NAME = "connect", "tls", "name"
+"""Steps at which a probe can fail before it sends a request. `Fault.step` is one of the first two."""
+ANSWERED, REFUSED = "answered", "refused"
+"""Ways in which a target that fails shows that it can be reached."""
+REFUSED_COUNTS_MS = 180_000
+"""Time for which a host may refuse connections while it shuts down or starts."""
 LINE_DOWN = "line_down"
 """Key of a `LineDown` in this list's answer."""
 LINE = "(line)"
@@ -27,7 +43,7 @@ LINE_STATE, EXPIRING = "line down", "expiring"
 LAG_PERIODS = 3
 """Periods of a check within which its row shows a change: two failures in a row, or three sights of a new certificate."""
 DAY_MS = 86_400_000
-_RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, UNKNOWN: Rank.NOTE}
+_RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING}
 
 
 class HostResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +158,23 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
             "address with their `count`"
         ),
     ] = None
+    on: Annotated[str | None, Doc("the hosts that may probe it, as the spec has them")] = None
+    answer: Annotated[
+        str | None, Doc("if it is down, but can be reached: how that shows", words=(ANSWERED, REFUSED))
+    ] = None
+    answer_ms: Annotated[int | None, Doc("time for which it has shown so")] = None
+    up_ms: Annotated[int | None, Doc("if it is down: time since a probe last succeeded")] = None
+    group: Annotated[
+        str | None,
+        Doc("what it shares with other checks: the id of its host, its origin, or the `name` server"),
+    ] = None
+    group_size: Annotated[int | None, Doc("number of the checks that share it")] = None
+    away: Annotated[
+        list[CheckHost], Doc("if no host can probe it now: an array of those that could, and are away")
+    ] = msgspec.field(default_factory=list)
+    lost: Annotated[
+        bool | None, Doc("true if it had a verdict, is `unknown` now, and no planned work explains that")
+    ] = None
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,
@@ -189,7 +222,12 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
         else (f"{name} is {state}", reason and f": {reason}"),
         causes=causes,
         missing=tuple(host.node_id for host in check.hosts) if host and host.absent else (),
-        lag_ms=lag_ms if causes else 0,
+        answers_ms=_answers_ms(check),
+        well_ms=check.up_ms,
+        needs=ports_of(check),
+        company=check.group or "",
+        company_size=check.group_size or 1,
+        lag_ms=lag_ms,
     )
     if left_ms is not None:
         expiry = f"the certificate {validity(left_ms, check.cert_expires_at_ms)}"
@@ -203,10 +241,33 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
             state=EXPIRING,
             end=(f"{name}: over", f"; {expiry}"),
             causes=same_certificate,
+            answers_ms=inf,
             lag_ms=lag_ms,
             columns=("expiring", "cert_left", "cert_expires"),
             may_ring=not (state == PENDING and has_expired),  # it is about to be down, which says more
         )
+
+
+def _answers_ms(check: ListedCheck) -> float | None:
+    if check.kind == "heartbeat":
+        return None if all(result.ok for result in check.results) else inf
+    is_early = check.answer == REFUSED and (check.answer_ms or 0) < REFUSED_COUNTS_MS
+    return None if is_early else check.answer_ms
+
+
+def ports_of(check: ListedCheck) -> tuple[str, ...]:
+    """Returns the ports of the mesh's hosts that a check tries. With `on`, `localhost` means the hosts that probe."""
+    if check.kind in ("heartbeat", "ping", "dns", LINE):
+        return ()
+    hosts = [host.node_id for host in check.hosts]
+    if check.on:
+        hosts += [
+            each.node_id or "" for each in check.results if (each.address or "").startswith(("127.", "::1"))
+        ]
+    try:
+        return tuple(port_of(host, parse_check_url(check.target).port) for host in hosts)
+    except (QuarterdeckError, ValueError):
+        return ()
 
 
 def _output(check: ListedCheck) -> tuple[str, ...]:
@@ -264,5 +325,6 @@ CHECKS = ListSpec(
         ),
         ends={LINE_STATE: "the {subject} is back {after}"},
         more_rows=_line_rows,
+        ends_unlisted=lambda state: state == LINE_STATE,
     ),
 )

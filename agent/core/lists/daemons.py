@@ -17,6 +17,7 @@ from agent.core.lists.trouble import (
     failing,
     ignore_advice,
     place,
+    port_of,
     same_row,
     with_reason,
 )
@@ -81,6 +82,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     """The verdict of its host. Up to 0.3.0 a host gives none."""
     nowhere: bool = False
     """True if it is held back here, and no other node runs it."""
+    ports: list[int] | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -133,6 +135,9 @@ def service_troubles(row: AnyService) -> Iterator[Trouble]:
         missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
         is_current=not is_lost,
         wait_s=_wait_s(row),
+        is_ignored=not is_lost and _rank(row, False) == Rank.NOTE,
+        moves=row.kind == "daemon",
+        serves=tuple(port_of(row.node_id, port) for port in row.ports or ()),
     )
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"

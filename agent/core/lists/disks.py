@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from agent.core import formatting
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
+from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row
 
 STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
@@ -18,6 +18,8 @@ _WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
 _TITLES = {READ_ONLY: " is read-only", HANGING: " hangs"}
 """Words for the states that the name of the built-in alert doesn't say."""
 _FAILING = (FULL, READ_ONLY, HANGING)
+NO_ROOM_BYTES = 1 << 30
+"""With less than this and less than 1 % left, a full file system is worse. `agent.host.disks.space` says when it is full."""
 ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
 WALK_LIMIT_S = 20
 """Time for which a host adds up the sizes in a folder."""
@@ -47,6 +49,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     share: Annotated[bool | None, Doc("true for a network share")] = None
     node_id: NodeId = None
     machine: Machine = None
+    ago_ms: Ago = None
 
 
 def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
@@ -59,6 +62,8 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
     free = f"{formatting.size(disk.free_bytes)} of {formatting.size(disk.size_bytes)} free"
     what = ", ".join(filter(None, dict.fromkeys((disk.fstype, disk.device))))
     verb = state and f" {STATE_WORDS.get(state, f'is {state}')}"
+    left = NO_ROOM_BYTES if disk.free_bytes is None else disk.free_bytes
+    has_nothing_left = state == FULL and left < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
     looks_inside = state not in (READ_ONLY, HANGING) and disk.mount.startswith("/")
     yield Trouble(
         disk.mount,
@@ -74,8 +79,9 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
         state=state,
         details=(ignore_advice("ignore_disks", disk.mount, disk.node),),
         group=group,
+        is_current=state != HANGING,
         causes=(same_row("disks", group, state),) if state else (),
-        replaces=tuple(other for other in _FAILING if other != state and state in _FAILING),
+        worse=(state, "nothing left") if has_nothing_left else (state,) * (state in _FAILING),
     )
 
 

@@ -62,8 +62,8 @@ class AnyFailure(ListedFailure, frozen=True, kw_only=True):
     """Of a boot after an outage of all hosts: `node` and `node_id` of each."""
 
 
-EVENT_SOURCES = ("boot", "oom")
-"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory."""
+EVENT_SOURCES = ("boot", "oom", "unconfirmed")
+"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory, a failed undo."""
 FAILED = "failed"
 """`Trouble.state` of a unit or container."""
 KILLED = "the kernel killed a process for want of memory"
@@ -84,6 +84,11 @@ def failure_troubles(row: AnyFailure) -> Iterator[Trouble]:
         cause = ailment(row.node_id, down) if row.target else same_row("failures", f"{row.node_id}/oom/")
         text = f"{title}: {row.reason or KILLED}"  # a host at `observe` gives no reason
         yield found._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
+    elif row.source == "unconfirmed":
+        title = f"a change on {row.node}"  # not its command line
+        text = with_reason(f"{title} was not confirmed, and could not be undone", row.reason)
+        details = (f"The change: {row.target}",) if row.target else ()
+        yield found._replace(title=title, text=text, details=details, causes=(same_row("failures", row_id),))
     elif row.source in ("unit", "container"):
         text, more = with_reason(f"{title} failed", row.reason), logs_command(row.node, row.target)
         yield found._replace(text=text, more=more, state=FAILED, causes=(ailment(row.node_id, down),))
@@ -92,7 +97,7 @@ def failure_troubles(row: AnyFailure) -> Iterator[Trouble]:
         yield found._replace(more=more, cause=DAEMON, daemons=(down,), wait_s=wait_s)
     else:
         yield found._replace(
-            title=f"a change on {row.node}" if row.source == "unconfirmed" else title,  # not its command line
+            title=title,
             causes=(same_row("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
             may_ring=row.source != "alert",  # an alert about failed messages could never end
         )
@@ -130,9 +135,11 @@ FAILURES = ListSpec(
         (
             BuiltinAlert("unplanned reboot", "failures source:boot"),
             BuiltinAlert("out of memory", "failures source:oom"),
+            BuiltinAlert("undo failed", "failures source:unconfirmed"),
         ),
         ends={FAILED: "{subject} on {node} is well again {after}"},
         row=AnyFailure,
+        ends_unlisted=lambda state: True,
         is_shown=False,
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
+from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row, with_reason
 
 KINDS = ("drive", "raid", "pool", "sensor")
@@ -30,6 +30,8 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
     since_ms: Annotated[int | None, Doc("time since it was first seen in this state")] = None
     node_id: NodeId = None
     machine: Machine = None
+    ago_ms: Ago = None
+    faults: Annotated[tuple[str, ...], Doc("the ways in which it is bad, such as `2 members lost`")] = ()
 
 
 def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
@@ -53,6 +55,8 @@ def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
         state=state,
         details=(ignore_advice("ignore_hardware", device.serial or device.name, device.node),),
         group=group,
+        is_current=state != "unknown",
+        worse=device.faults,
         causes=(same_row("hardware", group, state),),
     )
 
@@ -69,8 +73,6 @@ HARDWARE = ListSpec(
         device_troubles,
         (BuiltinAlert("hardware failing", "hardware state:failing", "1m"),),
         "devices",
-        {
-            FAILING: "{title} is no longer listed as failing, {after}; `qd hardware` shows whether it is still there"
-        },
+        {FAILING: "{title} is no longer failing, {after}"},
     ),
 )

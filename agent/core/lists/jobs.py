@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Annotated, Any
 
 from agent.core import formatting
@@ -19,7 +20,7 @@ from agent.core.lists.trouble import (
     with_reason,
 )
 from agent.core.safe_text import clean, elide, shorten
-from discovery.wording import counted, some_names
+from discovery.wording import counted, some_names, span_text
 
 STATES = ("running", "paused", "failed", "done", "cancelled")
 STAGES = {
@@ -36,7 +37,8 @@ REPORT_LINES, REPORT_CHARS = 7, 240
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
-    "`began_at_ms`, `took_ms`, `output` (the last lines of its command, as one text; null below the role `admin`), "
+    "`began_at_ms`, `took_ms`, `turn_ms` (time at work so far, without downloads and waits), `overdue` (true if that is too "
+    "long), `output` (the last lines of its command, as one text; null below the role `admin`), "
     "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one text)"
 )
 
@@ -116,8 +118,13 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
         job.hosts,
         f"{job.done}/{job.total} hosts done",
     )
-    rank = Rank.FAILING if job.state == "failed" or job.no_majority else Rank.WELL
+    late = [host for host in hosts if host.get("overdue")]
+    rank = Rank.FAILING if job.state == "failed" or job.no_majority or late else Rank.WELL
     found = Trouble(name, None, None, rank, job.state, job.reason, job.age_ms, more=f"qd jobs show {job.id}")
+    if late:
+        lasted = span_text(max(formatting.number(host.get("turn_ms")) or 0 for host in late))
+        reason = f"it still runs on {some_names(_names(late))} after {lasted}"
+        found = found._replace(words="overdue", reason=f"{reason}; {at_work(late)}")
     found = found._replace(causes=(same_row("jobs", job.id, job.state),))
     changed = [host for host in hosts if host.get("upgraded") or host.get("rebooted")]
     if job.window and job.state == "done" and not job.failed and changed:
@@ -125,26 +132,33 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
         return
     failed = _names(host for host in hosts if host.get("stage") == "failed")
     names = some_names(
-        failed or _names(host for host in hosts if host.get("stage") != "done") or _names(hosts), 3
+        failed
+        or _names(late)
+        or _names(host for host in hosts if host.get("stage") != "done")
+        or _names(hosts),
+        3,
     )
     left = _names(host for host in hosts if host.get("stage") is None)
     parts = (
         f"{shorten(name, COMMAND_CHARS)}: {job.state}, {progress}",
         job.reason,
-        at_work(hosts),
+        late and found.reason,
+        at_work([host for host in hosts if host not in late]),
         left and f"not started: {', '.join(left)}",
         f"started by {job.by} at {formatting.date(job.started_at_ms)}; job {job.id}",
     )
     printed = next((host for host in hosts if host.get("failed") and output_lines(host)), {})
     yield found._replace(
         title=f"{job.op} paused before {names}"
-        if job.state == "paused" and not failed
+        if job.state == "paused" and not failed and not late
         else f"{job.op} on {names}",
         text="; ".join(part for part in parts if part),
         label=f"job {elide(name, LABEL_CELLS)}",
         details=last_lines(f"Last lines on {printed.get('node')}:", output_lines(printed)),
         end=(f"job {job.id} is {job.state} now,", f"; {progress}"),
         cause=PAUSED if job.no_majority else "",
+        answers_ms=None if job.no_majority else inf,
+        worse=(*["failed"] * (job.state == "failed"), *["overdue"] * bool(late)),
     )
 
 

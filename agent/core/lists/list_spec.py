@@ -33,11 +33,14 @@ class Doc(NamedTuple):
     """All values that it can have in this version."""
     for_admins: tuple[str, ...] = ()
     """In a list of rows: their keys that are null below the role `admin`."""
+    instead: str | None = None
+    """Text that stands in place of null for lower roles."""
 
 
 Node = Annotated[str | None, Doc("the node that reports it")]
 NodeId = Annotated[str | None, Doc("the id of its node", kind="word")]
 Machine = Annotated[str | None, Doc("the same for all nodes of a mesh that share a machine", kind="word")]
+Ago = Annotated[int | None, Doc("if its source gives no answer now: the age of this row")]
 Mesh = Annotated[str | None, Doc("its mesh", kind="word")]
 
 
@@ -63,12 +66,14 @@ class ListField(NamedTuple):
     kind: FieldKind
     words: tuple[str, ...]
     for_admins: tuple[str, ...] = ()
+    instead: str | None = None
 
     def described(self, unit: str = "") -> str:
         """Returns what it means, with its unit or its values, and the role that it needs."""
         what, semicolon, more = self.about.partition("; ")
         words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
         null = "null, if it quotes a command line," if self.only else "null"
+        null = f'of a contact only "{self.instead}"' if self.instead else null
         role = f"; {null} below the role `{self.role}`" if self.role != "observe" else ""
         return f"{what}{unit}{words}{semicolon}{more}{role}"
 
@@ -137,7 +142,7 @@ class ListSpec(Generic[R]):
             found = [
                 about._replace(rank=Rank.NOTE, words="not understood", reason=str(why), is_current=False)
             ]
-        return [trouble.completed() for trouble in found or [about]]
+        return [each._replace(is_stale=bool(row.get("ago_ms"))).completed() for each in found or [about]]
 
     def more_rows(self, more: Row) -> list[Row]:
         return self.watch.more_rows(more) if self.watch else []
@@ -150,7 +155,9 @@ class ListSpec(Generic[R]):
         """Returns the rows with null in the fields that this role may not see."""
         for key, field in self.fields.items():
             if not role_suffices(role, field.role):
-                rows = [row if field.only and not field.only(row) else row | {key: None} for row in rows]
+                rows = [
+                    row if field.only and not field.only(row) else row | {key: field.instead} for row in rows
+                ]
             if field.for_admins and not role_suffices(role, "admin"):
                 hidden = dict.fromkeys(field.for_admins)
                 rows = [row | {key: row.get(key) and [each | hidden for each in row[key]]} for row in rows]
@@ -170,7 +177,14 @@ class ListSpec(Generic[R]):
 def _field(key: str, annotation: object) -> ListField:
     declared, doc = get_args(annotation)
     return ListField(
-        key, doc.about, doc.role, doc.only, doc.kind or _kind(key, declared, doc), doc.words, doc.for_admins
+        key,
+        doc.about,
+        doc.role,
+        doc.only,
+        doc.kind or _kind(key, declared, doc),
+        doc.words,
+        doc.for_admins,
+        doc.instead,
     )
 
 

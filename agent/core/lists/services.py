@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Annotated, Any
 
 from agent.core.lists.daemons import HEALTHS, AnyService, service_troubles
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId, Row
+from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Mesh, Node, NodeId, Row
 from agent.core.lists.listing import UNPLACED, Listing
 from agent.core.lists.trouble import Watch
 from agent.core.safe_text import clean
@@ -49,6 +49,8 @@ class ListedService(Listed, frozen=True, kw_only=True):
         bool | None, Doc("true if it has failed, is unhealthy or crashes again and again, and isn't ignored")
     ] = None
     by_hand: Annotated[bool, Doc("true if it runs, and nothing starts it again after a reboot")] = False
+    ago_ms: Ago = None
+    ports: Annotated[list[int] | None, Doc("ports that it publishes, or on which a check found it")] = None
 
 
 SERVICES = ListSpec(
@@ -87,7 +89,11 @@ def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
         if row.get("held_back") and (clean(row.get("mesh")), key[1]) not in up and not daemons.missing.names:
             more["nowhere"] = True
         if found := usage.get(key):
-            more |= {"cpu": found.get("cpu"), "mem_bytes": found.get("mem_bytes")}
+            more |= {
+                "cpu": found.get("cpu"),
+                "mem_bytes": found.get("mem_bytes"),
+                "ports": found.get("ports"),
+            }
         rows.append({**row, **more} if more else row)
     rows += [
         {**row, "age_ms": row.get("since_ms")}
@@ -101,7 +107,7 @@ def gaps_of(services: Listing) -> Listing:
     """Returns what is missing in the services, for a view that has the daemons, too. Refusals are left out: a node of
     another mesh may keep its units to itself."""
     notes = [note for note in services.notes if note.code != UNPLACED]
-    return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes)
+    return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes, unread=services.unread)
 
 
 def once_per_host(rows: Sequence[Row]) -> list[Row]:

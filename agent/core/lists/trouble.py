@@ -65,6 +65,9 @@ class Trouble(NamedTuple):
     end: tuple[str, str] | None = None
     """If an alert ends while the row is like this: the words before and behind `after 5 min`."""
 
+    not_to: str = ""
+    """A contact that gets no message about it."""
+
     # --- what it shares with other troubles
     group: str = ""
     """Rows with the same group are one alert, as those of all hosts about one network share are."""
@@ -76,6 +79,18 @@ class Trouble(NamedTuple):
     """With DAEMON: what fails, as `failing` words it."""
     missing: tuple[str, ...] = ()
     """Ids of the nodes that may cause it by being dead."""
+    answers_ms: float | None = None
+    """Time for which it has got an answer, as a bad status. No lost host or line explains that."""
+    well_ms: float | None = None
+    """Time since it was last seen well. Trouble that began long before doesn't explain it."""
+    serves: tuple[str, ...] = ()
+    """Ports on which it listened, as `port_of` words them."""
+    needs: tuple[str, ...] = ()
+    """Ports that it tries. The message about a service that `serves` one of them names it."""
+    company: str = ""
+    """Alerts with the same company share a message if they begin, or end, within seconds."""
+    company_size: int = 1
+    """Number of things that have this company, well or not."""
     lag_ms: int = 0
     """Time by which its row may show the beginning and the end of a cause later than other rows do."""
 
@@ -86,15 +101,32 @@ class Trouble(NamedTuple):
     """True if it happened once and doesn't last: one message, and none for an end."""
     is_current: bool = True
     """False if the row doesn't say how things are now, so that it ends no alert."""
+    is_stale: bool = False
+    """True if the row is the last known one of a source that gives no answer. No alert begins or ends by it."""
+    is_ignored: bool = False
+    """True if it isn't well, but a setting or a rule leaves it out. That is no cure."""
+    is_blind_spot: bool = False
+    """True if it says that something is no longer seen. Screens name it beside "all is well"; a dead host explains it."""
+    is_urgent: bool = False
+    """True if it doesn't wait for the alert's `for`."""
+    moves: bool = False
+    """True if the same subject may turn up in another row, as a daemon on another node."""
     may_ring: bool = True
     wait_s: float | None = 0.0
     """Time for which it has to be seen before it counts, as it may be well soon. None: the time that it has to start."""
-    replaces: tuple[str, ...] = ()
-    """States of an alert on this row that are another trouble, so that this one gets a new message."""
+    worse: tuple[str, ...] = ()
+    """The ways in which it is bad. While its alert lasts, each further one is a new message, and so is the rank FAILING."""
+    read_s: float = 0.0
+    """Set by alerts: when its row was read, by the monotonic clock."""
 
     @property
     def since_s(self) -> float:
         return max(0.0, (self.since_ms or 0.0) / 1000)
+
+    @property
+    def steps(self) -> list[str]:
+        """The ways in which it is bad. The rank of a blind spot rises with time alone, which is no news."""
+        return [*["failing"] * (self.rank >= Rank.FAILING and not self.is_blind_spot), *self.worse]
 
     def completed(self) -> Trouble:
         """Returns it with the defaults filled in, and with texts that are clean and fit into the record of an alert."""
@@ -139,6 +171,8 @@ class Watch(NamedTuple):
     """The type that `troubles` takes, if rows get further keys before they are judged."""
     more_rows: Callable[[Mapping[str, Any]], list[dict[str, Any]]] = lambda more: []
     """Returns rows for the trouble that an answer has beside its rows."""
+    ends_unlisted: Callable[[str], bool] = lambda state: False
+    """Returns True if a trouble in this state has a row only while it lasts. Other things without a row were removed."""
     every_s: int = 5
     """Time between two questions of the first screen."""
     is_shown: bool = True
@@ -179,6 +213,10 @@ def ailment(node_id: str | None, what: str) -> str:
 def death(node_id: str) -> str:
     """Returns the cause that a host is or was down. It also explains its next boot, and jobs that wait for it."""
     return f"{DEAD} {node_id}"
+
+
+def port_of(node_id: str | None, port: int) -> str:
+    return f"{node_id}:{port}"
 
 
 def same_row(view: str, row_id: str, condition: str = "") -> str:

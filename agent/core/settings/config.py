@@ -63,6 +63,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     refresh_patches: bool = True
     ignore_disks: tuple[str, ...] = ()
     ignore_hardware: tuple[str, ...] = ()
+    ignore_unwatched: tuple[str, ...] = ()
     stdin_goodbye: bool
     home: Path | None
     words: dict[str, list[str]] = {}

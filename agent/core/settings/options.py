@@ -263,6 +263,13 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="NAME",
     ),
     Option(
+        "ignore_unwatched",
+        parse.text,
+        "Something on this host that can't be watched, and needn't be, by its subject in `qd unwatched`, such as docker.",
+        many=True,
+        metavar="SUBJECT",
+    ),
+    Option(
         "metrics",
         parse.listen_at,
         "Serve a status page and metrics for Prometheus on this port, without a login. Without HOST only this host can "

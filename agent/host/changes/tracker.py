@@ -6,11 +6,14 @@ Of several nodes of a mesh on one host only one does. It looks when the other pe
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.context.node_context import NodeContext
+from agent.core.lists.listing import Unread
+from agent.core.reading import stuck
 from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
@@ -24,6 +27,7 @@ T = TypeVar("T")
 
 LOOK_LIMIT_S = 120.0
 """Time for one look, which may list all folders and ask rpm."""
+STUCK_S = 40.0
 FIRST_CHECK_S = 3.0
 """Delay after the start. By then the node knows the others on its host."""
 CHECK_EVERY_S = 5.0
@@ -50,6 +54,7 @@ class ChangeTracker:
         self._damper = Damper()
         self._lock = asyncio.Lock()
         self._watch: HostWatch | None = None
+        self._checked_at = time.monotonic()
 
     async def run(self) -> None:
         """Tracks changes as long as the node runs."""
@@ -58,6 +63,7 @@ class ChangeTracker:
         while True:
             next_at = due(clock(), CHECK_EVERY_S, SOONEST)
             await self.check()
+            self._checked_at = time.monotonic()
             await asyncio.sleep(next_at - clock())
 
     async def check(self) -> None:
@@ -93,6 +99,10 @@ class ChangeTracker:
                     self._context.journal.append(CHANGES_KIND, body)
             if looks:
                 await asyncio.to_thread(self._watch.save)
+
+    def unread(self) -> list[Unread]:
+        """Returns an entry while no change is noted."""
+        return stuck("changes", self._checked_at, STUCK_S)
 
     def left_out(self) -> list[str]:
         """Returns a sentence for each limit beyond which changes of files aren't noted."""

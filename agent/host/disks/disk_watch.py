@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import OK, ListedDisk
-from agent.core.lists.listing import Query, Report
-from agent.core.reading import Reading
+from agent.core.lists.listing import Query, Report, Unread
+from agent.core.reading import Reading, stuck
 from agent.host.disks.disk_states import Disk, DiskMemory, Look, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem, file_systems, takes_no_writes
 from agent.host.disks.space import Space, rounded_up
@@ -99,11 +99,17 @@ class DiskWatch:
         now_ms = wall_ms()
         listed = [each for each in self.disks if each.row.state != OK or not query.brief]
         machine = self._machine() if listed else None
-        rows = [
-            replace(each.row, since_ms=max(0, now_ms - each.since_ms), machine=machine) for each in listed
-        ]
-        unread = [each for reading in self._readings.values() for each in reading.unread()]
-        return Report(rows, unread=self._mounts.unread() + unread)
+        old = {reading.source: reading.ago_ms for reading in self._readings.values()}
+        rows = []
+        for each in listed:
+            ago_ms = old.get(each.row.mount)
+            since_ms = max(0, now_ms - each.since_ms - (ago_ms or 0))
+            rows.append(replace(each.row, since_ms=since_ms, machine=machine, ago_ms=ago_ms))
+        return Report(rows, unread=self.unread())
+
+    def unread(self) -> list[Unread]:
+        found = [each for reading in self._readings.values() for each in reading.unread()]
+        return self._mounts.unread() + found + stuck("file systems", self._looked_at, 4 * LOOK_EVERY_S)
 
     def _look_soon(self) -> asyncio.Task[None]:
         if self._looking is None or self._looking.done():

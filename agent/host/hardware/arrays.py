@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from agent.host.hardware.readings import Device, Verdict
+from agent.host.hardware.readings import STOPPED, Device, Verdict, lost_members
 from discovery.wording import some_names
 
 _HEAD = re.compile(r"^(md\S*) *: *(.*)\n?((?:[ \t]+\S.*\n?)*)", re.MULTILINE)
@@ -31,7 +31,11 @@ def read_arrays(mdstat: str) -> Iterator[Device]:
         state, reasons = _judge(head, details)
         if (work := _WORK.search(details)) is not None:
             reasons.append(f"{_WORK_WORDS[work[1]]}, {work[2]} %" if work[2] else f"a {work[1]} waits")
-        yield Device("raid", name, state, "; ".join(reasons) or None, model=level[1] if level else None)
+        slots = _SLOTS.search(details)
+        faults = lost_members(int(slots[1]) - int(slots[2]) if slots else head.count("(F)"))
+        faults += (STOPPED,) * (state == "failing" and not head.startswith("active"))
+        model = level[1] if level else None
+        yield Device("raid", name, state, "; ".join(reasons) or None, model=model, faults=faults)
 
 
 def _judge(head: str, details: str) -> tuple[Verdict, list[str]]:

@@ -247,4 +247,7 @@ def device_of(drive: Drive, now_ms: int, remark: str = "") -> Device:
     state, reasons = _judge(drive, now_ms)
     reason = "; ".join(filter(None, (*reasons, remark))) or None
     celsius = None if remark else drive.temperature
-    return Device("drive", drive.name, state, reason, celsius, drive.model, drive.serial, drive.at_ms)
+    faults = ("own verdict",) * (state == "failing" and drive.passed is False)
+    return Device(
+        "drive", drive.name, state, reason, celsius, drive.model, drive.serial, drive.at_ms, faults=faults
+    )

@@ -1,6 +1,6 @@
 """Keeps the last verdicts on this host's hardware, and decides when to read it again.
 
-A host without smartctl, arrays and pools has nothing that can be failing, and is read only when somebody asks."""
+A host without real drives, smartctl, arrays and pools is read only when somebody asks."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
 from agent.core.lists.listing import Query, Report, Unread
-from agent.core.reading import NEVER, Reading
-from agent.host.hardware.readings import Device, Hardware, HardwareRequest
-from agent.host.hardware.signs import read_signs, sign_files, traffic_of
+from agent.core.reading import NEVER, Reading, stuck
+from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_left_alone
+from agent.host.hardware.signs import has_disks, read_signs, sign_files, traffic_of
 from agent.process.event_log import wall_ms
 from agent.process.reader import Reader, ReaderFailed
 from agent.process.system.path_calls import call_on_path, which
@@ -34,6 +34,7 @@ FIND_EVERY_S = 300.0
 """Interval of the search for new arrays, pools and programs."""
 DRIVES_EVERY_S = 1800.0
 RETRY_S = 300.0
+STUCK_S = 180.0
 FRESH_S = 60.0
 """Age up to which a reading of arrays, pools and sensors is given to somebody who asks."""
 ANSWER_S = 3.0
@@ -100,7 +101,7 @@ class HardwareMonitor:
             await tick(SIGNS_EVERY_S)
 
     def _find(self) -> tuple[list[Path], bool]:
-        return sign_files(self._root), bool(which("smartctl") or which("zpool"))
+        return sign_files(self._root), bool(which("smartctl") or which("zpool") or has_disks(self._root))
 
     def _look(self, files: list[Path]) -> tuple[list[str], dict[str, str]]:
         return read_signs(files), {
@@ -126,16 +127,31 @@ class HardwareMonitor:
             ListedHardware(
                 **{
                     key: getattr(each, key)
-                    for key in ("kind", "name", "state", "reason", "temperature", "model", "serial")
+                    for key in ("kind", "name", "state", "reason", "temperature", "model", "serial", "faults")
                 },
                 age_ms=max(0, now_ms - each.at_ms),
                 since_ms=max(0, now_ms - each.since_ms),
                 machine=machine,
+                ago_ms=self._hardware.ago_ms,
             )
             for each in sorted(self._found.devices, key=lambda each: STATES.index(each.state))
             if not query.brief or each.state in TROUBLE
         ]
         return Report(rows, unread=[*unread, *self._hardware.unread(), *self._signs.unread()])
+
+    def unread(self) -> list[Unread]:
+        """Returns what can't be judged. A drive that only sleeps is left out."""
+        now_ms, found = wall_ms(), [*self._hardware.unread(), *self._signs.unread()]
+        judged = {drive.name for drive in self._found.known if drive.passed is not None}
+        for each in self._found.devices:
+            if each.state == "unknown" and each.reason and not is_left_alone(each.reason):
+                is_lost = each.kind != "drive" or (each.name in judged and not each.reason.startswith("gone"))
+                since_ms = max(0, now_ms - each.since_ms)
+                found.append(Unread(each.name, each.reason, since_ms, is_absent=not is_lost))
+        return found + stuck("arrays and pools", self._signs.tried_at, STUCK_S)
+
+    def names(self) -> list[str]:
+        return [each.name for each in self._found.devices]
 
     def _is_old(self) -> bool:
         return time.monotonic() - self._hardware.tried_at >= FRESH_S

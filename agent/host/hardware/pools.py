@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.host.hardware.drive_reports import TEXT_CHARS, Unreadable
 from agent.host.hardware.programs import output_of
-from agent.host.hardware.readings import Device, Verdict
+from agent.host.hardware.readings import STOPPED, Device, Verdict, lost_members
 from agent.host.hardware.signs import BTRFS, ZFS
 from agent.host.temperature import entries, read_word
 from agent.process.host_text import host_text
@@ -55,16 +55,16 @@ def parse_zpool_status(text: str) -> Iterator[Device]:
     """Yields each pool with its verdict. A scrub is no trouble, and a pool can be online with a member that failed."""
     for block in re.split(r"^ *pool: *", text, flags=re.MULTILINE)[1:]:
         name = block.partition("\n")[0].strip()
-        state, reasons = _judge_zfs(name, block)
+        state, reasons, faults = _judge_zfs(name, block)
         if work := re.search(r"\b(scrub|resilver)\b.* in progress", block):
             done = re.search(r"([\d.]+)% done", block)
             reasons.append(
                 ("scrubbing" if work[1] == "scrub" else "rebuilding") + (f", {done[1]} %" if done else "")
             )
-        yield Device("pool", name, state, "; ".join(reasons) or None, model="zfs")
+        yield Device("pool", name, state, "; ".join(reasons) or None, model="zfs", faults=faults)
 
 
-def _judge_zfs(pool: str, block: str) -> tuple[Verdict, list[str]]:
+def _judge_zfs(pool: str, block: str) -> tuple[Verdict, list[str], tuple[str, ...]]:
     state = "".join(re.findall(r"^ *state: *(\S+)", block, re.MULTILINE)[:1])
     members = [
         each
@@ -81,11 +81,12 @@ def _judge_zfs(pool: str, block: str) -> tuple[Verdict, list[str]]:
         *lost,
         *([f"errors on {some_names(erring)}"] if erring else []),
     ]
+    faults = lost_members(len(failed)) + ("data lost",) * bool(lost)
     if state in BAD_STATES:
-        return "failing", [state.lower(), *reasons]
+        return "failing", [state.lower(), *reasons], faults + (STOPPED,) * (state != "DEGRADED")
     if state != "ONLINE":
-        return "unknown", ["zpool's output can't be read"]
-    return "warning" if failed or lost else "ok", reasons
+        return "unknown", ["zpool's output can't be read"], ()
+    return "warning" if failed or lost else "ok", reasons, faults
 
 
 def read_btrfs_pools(root: Path) -> Iterator[Device]:
@@ -103,5 +104,10 @@ def read_btrfs_pools(root: Path) -> Iterator[Device]:
         if len(devices) > 1 or reasons:
             name = read_word(members.parent / "label") or members.parent.name
             yield Device(
-                "pool", name, "failing" if missing else "ok", "; ".join(reasons) or None, model="btrfs"
+                "pool",
+                name,
+                "failing" if missing else "ok",
+                "; ".join(reasons) or None,
+                model="btrfs",
+                faults=lost_members(len(missing)),
             )

@@ -8,7 +8,10 @@ from typing import Literal
 import msgspec
 
 from agent.core.noisy_units import matches_any
+from discovery.wording import counted
 
+LOST_MAX = 16
+STOPPED = "stopped"
 Verdict = Literal["ok", "warning", "failing", "unknown"]
 
 
@@ -33,10 +36,22 @@ class Device(msgspec.Struct, frozen=True, omit_defaults=True):
     at_ms: int = 0
     since_ms: int = 0
     """When it was first seen in this state."""
+    faults: tuple[str, ...] = ()
+    """As `Trouble.worse`."""
 
     def is_among(self, patterns: Sequence[str]) -> bool:
         """Returns True if a pattern matches its name, or is its serial number. A boot may give a drive another name."""
         return self.serial in patterns or matches_any(self.name, patterns)
+
+
+def is_left_alone(reason: str) -> bool:
+    """Returns True if a drive has no verdict only because it isn't to be woken."""
+    return "sleep" in reason
+
+
+def lost_members(count: int) -> tuple[str, ...]:
+    """Returns the `faults` of an array or pool that lacks so many members."""
+    return tuple(f"{counted(lost, 'member')} lost" for lost in range(1, min(count, LOST_MAX) + 1))
 
 
 class Drive(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -11,6 +11,12 @@ MDSTAT, ZFS, BTRFS = "proc/mdstat", "proc/spl/kstat/zfs", "sys/fs/btrfs"
 _ARRAY_STATE = re.compile(r"^md.*|\[[U_]+\]", re.MULTILINE)
 
 
+def has_disks(root: Path) -> bool:
+    """Returns True if this host has a disk of a kind that may know its health."""
+    disks = (*entries(root / "sys/block", "[sh]d*"), *entries(root / "sys/block", "nvme*"))
+    return any((root / "dev" / disk.name).exists() for disk in disks)
+
+
 def sign_files(root: Path) -> list[Path]:
     """Returns the files that tell the state of the present arrays and pools."""
     members = [entries(folder, "*/missing") for folder in entries(root / BTRFS, "*/devinfo")]

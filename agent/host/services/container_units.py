@@ -105,6 +105,13 @@ async def is_engine_stopping(engine: DockerApi) -> bool:
     return found == ["deactivating"]
 
 
+async def is_stopped_in_order(engine: DockerApi) -> bool:
+    """Returns True if systemd says that somebody has stopped an engine, and not that it has failed."""
+    unit = "podman.socket" if engine.is_podman else DOCKER_UNITS[0]
+    found = await _read_unit(engine, unit, "Unit.LoadState", "Unit.ActiveState")
+    return found is not None and found[0] != "not-found" and found[1] in ("inactive", "deactivating")
+
+
 async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
     """Returns True if a container ended because Docker was stopped or restarted. Podman's need no engine to run."""
     if engine.is_podman:

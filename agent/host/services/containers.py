@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Set
@@ -10,10 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from agent.core.daemon_health import DaemonHealth
 from agent.core.lists.listing import Report, Unread
-from agent.core.reading import Reading
+from agent.core.reading import LIMIT_S, NEVER, Reading
 from agent.host.log_query import SentLine, escaped
+from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.container_state import (
     PODMAN_CLEANUP_MS,
     container_health,
@@ -25,7 +29,13 @@ from agent.host.services.container_state import (
     mapping,
     parse_time_ms,
 )
-from agent.host.services.container_units import BootRules, read_boot_rules, running_engines, starts_again
+from agent.host.services.container_units import (
+    BootRules,
+    is_stopped_in_order,
+    read_boot_rules,
+    running_engines,
+    starts_again,
+)
 from agent.host.services.docker_api import DockerApi
 from agent.host.services.engine_sockets import status_command
 from agent.host.services.service import (
@@ -34,13 +44,16 @@ from agent.host.services.service import (
     UNREAD_CRASH,
     Service,
     State,
+    aged,
     not_looked_up,
     with_crash,
 )
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.system.path_calls import find_program
 from discovery.errors import Refused, Unreachable
 
+PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 LIST_TIMEOUT_S = 3.0
 """Time for the list of containers, or for the search for one. Without an answer the rest of the host is still shown."""
 COMMAND_TIMEOUT_S = 20.0
@@ -102,6 +115,13 @@ class Container(NamedTuple):
         labels = mapping(mapping(self.details.get("Config")).get("Labels"))
         return str(labels.get("PODMAN_SYSTEMD_UNIT") or "") or None
 
+    @property
+    def published_ports(self) -> tuple[int, ...]:
+        """Ports of its host that lead into it."""
+        bindings = mapping(mapping(self.details.get("HostConfig")).get("PortBindings")).values()
+        ports = (str(mapping(each).get("HostPort")) for of in bindings if isinstance(of, list) for each in of)
+        return tuple(sorted({int(port) for port in ports if port.isdecimal()}))
+
     def starts_at_boot(self, rules: BootRules) -> bool | None:
         """Returns True if it starts with its host, None if that is not known."""
         if self.unit in rules.units:
@@ -144,8 +164,12 @@ class Containers:
     """Containers that the agent's user may access."""
 
     def __init__(
-        self, wanted_as: Callable[[], dict[str, str]], stopped_by: Callable[[str], str | None]
+        self,
+        wanted_as: Callable[[], dict[str, str]],
+        stopped_by: Callable[[str], str | None],
+        ends: WatchedEnds | None = None,
     ) -> None:
+        self._watched_ends = ends or WatchedEnds()
         self._wanted_as = wanted_as
         """Maps a container to the daemon of the spec that adopts it."""
         self._stopped_by = stopped_by
@@ -167,39 +191,91 @@ class Containers:
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
         """Commands that the engines carry out now, by container and verb."""
 
-    async def rows(self) -> Report[Service]:
+    async def rows(self, wait_s: float | None = None) -> Report[Service]:
         """Lists all containers. Those of an engine without an answer are the last known ones."""
-        inspected: list[Container] = []
-        bad = {each.row.name for one in self._engines.values() for each in one.value if each.row.bad}
         with self._search.attempt():
             engines, notes, _ = await running_engines()
             self._search.succeed(notes)
-            readings = [self._engines.get(each.socket) or Reading(each.name, []) for each in engines]
-            self._engines = {each.socket: reading for each, reading in zip(engines, readings, strict=True)}
-            for engine, reading in zip(engines, readings, strict=True):
-                with reading.attempt():
-                    async with asyncio.timeout(LIST_TIMEOUT_S):
-                        inspected += (containers := await self._inspect_all(engine))
-                        reading.succeed(await self._describe_all(engine, containers))
+            running = {engine.socket: engine for engine in engines}
+            for engine in engines:
+                self._engines.setdefault(engine.socket, Reading(engine.name, []))
+            asking = (
+                reading.refresh(partial(self._read, socket, running.get(socket)), wait_s or LIST_TIMEOUT_S)
+                for socket, reading in self._engines.items()
+            )
+            await asyncio.gather(*asking)
         rows: dict[str, _Listed] = {}
-        listed = [each for reading in self._engines.values() for each in reading.value]
-        for each in listed:
-            rows.setdefault(each.row.name, each)
-        self.names = {each.id: each.row.name for each in listed}
+        for reading in self._engines.values():
+            for each in reading.value:
+                rows.setdefault(each.row.name, each._replace(row=aged(each.row, reading.ago_ms)))
+        self.names = {each.id: each.row.name for reading in self._engines.values() for each in reading.value}
         self.images = {name: each.image for name, each in rows.items()}
-        lacks_engine = any([self._search.reason, *(reading.reason for reading in self._engines.values())])
-        self.unsettled = {each.name for each in inspected if _ended_just_now(each)} - (bad - self.unsettled)
-        self.needs_polling = lacks_engine or any(each.row.health for each in listed)
+        lacks_engine = any([self._search.reason, *(reading.ago_ms for reading in self._engines.values())])
+        self.needs_polling = lacks_engine or any(each.row.health for each in rows.values())
         self._ends = {id_: end for id_, end in self._ends.items() if id_ in self.names}
         self._crashes = {id_: end for id_, end in self._crashes.items() if id_ in self.names}
         return Report([each.row for each in rows.values()], unread=self.unread())
 
+    async def _read(self, socket: Path, engine: DockerApi | None) -> None:
+        """Reads the containers of one engine. `engine` is None if it was there before, and doesn't run now."""
+        reading = self._engines[socket]
+        try:
+            if engine is None:
+                raise Unreachable(f"{reading.source}: it has stopped; {status_command(socket)}")
+            containers = await self._inspect_all(engine)
+        except Unreachable as why:
+            if engine is None or isinstance(why.__cause__, ConnectionRefusedError):
+                self._watched_ends.engine_has_ended(socket)
+            if reading.read_at == NEVER or not await self._was_given_up(socket, is_there=engine is not None):
+                raise
+            return
+        self._watched_ends.engine_answers(socket)
+        listed = await self._describe_all(engine, containers)
+        before = {each.row.name for each in reading.value if each.row.bad} - self.unsettled
+        self.unsettled = {each.name for each in containers if _ended_just_now(each)} - before
+        reading.succeed(listed)
+
+    async def _was_given_up(self, socket: Path, *, is_there: bool) -> bool:
+        """Returns True, and notes it, if an engine was uninstalled or stopped in order. Failed containers stay failed."""
+        reading, engine = self._engines[socket], DockerApi(socket)
+        if await is_stopped_in_order(engine):
+            reading.value = [each for each in reading.value if each.row.bad]
+            reading.fail(f"{engine.name} is stopped, so its containers are not shown", is_absent=True)
+            return True
+        if is_there or os.environ.get("DOCKER_HOST") or await find_program(engine.name):
+            return False
+        del self._engines[socket]
+        return True
+
     def unread(self) -> list[Unread]:
-        """Returns the engines that gave no answer for the last list."""
-        absent = [Unread(self._search.source, note, is_absent=True) for note in self._search.value]
-        return (
-            absent + self._search.unread() + [each for one in self._engines.values() for each in one.unread()]
-        )
+        """Returns the engines that gave no answer for the last list. Of one that was stopped, the search says more."""
+        engines = (each for reading in self._engines.values() for each in reading.unread())
+        found = {each.source: each for each in (*self._search.unread(), *engines)}
+        for note in self._search.value:
+            source = next(
+                (name for name in ("docker", "podman") if note.startswith(name)), self._search.source
+            )
+            if source not in found or found[source].is_absent:
+                found[note if source == self._search.source else source] = Unread(
+                    source, note, is_absent=True
+                )
+        return list(found.values())
+
+    def sources(self) -> list[str]:
+        return [each.source for each in self._engines.values() if each.read_at != NEVER]
+
+    async def has_silent_engine(self) -> bool:
+        """Returns True if an engine gives no sign of life. One that hangs changes no file, so nothing else would show that.
+        Podman is asked only while its service runs: a question would start it."""
+        for socket, reading in list(self._engines.items()):
+            engine = DockerApi(socket)
+            if not reading.reason and (not engine.is_podman or os.path.isdir(PODMAN_SERVICE)):  # noqa: PTH112
+                try:
+                    async with asyncio.timeout(LIST_TIMEOUT_S):
+                        await engine.get("/containers/json", limit="1")
+                except (Refused, Unreachable, TimeoutError):
+                    return True
+        return False
 
     async def learn_names(self, ids: Set[str]) -> list[Unread]:
         """Has `names` hold these containers, and returns the silent engines if one stays unknown. A question starts
@@ -210,7 +286,9 @@ class Containers:
 
     async def failed(self) -> list[Service]:
         """Returns the containers that crashed, or whose health check fails."""
-        return [row for row in (await self.rows()).rows if row.bad and row.name not in self.unsettled]
+        return [
+            row for row in (await self.rows(LIMIT_S + 1)).rows if row.bad and row.name not in self.unsettled
+        ]
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
         units = {container.unit for container in listed if container.unit}
@@ -218,10 +296,17 @@ class Containers:
         rules = await read_boot_rules(engine, units) if started else BootRules(None)
         stopped = await asyncio.gather(*map(self._was_stopped, listed))
         crashes = await asyncio.gather(*map(self._recent_crash, listed))
-        return [
-            _Listed(each.id, each.image, with_crash(self.describe(each, rules, was_stopped), crash))
-            for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True)
-        ]
+        found = []
+        for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
+            row = with_crash(self.describe(each, rules, was_stopped), crash)
+            if (
+                row.one_off
+                and row.state == "failed"
+                and await self._watched_ends.counts(engine, each.id, each.details)
+            ):
+                row = msgspec.structs.replace(row, one_off=False)
+            found.append(_Listed(each.id, each.image, row))
+        return found
 
     async def _recent_crash(self, container: Container, since_ms: int | None = None) -> str | None:
         """Returns the reason if the engine restarted a container after a crash within the last minute, or since that
@@ -298,6 +383,7 @@ class Containers:
             wanted_as=self._wanted_as().get(container.name),
             bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
             one_off=container.policy == "no",
+            ports=container.published_ports,
         )
 
     async def find(self, name: str) -> Container | None:

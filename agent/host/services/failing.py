@@ -6,12 +6,12 @@ A single crash after which a service runs again is none. A service that crashes 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 import msgspec
 
 from agent.core.noisy_units import NOISY_UNITS, matches_any
-from agent.host.services.service import CRASH_SHOWN_MS, Service
+from agent.host.services.service import CRASH_SHOWN_MS, KINDS, Service
 
 LOOP_CRASHES = 3
 """Crashes in a row that are a crash loop. A run of CRASH_SHOWN_MS ends the row."""
@@ -31,6 +31,8 @@ class _Crashes(msgspec.Struct):
     run_ms: int = 0
     """Age of its present run."""
     longest_ms: int = 0
+    clean: int = 0
+    """Restarts in a row after a clean end."""
     looping: Service | None = None
     """Its row, if it was in a crash loop."""
 
@@ -42,8 +44,10 @@ class FailingServices:
         self._ignored = tuple(ignored)
         self._crashes: dict[tuple[str, str], _Crashes] = {}
 
-    def judged(self, services: Iterable[Service], now_s: float) -> list[Service]:
-        """Returns the services with `failing` set, and those that were in a crash loop a moment ago."""
+    def judged(
+        self, services: Iterable[Service], now_s: float, kinds: Container[str] = KINDS
+    ) -> list[Service]:
+        """Returns the services with `failing` set, and those of these kinds that were in a crash loop a moment ago."""
         self._crashes = {
             key: known for key, known in self._crashes.items() if now_s - known.seen_s < FORGET_AFTER_S
         }
@@ -54,6 +58,7 @@ class FailingServices:
             for key, known in self._crashes.items()
             if known.looping and key not in listed and now_s - known.seen_s < UNLISTED_S
             if known.looping.kind != "daemon"
+            and known.looping.kind in kinds
             and not known.looping.wanted_as
             and not self._is_ignored(known.looping)
         ]
@@ -72,14 +77,29 @@ class FailingServices:
     def _is_looping(self, row: Service, now_s: float) -> bool:
         key, run_ms = (row.kind, row.name), (row.since_ms or 0) if row.state == "running" else 0
         known = self._crashes.pop(key, None)
+        if row.ago_ms is not None and known is not None:  # no answer keeps the verdict
+            known.seen_s, self._crashes[key] = now_s, known
+            return known.looping is not None
         is_clean = row.kind != "daemon" and not row.bad and row.state != "starting"
-        if not row.restarts or run_ms >= CRASH_SHOWN_MS or row.state == "stopped" or is_clean:
+        if (
+            known is not None and (row.restarts or 0) < known.restarts
+        ):  # an operator's start resets the number
+            known = None
+        if (
+            not row.restarts
+            or run_ms >= CRASH_SHOWN_MS
+            or row.state == "stopped"
+            or (is_clean and known is None)
+        ):
             return False
-        if known is None or row.restarts < known.restarts:  # an operator's start resets the number
-            known = _Crashes(row.restarts, 1)
-        elif row.restarts > known.restarts:
-            known.count += row.restarts - known.restarts
-            known.longest_ms = max(known.longest_ms, known.run_ms)
+        known = known or _Crashes(row.restarts, 1, now_s)
+        if (more := row.restarts - known.restarts) > 0:
+            # One clean end may be a crash that was read too early or too late.
+            known.clean, known.count = (known.clean + 1, known.count) if is_clean else (0, known.count + more)
+            between_ms = (now_s - known.seen_s) * 1000 + known.run_ms - run_ms
+            known.longest_ms = max(known.longest_ms, known.run_ms, round(between_ms / more))
+        if known.clean > 1:
+            return False
         known.restarts, known.run_ms, known.seen_s = row.restarts, run_ms, now_s
         self._crashes[key] = known
         is_looping = known.count >= LOOP_CRASHES and run_ms < CALM_MS + 2 * known.longest_ms

@@ -18,9 +18,11 @@ from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
+from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.containers import Containers, check_not_own, own_cgroup
 from agent.host.services.engine_sockets import of_other_users
 from agent.host.services.failing import FailingServices
+from agent.host.services.listening_ports import PortOwners
 from agent.host.services.process_table import (
     Process,
     ProcessScan,
@@ -75,6 +77,7 @@ class HostServices:
         adopted: Callable[[], Mapping[tuple[str, str], str]],
         stopped_by: Callable[[str], str | None],
         ignored: Iterable[str] = (),
+        ends: WatchedEnds | None = None,
     ) -> None:
         host = {"host": host_name(), "boot": boot_id()[:8], "root": os.geteuid() == 0}
         self._node_fields = {**who, **host}
@@ -84,10 +87,11 @@ class HostServices:
         self._adopted = adopted
         self._units = SystemdServices(lambda: self._adopted_names("unit"))
         self._containers = Containers(
-            lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}")
+            lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}"), ends
         )
         self._processes = ProcessTable()
         self._failing = FailingServices(ignored)
+        self.ports = PortOwners()
 
     def _adopted_names(self, kind: str) -> dict[str, str]:
         return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
@@ -108,7 +112,7 @@ class HostServices:
         scan = await self._processes.sample(cpu=any(row.state not in ("stopped", "failed") for row in shown))
         owners = ProcessOwners(scan, self._containers.names, daemons)
         return Report(
-            self._rows(map(owners.with_usage, shown)),
+            self._rows(self._failing.judged(map(owners.with_usage, shown), time.monotonic())),
             [*units.notes, *unseen_notes(scan, self._containers.names)],
             unread=[*units.unread, *containers.unread],
         )
@@ -116,17 +120,22 @@ class HostServices:
     def brief(self, failed: Report[Service]) -> Report[Row]:
         """Lists the daemons and these units and containers, without their use of the host."""
         daemons = (_daemon_service(row, self._stopped_by) for row in self._daemons())
-        return Report(self._rows([*daemons, *failed.rows]), unread=failed.unread)
+        return Report(
+            self._rows([*self._failing.judged(daemons, time.monotonic(), ()), *failed.rows]),
+            unread=failed.unread,
+        )
 
     async def states(self) -> Report[Row]:
         """Lists the loaded units and the containers with little more than their states, which is enough to count them."""
         units, containers = await asyncio.gather(self._units.states(), self._containers.rows())
-        rows = self._rows([*units.rows, *containers.rows], judge=False)
+        rows = self._rows([*units.rows, *containers.rows])
         return Report(rows, unread=[*units.unread, *containers.unread])
 
-    def _rows(self, services: Iterable[Service], *, judge: bool = True) -> list[Row]:
-        judged = self._failing.judged(services, time.monotonic()) if judge else services
-        rows = [{**self._node_fields, **msgspec.to_builtins(row)} for row in judged]
+    def _rows(self, services: Iterable[Service]) -> list[Row]:
+        rows = [
+            {**self._node_fields, **msgspec.to_builtins(row), "ports": [*row.ports, *self.ports.of(row.name)]}
+            for row in services
+        ]
         for row in rows:
             del row["bad"], row["one_off"]  # the state and `failing` show these
         return rows
@@ -167,15 +176,33 @@ class HostServices:
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the systemd services that have failed, as `SystemdServices.failed` does."""
-        return await self._units.failed(is_unchanged=is_unchanged)
+        return self._failing.judged(
+            await self._units.failed(is_unchanged=is_unchanged), time.monotonic(), ("unit",)
+        )
 
     async def failed_containers(self) -> list[Service]:
         """Returns the containers that ended badly."""
-        return await self._containers.failed()
+        return self._failing.judged(await self._containers.failed(), time.monotonic(), ("container",))
 
-    def unread(self) -> list[Unread]:
-        """Returns the sources that gave no answer when failed units and containers were last looked for."""
-        return [*self._units.unread(), *self._containers.unread()]
+    def unread(self, question: str | None = "failed") -> list[Unread]:
+        """Returns the sources that gave no answer when they were last asked for failures, or with None for anything."""
+        return [*self._units.unread(question), *self._containers.unread()]
+
+    def sources(self) -> list[str]:
+        """Returns the names of the managers and engines that have answered."""
+        return [*self._units.sources(), *self._containers.sources()]
+
+    async def has_silent_engine(self) -> bool:
+        return await self._containers.has_silent_engine()
+
+    async def note_ports(self) -> None:
+        """Notes which services listen on the ports of checks, if other sockets do than before."""
+        if len(self.ports.wanted) > 0 and await asyncio.to_thread(self.ports.has_news):
+            scan = await self._processes.sample(cpu=False)
+            owners = self.owners(scan)
+            await asyncio.to_thread(
+                self.ports.learn, {pid: owners.service_of(each) for pid, each in scan.processes.items()}
+            )
 
     async def container_name(self, container_id: str) -> str | None:
         """Returns the name of the container with this id; None if it has gone."""

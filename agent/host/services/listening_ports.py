@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -57,6 +57,37 @@ class ListeningPorts:
         if namespace not in self._sockets:
             self._sockets[namespace] = _read_table(process / "net/tcp") | _read_table(process / "net/tcp6")
         return self._sockets[namespace]
+
+
+class PortOwners:
+    """Remembers the services that listen on the `wanted` ports of this host, also after they have ended."""
+
+    def __init__(self, proc: Path = Path("/proc")) -> None:
+        self._proc = proc
+        self.wanted: Collection[int] = ()
+        self._sockets: dict[str, int] = {}
+        self._owners: dict[int, set[str]] = {}
+
+    def of(self, service: str) -> list[int]:
+        return sorted(port for port, names in self._owners.items() if service in names)
+
+    def has_news(self) -> bool:
+        """Returns True if a socket listens on one of the ports that didn't at the last call."""
+        before, every = (
+            self._sockets,
+            _read_table(self._proc / "net/tcp") | _read_table(self._proc / "net/tcp6"),
+        )
+        self._sockets = {link: port for link, port in every.items() if port in self.wanted}
+        return not self._sockets.keys() <= before.keys()
+
+    def learn(self, services: Mapping[int, str | None]) -> None:
+        """Finds the owners of these sockets. `services`: the service of each process."""
+        found: dict[int, set[str]] = {}
+        for pid, name in services.items():
+            for link in self._sockets.keys() & _links(self._proc / f"{pid}/fd") if name else ():
+                if _read(self._proc / f"{pid}/comm") not in PROXIES:
+                    found.setdefault(self._sockets[link], set()).add(name or "")
+        self._owners = self._owners | found
 
 
 def _read_table(path: Path) -> dict[str, int]:

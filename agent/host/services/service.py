@@ -59,9 +59,13 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     bad: bool = False
     """True if it ended badly and nobody had stopped it."""
     one_off: bool = False
-    """True for a container without a restart policy."""
+    """True for a container without a restart policy, of whose end nobody has to hear."""
     failing: bool = False
     """Set by `FailingServices`."""
+    ago_ms: int | None = None
+    """Age of this row, if its manager gives no answer now."""
+    ports: tuple[int, ...] = ()
+    """Ports of checks on which it listens, or last did."""
 
 
 UNREAD_CRASH = "its exit status could not be read"
@@ -75,6 +79,10 @@ def with_crash(row: Service, reason: str | None) -> Service:
     return msgspec.structs.replace(
         row, reason=f"restarted after a crash: {reason}", health="degraded", bad=True
     )
+
+
+def aged(row: Service, ago_ms: int | None) -> Service:
+    return row if ago_ms is None else msgspec.structs.replace(row, ago_ms=ago_ms)
 
 
 def short_list(rows: Iterable[Service]) -> list[Service]:

@@ -242,11 +242,11 @@ class SystemdConnection:
         self._connection.disconnect()
 
 
-async def connect(bus: Bus) -> SystemdConnection:
+async def connect(bus: Bus, limit_s: float | None = None) -> SystemdConnection:
     """Opens a connection, which the caller closes. Unreachable if the bus does not answer."""
     try:
         message_bus = await asyncio.to_thread(_load_message_bus)
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        async with asyncio.timeout(limit_s or CONNECT_TIMEOUT_S):
             connection = await message_bus(bus_address=bus.address).connect()
     except ImportError as why:
         raise Unreachable("systemd: the package dbus-fast is not installed here") from why
@@ -267,9 +267,9 @@ def _load_message_bus() -> Any:
 
 
 @contextlib.asynccontextmanager
-async def open_systemd(bus: Bus) -> AsyncIterator[SystemdConnection]:
+async def open_systemd(bus: Bus, connect_s: float | None = None) -> AsyncIterator[SystemdConnection]:
     """Connection for one request, closed at the end of the context."""
-    manager = await connect(bus)
+    manager = await connect(bus, connect_s)
     try:
         yield manager
     finally:

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.core.lists.listing import Report, Unread
-from agent.core.reading import NEVER, Reading
+from agent.core.reading import LIMIT_S, NEVER, Reading
 from agent.host.log_query import LogQuery, SentLine
 from agent.host.services.journalctl import (
     FailureMessages,
@@ -27,6 +27,7 @@ from agent.host.services.service import (
     START_CHECK_S,
     Service,
     State,
+    aged,
     check_not_protected,
     not_looked_up,
     unit_reason,
@@ -65,6 +66,7 @@ JOB_TIMEOUT_S = 20.0
 """Time that an operation waits for its job. A longer job is reported as accepted and continues."""
 LIST_TIMEOUT_S = 4.5
 """Time for the list of units. Without an answer the rest of the host is still shown."""
+Ask = Callable[[SystemdConnection], Awaitable[list[Service]]]
 STOP_CHECK_S = 1.0
 """Interval of checks for the end of a service whose stop takes longer than that."""
 SETTLED_MS = 60_000
@@ -126,35 +128,41 @@ class SystemdServices:
         no unit has started or ended since the last call, so old failures aren't read again. Each takes ten questions, and
         hosts collect hundreds.
         """
-        return list((await self._read("failed", partial(self._failed, is_unchanged=is_unchanged))).rows)
+        return list(
+            (await self._read("failed", partial(self._failed, is_unchanged=is_unchanged), LIMIT_S + 1)).rows
+        )
 
-    def unread(self, question: str = "failed") -> list[Unread]:
-        """Returns the managers that gave no answer when they were last asked this."""
-        return [each for reading in self._readings.get(question, {}).values() for each in reading.unread()]
+    def unread(self, question: str | None = "failed") -> list[Unread]:
+        """Returns the managers that gave no answer when they were last asked this, or with None anything."""
+        asked = self._readings.values() if question is None else [self._readings.get(question, {})]
+        by_time = sorted(
+            (each for of in asked for each in of.values()), key=lambda r: max(r.tried_at, r.late_at)
+        )
+        return [
+            each for reading in {each.source: each for each in by_time}.values() for each in reading.unread()
+        ]
 
-    async def _read(
-        self, question: str, ask: Callable[[SystemdConnection], Awaitable[list[Service]]]
-    ) -> Report[Service]:
+    def sources(self) -> set[str]:
+        return {
+            each.source for of in self._readings.values() for each in of.values() if each.read_at != NEVER
+        }
+
+    async def _read(self, question: str, ask: Ask, wait_s: float | None = None) -> Report[Service]:
         """Asks each manager. Without an answer its last known services stay."""
         found: dict[str, Service] = {}
         readings = self._readings.setdefault(question, {})
         for own in (True, False) if os.geteuid() else (False,):
             reading = readings.setdefault(own, Reading("systemd --user" if own else "systemd", []))
-            with reading.attempt():
-                if (bus := await find_bus(own=own)) is not None:
-                    async with asyncio.timeout(LIST_TIMEOUT_S), open_systemd(bus) as manager:
-                        reading.succeed(await ask(manager))
-                elif not own:
-                    reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
-                elif await lacks_user_bus():
-                    reading.fail(_no_user_bus(), is_absent=True)
-                else:  # it ends with the user's last login
-                    reading.succeed([])
+            await reading.refresh(partial(_ask_manager, reading, ask, own=own), wait_s or LIST_TIMEOUT_S)
             if own and reading.is_absent:  # also a socket that the package has left, until the next boot
                 reading.reason = _no_user_bus()
-            rows, failed = reading.value, self._readings.get("failed", {}).get(own, reading)
-            if reading.reason and failed.read_at > reading.read_at:
-                rows = [*failed.value, *(row for row in rows if not row.bad)]
+            rows = [aged(row, reading.ago_ms) for row in reading.value]
+            failed = self._readings.get("failed", {}).get(own, reading)
+            if reading.ago_ms and failed.read_at > reading.read_at:
+                rows = [
+                    *(aged(row, failed.age_ms) for row in failed.value),
+                    *(row for row in rows if not row.bad),
+                ]
             for row in rows:
                 found.setdefault(row.name, row)
         return Report(list(found.values()), unread=self.unread(question))
@@ -226,6 +234,8 @@ class SystemdServices:
             changed, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
             reason = None
             why = unit_reason(*await manager.get_all(unit.path, *_RESULT_PROPERTIES)) if row.bad else None
+            if state == "restarting" and pid:  # it was started again between the two questions
+                row, state = msgspec.structs.replace(row, state="running"), "running"
             bad = state == "failed" or why is not None
             if bad:
                 message = await self._failure_messages.message_of(unit.name, changed, own=manager.bus.own)
@@ -367,6 +377,18 @@ class SystemdServices:
             async for line in lines:
                 row: SentLine = {"at_ms": line.at_ms, "line": line.line}
                 yield row if query.from_line is None else {**row, "number": line.number}
+
+
+async def _ask_manager(reading: Reading[list[Service]], ask: Ask, *, own: bool) -> None:
+    if (bus := await find_bus(own=own)) is not None:
+        async with open_systemd(bus, LIMIT_S / 3) as manager:
+            reading.succeed(await ask(manager))
+    elif not own:
+        reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
+    elif await lacks_user_bus():
+        reading.fail(_no_user_bus(), is_absent=True)
+    else:  # it ends with the user's last login
+        reading.succeed([])
 
 
 async def _states(manager: SystemdConnection) -> list[Service]:

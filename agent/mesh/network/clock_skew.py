@@ -24,16 +24,20 @@ class ClockSkew:
     """Clocks of other members. `present()` returns the ids of those that are there; `on_change(text)` is called when
     this host's clock gets wrong, with a text for people, and with an empty one when it is right again."""
 
-    def __init__(self, present: Callable[[], Collection[int]], on_change: Callable[[str], None]) -> None:
+    def __init__(
+        self, present: Callable[[], Collection[int]], on_change: Callable[[str], None], start_ms: int = 0
+    ) -> None:
+        """`start_ms`: the start of this agent, which is later than every earlier one."""
+        self._start_ms = start_ms
         self._present = present
         self._on_change = on_change
         self._clocks: dict[int, int] = {}
         """Wall clocks at the boot of this host, so that a change of this host's clock counts at once."""
         self._reported_ms = 0
 
-    def note(self) -> int:
-        """Returns the time of this host."""
-        return wall_ms()
+    def note(self) -> int | None:
+        """Returns the time of this host; None if that would only make a single other host doubt its own."""
+        return None if was_set_back(self._start_ms) and len(self._present()) < 2 else wall_ms()
 
     def heard(self, node: int, note: Any, *, act: bool = False) -> None:
         """Takes the time of a member from an answer. A question may have waited for a link, so its time is too old.
@@ -47,14 +51,19 @@ class ClockSkew:
             return  # of two clocks that differ nobody knows which one is wrong
         own_ms = wall_ms() - boot_ms
         clocks = sorted((own_ms, *self._clocks.values()))
-        # the lower one of two middle values: if there are only two nodes, the one ahead is marked
-        ahead_ms = own_ms - clocks[(len(clocks) - 1) // 2]
+        # of two middle values the lower one, so that the clock ahead is marked, unless this one is known to be behind
+        ahead_ms = own_ms - clocks[(len(clocks) - (not was_set_back(self._start_ms))) // 2]
         if self._reported_ms and abs(ahead_ms - self._reported_ms) < SAME_MS:
             return
         skew_ms = ahead_ms if abs(ahead_ms) >= SKEW_MIN_MS else 0
         if skew_ms != self._reported_ms:
             self._reported_ms = skew_ms
             self._on_change(skew_text(skew_ms))
+
+
+def was_set_back(start_ms: int) -> bool:
+    """Returns True if this host's clock has been much further than it is now."""
+    return wall_ms() < start_ms - SKEW_MIN_MS
 
 
 def skew_text(ahead_ms: int) -> str:

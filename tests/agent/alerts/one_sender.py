@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from agent.alerts.alert_record import KnownAlerts
+from agent.alerts.blame import Seat
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.evaluation import Now
-from agent.alerts.evaluator import Evaluator, Seat
+from agent.alerts.evaluator import Evaluator
 from agent.alerts.event_rows import failures_for_alerts
 from agent.alerts.matchers import with_daemons
 from agent.alerts.messages import make_digest
@@ -53,7 +54,8 @@ class Mesh:
         self.hardware: list[dict[str, Any]] = []
         self.checks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
-        self.checks: list[dict[str, Any]] = []
+        self.unwatched: list[dict[str, Any]] = []
+        self.overdue: set[str] = set()
         self.turns: set[str] = set()
         """Hosts that have their turn in a job."""
         self.reasons: dict[int, str] = {}
@@ -180,7 +182,7 @@ class Mesh:
     def _read_rows(self) -> None:
         evaluator, now = self.evaluator, self.now
         nodes = self.states if evaluator.wants_every_row or evaluator.wants_figures(now) else self._changed
-        evaluator.muting.set_turns(self.turns, now)
+        evaluator.muting.set_turns(self.turns, now, self.overdue)
         evaluator.put_fleet([self._row(node) for node in nodes], (), self.planned, now)
         self._changed = set()
         failures = [{**row, "age_ms": now.ms - row["at_ms"]} for row in self.failures]
@@ -191,7 +193,7 @@ class Mesh:
             ("failures", failures),
             ("hardware", self.hardware),
             ("jobs", self.jobs),
-            ("checks", self.checks),
+            ("unwatched", self.unwatched),
         ):
             if name in evaluator.views:
                 found = VIEWS[name].items(rows, now.s)
@@ -221,7 +223,7 @@ class Mesh:
         if name in self.failing:
             self.delivery.failed(message, self.failing[name], self.now)
             return
-        due = [(notice.alert, notice.word) for notice in message.notices]
+        due = [notice.news for notice in message.notices]
         self.arrived.append((name, make_digest(due, "alpha", self.now.ms)))
         self.delivery.accepted(message, self.now)
 

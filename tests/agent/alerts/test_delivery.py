@@ -61,18 +61,22 @@ def test_alert_within_a_silence_never_notifies() -> None:
     assert mesh.titles(60) == [] and mesh.known_alerts.unclosed() == []
 
 
-def test_alert_whose_rule_is_removed_ends_without_a_message() -> None:
+@pytest.mark.parametrize("has_sent_it", [True, False])
+def test_alert_whose_rule_is_removed_is_ended_by_its_sender_as_removed(has_sent_it: bool) -> None:
     mesh = after_death(HOST + DAEMONS)
     assert mesh.titles() == [DOWN]
+    mesh.evaluator.former = dict(mesh.evaluator.rules) if has_sent_it else {}
     mesh.evaluator.set_rules([mesh.evaluator.rules["daemon down"]], mesh.now)
-    assert mesh.titles() == [] and mesh.known_alerts.unclosed() == []
+    titles = [title for title in mesh.titles(700) if "daemon down" not in title]
+    assert titles == [DOWN.replace(": ", ": over: ", 1) + ", removed"] * has_sent_it
+    assert [alert.name for alert in mesh.known_alerts.unclosed()] in ([], ["daemon down"])
 
 
 def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
     mesh = after_death(a=NO_ROUTE)
     for state in ("dead", "alive") * 3:
         mesh.change(state, 2)
-        mesh.run(60)
+        mesh.run(400)
     mesh.failing.clear()
     (_, _, late), (_, state, _) = mesh.messages(60)
     assert "comes late" in late and state == "over"

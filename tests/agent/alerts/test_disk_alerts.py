@@ -39,7 +39,7 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
         'If it doesn\'t matter: ignore_disks = ["/srv"] in config.toml on n2',
         "More: qd du n2:/srv",
     ]
-    mesh.disks = []
+    mesh.disks = [disk(2, state="ok")]
     assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full, after 75 s")]
 
 
@@ -47,7 +47,7 @@ def test_end_names_the_state_once() -> None:
     mesh = watched()
     mesh.disks = [disk(2, "/a", "hanging"), disk(2, "/b", "read_only")]
     assert len(mesh.titles(70)) == 2
-    mesh.disks = []
+    mesh.disks = [disk(2, "/a", "ok"), disk(2, "/b", "ok")]
     ends = sorted(text.partition(",")[0] for _, _, text in mesh.messages(400))
     assert ends == ["/a on n2 no longer hangs", "/b on n2 is no longer read-only"]
 
@@ -61,10 +61,7 @@ def test_full_disk_that_turns_read_only_is_another_message_but_a_short_hang_is_n
     for since_ms in (30_000, 60_000):
         mesh.disks = [disk(2, state="read_only", since_ms=since_ms)]
         mesh.run(15)
-    assert sorted(mesh.titles(400)) == [
-        "a: disk full: /srv on n2 is read-only",
-        "a: over: disk full: /srv on n2",
-    ]
+    assert mesh.titles(400) == ["a: worse: disk full: /srv on n2 is read-only"]
 
 
 def test_network_share_is_one_message_until_the_last_host_sees_it_well() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.alerts.alert_record import Alert, KnownAlerts, new_alert_id
-from agent.alerts.evaluation import AGAIN_AFTER_S, FIRING, FLAPPING_CALM_S, OVER, Evaluation, Now, Rule
+from agent.alerts.evaluation import AGAIN_AFTER_S, FIRING, OVER, Evaluation, Now, Rule
 from agent.core.lists.trouble import Trouble
 
 DOWN = ("host down", "n1")
@@ -89,9 +89,9 @@ def test_flapping_alert_lasts_until_it_is_calm() -> None:
         changes += play.turn(1)
         play.back()
         changes += play.turn(1)
-    assert changes == [FIRING, OVER] * 5 + [FIRING]
-    assert "flapping, 6 times" in play.alert.text
-    assert play.turn(FLAPPING_CALM_S) == [OVER]
+    assert changes == [FIRING, OVER] * 2 + [FIRING]
+    assert "flapping, 3 times" in play.alert.text
+    assert play.turn(2) == [] and play.turn(1) == [OVER]
     play.dead()
     assert play.turn(3600) == [FIRING]
 

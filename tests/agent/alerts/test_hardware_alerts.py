@@ -30,6 +30,6 @@ def test_failing_drive_is_one_message_with_its_cause_and_a_warning_is_none() -> 
     assert 'ignore_hardware = ["S1"]' in message.text
     mesh.hardware = [about(2) | drive | {"name": "/dev/sdb"}]  # as after a boot
     assert mesh.titles(400) == []
-    mesh.hardware = []
+    mesh.hardware = [about(2) | drive | {"state": "ok"}]
     ((_, state, text),) = mesh.messages(400)
-    assert state == "over" and "is no longer listed as failing, after " in text
+    assert state == "over" and "is no longer failing, after " in text

@@ -60,7 +60,7 @@ def test_host_whose_engine_has_never_answered_counts_as_silent_so_that_its_alert
         return Listing(unread=[Unread("podman", "podman: no answer yet", node="web-1")])
 
     rule = AlertRule(name="any", when="daemons trouble:yes")
-    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [rule])  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None, None), lambda: [rule])  # type: ignore[arg-type]
     assert asyncio.run(others.rows("daemons")) == ([], {"web-1"})
 
 
@@ -78,7 +78,7 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
         return Listing([] if spec.name == "daemons" else [ailing, well] if query.all else [ailing])
 
     spec = AlertRule(name="web", when="daemons node:web !state:running")
-    others = RemoteRows("alpha", None, DetailSources(gather, None, None), lambda: [spec])  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(gather, None, None, None), lambda: [spec])  # type: ignore[arg-type]
     speaks = RuleMatcher(spec, "alpha")
     rows, _ = asyncio.run(others.rows("daemons"))
     assert [row.name for row in rows if speaks.matches(row, 0.0)] == ["backup.service"]
@@ -90,6 +90,6 @@ def test_alert_on_daemons_sees_the_same_units_as_the_view() -> None:
 )
 def test_view_is_announced_only_if_all_its_conditions_are(when: str, is_announced: bool) -> None:
     rules = [*BUILTIN.values(), AlertRule(name="own", when=when)]
-    others = RemoteRows("alpha", None, DetailSources(None, None, None), lambda: rules)  # type: ignore[arg-type]
+    others = RemoteRows("alpha", None, DetailSources(None, None, None, None), lambda: rules)  # type: ignore[arg-type]
     assert others.is_announced("daemons") == is_announced and others.is_announced("disks")
     assert not others.is_announced("jobs") and not others.is_announced("meshes")

@@ -267,7 +267,7 @@ def test_doctor_reports_an_alert_that_can_never_fire(tmp_path: Path) -> None:
     def checked(when: str) -> tuple[bool | None, str]:
         (spec,) = rules(alert(when=f"'{when}'", to='["json://127.0.0.1/x"]'))
         node = SimpleNamespace(
-            _loop=None,
+            failures=dict,
             spec={spec.name: spec},
             capabilities=Capabilities([spec]),
             contacts=Receivers(tmp_path),

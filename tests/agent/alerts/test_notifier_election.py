@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.notifier_election import (
-    BEHIND_MS,
+    BEHIND,
     DEFAULT,
     START_BYTES,
     STOPPED,
+    WRONG_CLOCK,
     Capabilities,
     rank_notifiers,
 )
@@ -77,7 +78,7 @@ def test_node_that_ends_is_no_candidate() -> None:
     ],
 )
 def test_host_that_is_behind_and_the_others_elect_the_same_sender(newer: Capabilities) -> None:
-    tells = {1: BOTH.pack(NOW_MS - 10**9 + BEHIND_MS, BOTH.needs), 2: newer.pack(NOW_MS, newer.needs)}
+    tells = {1: BOTH.pack(NOW_MS - 10**9, BOTH.needs, handicap=BEHIND), 2: newer.pack(NOW_MS, newer.needs)}
     for_1 = [each for node in tells if (each := BOTH.presume(node, tells[node], {"phone", "watchdog"}))]
     for_2 = [each for node in tells if (each := newer.parse(node, "compute", tells[node]))]
     for rules, seen in ((BOTH, for_1), (newer, for_2)):
@@ -90,3 +91,16 @@ def test_host_that_is_behind_and_the_others_elect_the_same_sender(newer: Capabil
 def test_host_that_is_behind_goes_on_with_a_contact_that_only_it_has() -> None:
     other = BOTH.presume(2, BOTH.pack(NOW_MS, [DEFAULT, OF_MESH]), {"phone"})
     assert other is not None and other.capabilities == {DEFAULT, OF_MESH}
+
+
+def test_order_of_versions_full_disks_and_wrong_clocks() -> None:
+    year_ms, able = 365 * 86_400_000, BOTH.needs
+    in_order = [
+        BOTH.pack(NOW_MS, able),
+        BOTH.pack(NOW_MS - year_ms - 2**40, able, is_host=False),  # as a host of 0.4.0 publishes it
+        BOTH.pack(NOW_MS, able, handicap=BEHIND),
+        BOTH.pack(NOW_MS - year_ms, able, handicap=WRONG_CLOCK),
+        BOTH.pack(NOW_MS, able, is_host=False),
+    ]
+    places = [BOTH.parse(1, "compute", tells).start_ms for tells in in_order]
+    assert places == sorted(set(places))

@@ -215,7 +215,9 @@ def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:
 
 def test_event_from_before_the_first_contact_or_from_yesterday_is_no_news() -> None:
     (rule,) = (rule for rule in rules_in_force([], {"phone": 10**9 - 60_000}) if rule.name == "out of memory")
-    assert [RuleMatcher(rule, "lab").matches(failure("oom", age_s), 0.0) for age_s in (30, 90)] == [
+    assert [
+        RuleMatcher(rule, "lab", Now(0.0, 10**9)).matches(failure("oom", age_s), 0.0) for age_s in (30, 90)
+    ] == [
         True,
         False,
     ]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from agent.checks.own_probes import BATCH, RUNNING_MAX, OwnProbes
 from agent.checks.probers import Target
 from agent.checks.reports import HostView
@@ -45,3 +47,34 @@ def test_certificate_counts_as_replaced_after_three_probes_and_stays_while_the_s
         certificate = own.results["c0"][0].certificate
         reported.append(certificate and certificate.expires_at_ms)
     assert reported == [5, 5, 5, 5, 5, 5, 9]
+
+
+@pytest.mark.parametrize(("verify", "is_line_down"), [(True, False), (False, True)])
+def test_bad_status_behind_a_verified_certificate_proves_the_line(verify, is_line_down) -> None:
+    own = OwnProbes()
+    sites = [CheckSpec(name=f"c{at}", url=f"https://93.184.216.{at}/", verify=verify) for at in (1, 2)]
+    own.assign(map(Target.of, sites), HostView(), 0.0)
+    for now_s in range(200):
+        for target in own.start_due(now_s):
+            own.finish(target, ProbeResult(result="http", status=502, cert_expires_at_ms=2**50), now_s)
+        if own.start_witness(now_s):
+            own.witnessed(False, now_s)
+    assert own.is_line_down is is_line_down
+    assert all(result.is_failing and result.counts for result, _ in own.results.values()) is not is_line_down
+
+
+def test_names_that_fail_together_are_probed_together_but_not_again_and_again() -> None:
+    own, first_failure, probed = OwnProbes(), {}, Counter[str]()
+    sites = [
+        CheckSpec(name=name, url=f"http://{name}.lan/", every=every)
+        for name, every in (("a", "10s"), ("b", "10m"))
+    ]
+    own.assign(map(Target.of, sites), HostView(), 0.0)
+    for now_s in range(590):
+        for target in own.start_due(now_s):
+            name, is_good = target.check.name, now_s < 30 or now_s % 20 < 10
+            own.finish(target, ProbeResult(result="open" if is_good else "no_name"), now_s)
+            probed[name] += 1
+            if not is_good:
+                first_failure.setdefault(name, now_s)
+    assert first_failure == {"a": 30, "b": 31} and probed["b"] == 3

@@ -94,8 +94,8 @@ METHODS: dict[str, set[str]] = {
         ("daemons", "disks", "hardware", "failures", "others_events", "past", "history", "chains", "holders"),
         PEOPLE,
     ),
-    **dict.fromkeys(("specs", "spec_text", "changes", "jobs"), PEOPLE),
-    **dict.fromkeys(("own_reach", "own_changes", "own_unconfirmed"), MEMBER),
+    **dict.fromkeys(("specs", "spec_text", "changes", "jobs", "unwatched", "defects"), PEOPLE),
+    **dict.fromkeys(("own_reach", "own_changes", "own_unconfirmed", "own_defects"), MEMBER),
     **dict.fromkeys(("artifact_put", "fetch", "fetch_list", "fetch_suspect", "invite"), PEOPLE),
     **dict.fromkeys(
         ("last", "tail", "artifact", "blob", "blob_list", "blob_suspect", "pulls"), PEOPLE | MEMBER
@@ -107,6 +107,7 @@ METHODS: dict[str, set[str]] = {
             "own_failures",
             "own_disks",
             "own_hardware",
+            "own_unwatched",
             "dead_failures",
             "own_past",
             "own_history",

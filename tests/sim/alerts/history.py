@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import combinations
 from typing import NamedTuple
 
+from agent.alerts.alert_record import Alert
 from agent.alerts.send_attempt import SendFailure
 from agent.spec.builtin_alerts import rules_in_force
 from agent.spec.spec_file import AlertSpec
@@ -180,7 +181,9 @@ class History:
             if each.word == "firing":
                 found[each.receiver, each.alert.id] = each
                 continue
-            found.pop((each.receiver, each.alert.id), None)
+            for key, begun in list(found.items()):  # both parts of a split may have had an alert for it
+                if key[0] == each.receiver and _same_row(begun.alert, each.alert):
+                    del found[key]
         returns = [
             each for each in self.world.arrivals if each.word == "over" and " is back " in each.alert.end
         ]
@@ -325,6 +328,11 @@ def _named(each: Arrival) -> set[Trouble]:
     if alert.name == DISK.name:
         return {("disk", node)}
     return {("crash" if "crash" in alert.text else "down", node)}
+
+
+def _same_row(begun: Alert, ended: Alert) -> bool:
+    is_alike = (begun.key, begun.cause, begun.state) == (ended.key, ended.cause, ended.state)
+    return begun.id == ended.id or (is_alike and begun.began_ms < (ended.over_ms or 0))
 
 
 def _seconds(at_ms: int) -> float:

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.alerts.alert_record import Alert, KnownAlerts
+from agent.alerts.blame import Seat
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.evaluation import Now
-from agent.alerts.evaluator import Evaluator, Seat
+from agent.alerts.evaluator import Evaluator
 from agent.alerts.event_rows import failures_for_alerts
 from agent.alerts.gossip_peers import BOOT_S
 from agent.alerts.notifier_election import Candidate, Capabilities, rank_notifiers
@@ -96,12 +97,15 @@ class World:
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._order = count()
         for host in hosts:
-            host.agent = Agent(self, host, is_settled=True)
+            host.agent = self.new_agent(host, is_settled=True)
         self.changed()
 
     @property
     def now(self) -> Now:
         return Now(self.now_s, START_MS + round(self.now_s * 1000))
+
+    def new_agent(self, host: Host, *, is_settled: bool = False) -> Agent:
+        return Agent(self, host, is_settled=is_settled)
 
     def later(self, delay_s: float, action: Callable[[], object]) -> None:
         heapq.heappush(self._timers, (self.now_s + delay_s, next(self._order), action))
@@ -135,7 +139,7 @@ class World:
             if host.end:
                 host.agent = None
             elif host.agent is None:
-                host.started_s, host.agent = self.now_s, Agent(self, host)
+                host.started_s, host.agent = self.now_s, self.new_agent(host)
         for agent in self.agents():
             agent.notice_changes()
 
@@ -190,6 +194,10 @@ class Agent:
     @property
     def is_running(self) -> bool:
         return self.host.agent is self
+
+    @property
+    def now(self) -> Now:
+        return self.world.now
 
     # --- gossip
 
@@ -279,7 +287,7 @@ class Agent:
         }
 
     def _read_fleet(self, evaluator: Evaluator) -> None:
-        now, changed = self.world.now, []
+        now, changed = self.now, []
         for host in self.world.hosts:
             row = self._row(host)
             if row != self.rows.get(host.id) or evaluator.wants_every_row:
@@ -293,7 +301,7 @@ class Agent:
         evaluator.put_fleet(changed, (), planned, now)
 
     def _poll(self, evaluator: Evaluator) -> None:
-        now, daemons, boots = self.world.now, list[dict[str, Any]](), list[dict[str, Any]]()
+        now, daemons, boots = self.now, list[dict[str, Any]](), list[dict[str, Any]]()
         answering = self._linked()
         for host in self.world.hosts:
             about = {"node": host.name, "node_id": id_text(host.id), "mesh": "alpha"}
@@ -368,12 +376,12 @@ class Agent:
             seat = Seat("alpha", host.id, host.name, not host.is_workstation, self.born_s + BACK_WITHIN_S)
             self.evaluator = Evaluator(seat, self.known, self, {})
             self.polled = None
-            self.evaluator.set_rules(world.rules, world.now)
+            self.evaluator.set_rules(world.rules, self.now)
             self.delivery, self.poll_s = Delivery(self.evaluator, receivers_for, host.name), 0.0
         return {name for name, nodes in ranked.items() if nodes[:1] == [host.id]}
 
     def _turn(self) -> None:
-        world, now = self.world, self.world.now
+        world, now = self.world, self.now
         self.turn_s = math.inf
         if now.s < self.born_s + SETTLE_S:
             self.wake(SHORTEST_TURN_S)
@@ -398,7 +406,7 @@ class Agent:
         self.wake(max(SHORTEST_TURN_S, next_s - now.s))
 
     def _notify(self, evaluator: Evaluator, leads: set[str]) -> float:
-        now = self.world.now
+        now = self.now
         if leads - self.led:
             self.replicate()
             self._read_chain()
@@ -423,15 +431,15 @@ class Agent:
             if waited_s < CONNECT_S:
                 world.later(CONNECT_S / 2, lambda: self._connect(delivery, message, began_s))
                 return
-            self.commit(delivery.failed(message, SendFailure("no route", unreached=True), world.now))
+            self.commit(delivery.failed(message, SendFailure("no route", unreached=True), self.now))
         elif self.greet(message.missed_nodes):
-            delivery.withdrawn(message, world.now)
+            delivery.withdrawn(message, self.now)
         elif failure := world.failing.get(name):
             world.requests.append((world.now_s, name, self, failure))
-            self.commit(delivery.failed(message, failure, world.now))
+            self.commit(delivery.failed(message, failure, self.now))
         else:
             world.requests.append((world.now_s, name, self, None))
-            for alert, word, _ in (*message.notices, *message.superseded):
+            for alert, word, *_ in (*message.notices, *message.superseded):
                 world.arrivals.append(Arrival(world.now_s, name, alert, word, self))
                 if (
                     len(message.notices) > 1
@@ -446,5 +454,5 @@ class Agent:
 
     def _accepted(self, delivery: Delivery, message: Message) -> None:
         if self.is_running:
-            self.commit(delivery.accepted(message, self.world.now))
+            self.commit(delivery.accepted(message, self.now))
             self.wake()

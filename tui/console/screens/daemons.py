@@ -16,6 +16,7 @@ from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
+from tui.model.overview import name_list
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -117,6 +118,10 @@ class DaemonsView(ListView):
 
     def nothing(self) -> list[Line]:
         key = self.app.key_of
+        if unread := self.services.unread():
+            return [[(f"   no failed service is known, but not watched: {name_list(unread, 3)}", "degraded")]]
+        if not self.services.has_answer:
+            return [[("   units and containers have not been read yet", "soft")]]
         if self.table.unfolded:
             return [[("   no services run on the nodes that answer", "text")]]
         return [

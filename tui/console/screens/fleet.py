@@ -20,7 +20,7 @@ from tui.console.trouble_poll import PanePoll, TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
-from tui.model.overview import TroubleLine, overview, recovered
+from tui.model.overview import TroubleLine, all_is_well, overview, recovered
 from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
 from tui.model.trouble_text import trouble_lines
 
@@ -257,7 +257,8 @@ class FleetView(PanedTable):
         if missed := sum(row.is_host and mesh in (None, row.mesh) for row in fleet.away.values()):
             left.append((f"  {missed} away", "dead"))
         if self.lookout.is_complete and not self.app.blind() and all(each.is_note for each in self.troubles):
-            left.append(("  all is well", "ok"))
+            is_blind = any(each.is_blind_spot for each in self.troubles)
+            left.append((f"  {all_is_well(self.troubles)}", "degraded" if is_blind else "ok"))
         if table.marks:
             left.append((f"  {len(table.marks)} marked", "accent"))
         lease = lease_text(fleet.directory.rows.get(mesh or ""), self.app.now(), self.app.glyphs)

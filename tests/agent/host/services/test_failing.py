@@ -72,3 +72,15 @@ def test_crash_loop_outlasts_a_list_that_lacks_the_unit() -> None:
     for restarts in (1, 2, 3):
         judge.judged([unit(state="running", restarts=restarts, since_ms=500)], 5.0 * restarts)
     assert [[row.failing for row in judge.judged([], now_s)] for now_s in (20.0, 40.0)] == [[True], []]
+
+
+@pytest.mark.parametrize(
+    "lapse", [{"ago_ms": 4000}, {"bad": False}], ids=["no answer", "one end was read as clean"]
+)
+def test_crash_loop_lasts_through_a_lapse_of_its_engine(lapse) -> None:
+    judge, verdicts = FailingServices(()), []
+    for restarts in range(1, 12):
+        more = lapse if restarts in (5, 8) else {}
+        row = unit("shop", kind="container", state="running", restarts=restarts, since_ms=3000, **more)
+        verdicts += [each.failing for each in judge.judged([row], restarts * 10.0)]
+    assert verdicts == [False] * 2 + [True] * 9

@@ -88,3 +88,10 @@ def test_gone_member_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     host.others.discard(1)
     host.ask(2, -HOUR)
     assert host.texts == []  # one answer of three is too few
+
+
+def test_of_two_hosts_the_one_that_is_behind_its_own_past_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(monkeypatch, 2)
+    host.skew, host.ahead_ms = ClockSkew(lambda: host.others, host.texts.append, host.now_ms), -HOUR
+    host.ask(2)
+    assert host.texts == [BEHIND] and host.skew.note() is None

@@ -1,0 +1,46 @@
+"""Names each reason for which a message is held back, and what ends it. `docs/alerts.md` has the same table."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Hold(NamedTuple):
+    why: str
+    until: str
+
+    def fields(self) -> dict[str, str]:
+        """Returns it as keys of a row of `qd alerts`."""
+        return {"reason": self.why, "held_until": self.until}
+
+
+TOO_SHORT = Hold("it hasn't lasted long enough", "it has lasted for {}")
+NOT_READ = Hold("its source gives no answer", "the source answers, or `not watched` rings")
+OWN_NETWORK = Hold("the sender's own network may be the cause", "the other hosts answer, or count as dead")
+HOST_UNDECIDED = Hold(
+    "its host is leaving, doesn't answer, or is only just back", "that host is dead, or has settled"
+)
+TOO_MANY = Hold("too many alerts fire", "another one ends")
+PLANNED = Hold(
+    "muted by planned work on {}", "that work or its planned time ends; a job's turn after an hour"
+)
+SILENCED = Hold("silenced", "the silence ends")
+ACKED = Hold("acked by {}", "it ends or gets worse")
+COVERED = Hold("another alert has reported its cause", "that alert ends")
+ANOTHER_COMES = Hold("another alert is about to report its cause", "that one is sent, or is over")
+SERVICE_COMES = Hold("a failed service on its port may explain it", "a minute has passed")
+COMPANY_COMES = Hold("other checks of its host or origin may join it", "15 s have passed")
+OUTAGE_COMES = Hold(
+    "a message about an outage of all hosts may cover it", "the hosts have had their time to start"
+)
+OTHER_SENDER = Hold("another host may have sent its end", "this host has been in contact again for 10 s")
+FLAPPING = Hold("it flaps, so its end waits", "it has been well for a while; 5 minutes at most")
+NO_RECEIVER = Hold("its rule has no receiver", "a contact or `to` is added")
+NOT_DELIVERED = Hold("{}", "the receiver takes it; a week after its end at most")
+WAS_MUTED = Hold("it was silenced, or planned work, for as long as it lasted", "")
+WAS_DOUBTFUL = Hold("it may have been only the sender's own network", "")
+WAS_REPLACED = Hold("no receiver took it before it came again, or was given up", "")
+
+
+def worded(hold: Hold, word: object) -> Hold:
+    return Hold(hold.why.format(word), hold.until.format(word))

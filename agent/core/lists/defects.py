@@ -1,0 +1,33 @@
+"""The list of what agents find wrong with themselves. `qd doctor` calls each of these WRONG on its own host."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from agent.core.lists.trouble import Rank, Trouble, Watch
+
+
+class ListedDefect(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    mesh: Mesh = None
+    subject: Annotated[str, Doc("the line of `qd doctor`, such as `journal`", kind="word")]
+    reason: Annotated[str, Doc("what is wrong")]
+    node_id: NodeId = None
+
+
+def defect_troubles(row: ListedDefect) -> Iterator[Trouble]:
+    more = f"qd doctor --via {row.node}" if row.node else "qd doctor"
+    yield Trouble(row.subject, row.node, row.node_id, Rank.WARNING, "faulty", row.reason, more=more)
+
+
+DEFECTS = ListSpec(
+    "defects",
+    ListedDefect,
+    "what agents find wrong with their own files, chains and spec",
+    identity=("mesh", "node_id", "subject", "reason"),
+    other_meshes=None,
+    watch=Watch(defect_troubles, noun="parts", every_s=30),
+    command="",
+)

@@ -1,0 +1,107 @@
+"""The list of what can't be seen now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import Annotated
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
+from agent.core.lists.trouble import (
+    BuiltinAlert,
+    Rank,
+    Trouble,
+    Watch,
+    ignore_advice,
+    place,
+    same_row,
+    with_reason,
+)
+from discovery.wording import some_names
+
+KINDS = SOURCE, CHECK, CONTACT, TWINS = ("source", "check", "contact", "twins")
+STATES = UNSEEN, SEEN, IGNORED = ("unwatched", "watched", "ignored")
+TROUBLE_MS = 15 * 60_000
+"""Time for which a lost row is only a note."""
+TOGETHER_MS = 200_000
+"""Sources of a host that are lost within this time have one cause. The agent notices some later than others."""
+DELIVERY_FAILED = "its last delivery failed"
+
+
+def _is_contact(row: Row) -> bool:
+    return row.get("kind") == CONTACT
+
+
+class ListedUnwatched(Listed, frozen=True, kw_only=True):
+    node: Annotated[str | None, Doc("the host on which it can't be seen; null for a check or contact")] = None
+    mesh: Mesh = None
+    subject: Annotated[str, Doc("its name, also for the setting `ignore_unwatched`")]
+    reason: Annotated[str, Doc("why it can't be seen", "operate", _is_contact, instead=DELIVERY_FAILED)] = ""
+    since_ms: Annotated[int | None, Doc("time for which it hasn't been seen")] = None
+    lost: Annotated[bool, Doc("true if it was watched before")] = False
+    kind: Annotated[str, Doc("what it is; a `source` is what an agent reads on its host", words=KINDS)] = (
+        SOURCE
+    )
+    state: Annotated[str, Doc("only alerts ask for the rows that are not `unwatched`", words=STATES)] = UNSEEN
+    explained: Annotated[bool, Doc("true if the message about a dead host or line names it")] = False
+    others: Annotated[tuple[str, ...], Doc("what else its host lost at about the same time")] = ()
+    node_id: NodeId = None
+
+
+def unwatched_troubles(row: ListedUnwatched) -> Iterator[Trouble]:
+    """Yields the trouble of something that can't be seen. A message never has the error of a contact: it may quote a URL."""
+    label = row.subject if row.kind == SOURCE else f"{row.kind} {row.subject}"
+    title, reason = place(label, row.node), row.reason.removeprefix(f"{row.subject}: ")
+    is_long = row.lost and (row.kind == TWINS or (row.since_ms or 0) >= TROUBLE_MS)
+    words = {CONTACT: "failing", TWINS: "on two hosts"}.get(row.kind, "not watched")
+    found = Trouble(
+        row.subject,
+        row.node,
+        row.node_id,
+        Rank.WELL if row.state != UNSEEN else Rank.FAILING if is_long else Rank.NOTE,
+        words,
+        reason,
+        row.since_ms,
+        title,
+        with_reason(f"{title} is {words}", DELIVERY_FAILED if row.kind == CONTACT else reason),
+        "qd unwatched",
+        label,
+        state=row.kind,
+        answers_ms=None if row.node else inf,
+        is_blind_spot=row.lost,
+        is_current=row.state != UNSEEN or (row.kind == SOURCE and not row.lost),
+        is_ignored=row.state == IGNORED or (row.state == UNSEEN and not row.lost),
+        is_urgent=row.kind == TWINS,
+        may_ring=not row.explained,
+        not_to=row.subject if row.kind == CONTACT else "",
+    )
+    if row.kind == SOURCE:
+        others = [f"Also not watched there: {some_names(row.others)}"] * bool(row.others)
+        found = found._replace(
+            details=(*others, ignore_advice("ignore_unwatched", row.subject, row.node)),
+            causes=(same_row("unwatched", str(row.node_id)),) if row.lost else (),
+            lag_ms=TOGETHER_MS,
+        )
+    yield found
+
+
+UNWATCHED = ListSpec(
+    "unwatched",
+    ListedUnwatched,
+    "what can't be seen now, so that a quiet phone says nothing about it",
+    identity=("mesh", "node_id", "kind", "subject"),
+    other_meshes="observe",
+    for_alerts=True,
+    watch=Watch(
+        unwatched_troubles,
+        (BuiltinAlert("not watched", "unwatched lost:yes", "15m"),),
+        "things",
+        {
+            **dict.fromkeys((SOURCE, CHECK), "{title} is watched again {after}"),
+            CONTACT: "{title} takes messages again {after}",
+            TWINS: "only one host has the key of {subject} now, {after}",
+        },
+        ends_unlisted=lambda state: state == TWINS,
+        every_s=15,
+    ),
+)

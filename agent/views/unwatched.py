@@ -1,0 +1,24 @@
+"""Lists what can't be seen now, the lost things first."""
+
+from __future__ import annotations
+
+from agent.core.lists.unwatched import UNWATCHED
+from agent.core.safe_text import shorten_reason
+from agent.views.list_view import Fields, list_view
+
+field = Fields(UNWATCHED)
+VIEW = list_view(
+    UNWATCHED,
+    field("node", priority=0, role="name"),
+    field.mesh(),
+    field("subject", priority=0, role="name"),
+    field("kind", priority=3),
+    field("lost", priority=1),
+    field("since_ms", "FOR", priority=2),
+    field("reason", "", (14, 56, 400), 0, cut=shorten_reason),
+    order=lambda row: (row.data.get("lost") is not True, row.node, row.name),
+    every_s=10,
+    noun=("thing", "things"),
+    none="everything is watched",
+    empty=("everything is watched", "a source, check or contact that gives no answer would show up here"),
+)

@@ -1,0 +1,77 @@
+"""How long a turn mutes its host, and when its job is trouble."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.chain.admin.admin_state import Job
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.trouble import Rank
+from agent.core.ops.job_args import JobArgs, PatchArgs, Window
+from agent.jobs.job_rows import MeshView, job_rows
+from agent.jobs.job_state import HostStep, Progress, turns_of
+
+HOST, START_MS, MINUTE_MS = "0" * 15 + "1", 1_800_000_000_000, 60_000
+
+
+def turn(*, args={}, job={}, **step):  # noqa: B006
+    args = JobArgs(**{"batches": [[HOST]], "argv": ["work"], "until_ms": START_MS + 600 * MINUTE_MS} | args)
+    step = {"stage": "run", "drained": True, "turn_ms": 0, "began_ms": START_MS, "at_ms": START_MS} | step
+    progress = Progress({HOST: HostStep(job="job", host=HOST, **step)}, recorded_ms={HOST: START_MS})
+    return Job(args, "ops", START_MS, b"", **job), progress
+
+
+def minutes_until(given):
+    """Returns the minutes until the turn mutes no longer, and until its job is trouble."""
+
+    def trouble(minute):
+        (row,) = job_rows(
+            {"job": given}, MeshView("lab", {HOST}, (), lambda host: "web-1", START_MS + minute * MINUTE_MS)
+        )
+        return JOBS.troubles(row)[0]
+
+    unmuted = next((m for m in range(300) if turns_of([given], START_MS + m * MINUTE_MS).unmuted), None)
+    late = next((m for m in range(300) if trouble(m).rank == Rank.FAILING), None)
+    assert late is None or "still runs on web-1" in trouble(late).text
+    return unmuted, late
+
+
+WINDOW = {
+    "args": {"patch": PatchArgs(), "until_ms": START_MS + 20 * MINUTE_MS},
+    "job": {"window": Window("w", START_MS)},
+}
+
+
+@pytest.mark.parametrize(
+    ("given", "minutes"),
+    [
+        (turn(), (60, 60)),
+        (turn(job={"wanted": "cancelled"}), (60, 60)),
+        (turn(**WINDOW), (20, 20)),
+        (turn(args={"timeout_ms": 120 * MINUTE_MS}), (60, 120)),
+        (turn(turn_ms=50 * MINUTE_MS), (10, 10)),
+        (turn(turn_ms=50 * MINUTE_MS, waits=True), (None, None)),
+        (turn(stage="begin"), (None, None)),
+        (turn(turn_ms=None), (60, 60)),
+        (turn(at_ms=START_MS - 10**10), (60, 60)),
+        (turn(at_ms=START_MS + 10**10), (60, 60)),
+    ],
+    ids=[
+        "plain",
+        "cancelled",
+        "window",
+        "timeout",
+        "later stage",
+        "lock",
+        "download",
+        "0.4.0",
+        "clock behind",
+        "clock ahead",
+    ],
+)
+def test_turn_has_an_end(given, minutes):
+    assert minutes_until(given) == minutes
+
+
+def test_download_mutes_no_check():
+    assert [turns_of([turn(stage=stage)], START_MS).muted for stage in ("begin", "run")] == [set(), {HOST}]
