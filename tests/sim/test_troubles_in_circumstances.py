@@ -1,0 +1,83 @@
+"""Pairs troubles with circumstances: each is named in time, ends only when it is over, and rings once."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.alerts import blame, evaluator, notices
+from agent.alerts.alert_record import KnownAlerts
+from agent.alerts.muting import Muting
+from agent.core.lists.trouble import Trouble
+from agent.core.reading import Reading
+from tests.sim.alerts.pairs import CIRCUMSTANCES, Pairs
+
+HISTORIES = 2 * len(CIRCUMSTANCES)
+"""Number for each seed. `make test` plays the first seed, `make soak` all."""
+
+
+@pytest.mark.parametrize("seed", range(15))
+def test_messages_tell_the_truth_in_any_circumstance(seed):
+    for number in range(seed * HISTORIES, (seed + 1) * HISTORIES):
+        history = Pairs(number)
+        faults = history.play()
+        assert not faults, f"history {number}: {faults[0]}\n{history.story()}"
+
+
+def let_a_lost_host_explain_everything(patch):
+    patch.setattr(blame, "_outlasts", lambda match, absent, now: False)
+
+
+def mute_a_turn_for_ever(patch):
+    patch.setattr(Muting, "is_planned", lambda self, node_id: node_id in self._planned_until)
+
+
+def say_nothing_of_worse(patch):
+    patch.setattr(Trouble, "steps", property(lambda self: []))
+
+
+def believe_alerts_from_the_future(patch):
+    patch.setattr(KnownAlerts, "prune", lambda self, now_ms: None)
+    patch.setattr(notices, "FUTURE_MS", 2**50)
+
+
+def take_no_answer_for_an_empty_list(patch):
+    patch.setattr(Reading, "fail", lambda self, reason: self.succeed([]))
+
+
+def take_a_removal_for_a_cure(patch):
+    patch.setattr(evaluator, "_ends_unlisted", lambda view, alert: True)
+
+
+def take_a_late_answer_for_trouble(patch):
+    add_match = evaluator.Evaluation.add_match
+    patch.setattr(
+        evaluator.Evaluation,
+        "add_match",
+        lambda self, key, match, now: add_match(
+            self, key, match._replace(is_urgent=match.is_blind_spot), now
+        ),
+    )
+
+
+def ring_for_a_unit_and_for_its_check(patch):
+    patch.setattr(notices.Round, "_left_to_service", lambda self, alert, receiver: None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("break_it", "circumstance", "fault"),
+    [
+        (let_a_lost_host_explain_everything, "agent stopped", "lost"),
+        (mute_a_turn_for_ever, "hanging job", "lost"),
+        (say_nothing_of_worse, "ack", "lost"),
+        (believe_alerts_from_the_future, "wrong clock", "lost"),
+        (take_no_answer_for_an_empty_list, "calm", "not over"),
+        (take_a_removal_for_a_cure, "calm", "wrong end"),
+        (take_a_late_answer_for_trouble, "slow host", "false"),
+        (ring_for_a_unit_and_for_its_check, "calm", "too many"),
+    ],
+)
+def test_each_promise_breaks_without_its_cure(monkeypatch, break_it, circumstance, fault):
+    break_it(monkeypatch)
+    numbers = range(CIRCUMSTANCES.index(circumstance), 100 * len(CIRCUMSTANCES), len(CIRCUMSTANCES))
+    assert any(found.startswith(fault) for number in numbers for found in Pairs(number).play())
