@@ -15,7 +15,7 @@ import tempfile
 import textwrap
 import time
 import traceback
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -35,8 +35,16 @@ BOOTS = FORK.Semaphore(os.cpu_count() or 1)
 """Booting takes nearly all of a drill's processor time. More at once would make the calm hosts of other drills slow."""
 
 
-def run_drill(name: str, pace: str, disks: Path) -> Outcome:
-    """Runs a drill in a lab of its own. A step that fails is a fault of that drill."""
+def exit_once(*_: object) -> None:
+    """Ends the process at a signal. A second one doesn't keep it from removing its hosts."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: None)
+    sys.exit(130)
+
+
+def run_drill(disks: Path, which: tuple[str, str]) -> tuple[tuple[str, str], Outcome]:
+    """Runs a drill at a pace, in a lab of its own. A step that fails is a fault of that drill."""
+    name, pace = which
     with copied_lab(disks, disks / f"{name}-{pace}") as lab:
         run = Run(DRILLS[name], lab)
         try:
@@ -48,7 +56,23 @@ def run_drill(name: str, pace: str, disks: Path) -> Outcome:
         except Exception as why:
             run.outcome.faults.append(f"a step has failed: {textwrap.shorten(str(why), 100)}")
             run.outcome.log.append((time.time(), traceback.format_exc()))
-        return run.outcome
+        return which, run.outcome
+
+
+def run_all(runs: list[tuple[str, str]], at_once: int, verbose: bool) -> dict[tuple[str, str], Outcome]:
+    outcomes: dict[tuple[str, str], Outcome] = {}
+    drill_programs()
+    with tempfile.TemporaryDirectory(prefix="qd-drills-") as folder:
+        make_disks(Path(folder))
+        # Ctrl+C is for this process, which then ends the others and waits for them.
+        with FORK.Pool(at_once, signal.signal, (signal.SIGINT, lambda *_: None)) as pool:
+            for which, outcome in pool.imap_unordered(partial(run_drill, Path(folder)), runs):
+                outcomes[which] = outcome
+                if outcome.faults or verbose:
+                    print_log(", ".join(which), outcome)
+                else:
+                    print(f"{len(outcomes)} of {len(runs)}: {', '.join(which)}: ok", flush=True)
+    return outcomes
 
 
 def print_log(heading: str, outcome: Outcome) -> None:
@@ -104,7 +128,8 @@ def main() -> int:
         need(*HOSTS_PACKAGES, "ssh", "ssh-keygen", "ip", "micromamba", root=True)
     except pytest.skip.Exception as why:
         sys.exit(f"drills: {why}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are removed
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, exit_once)
     chosen = [
         drill
         for group, drills in GROUPS.items()
@@ -115,27 +140,7 @@ def main() -> int:
     longest_first = sorted(chosen, key=lambda drill: -(drill.rings.bound_s if drill.rings else drill.quiet_s))
     runs = [(drill.name, pace) for drill in longest_first if not drill.not_yet for pace in paces]
     at_once = arguments.at_once or (len(runs) if arguments.ci else AT_ONCE)
-    outcomes: dict[tuple[str, str], Outcome] = {}
-    if runs:
-        drill_programs()
-        with tempfile.TemporaryDirectory(prefix="qd-drills-") as folder:
-            make_disks(Path(folder))
-            pool = ProcessPoolExecutor(min(at_once, len(runs)), FORK)
-            try:
-                started = {pool.submit(run_drill, *run, Path(folder)): run for run in runs}
-                for done in as_completed(started):
-                    name, pace = started[done]
-                    outcome = outcomes[name, pace] = done.result()
-                    if outcome.faults or arguments.verbose:
-                        print_log(f"{name}, {pace}", outcome)
-                    else:
-                        print(f"{len(outcomes)} of {len(runs)}: {name}, {pace}: ok", flush=True)
-            except BaseException:
-                for worker in multiprocessing.active_children():
-                    worker.terminate()
-                raise
-            finally:
-                pool.shutdown(cancel_futures=True)
+    outcomes = run_all(runs, min(at_once, len(runs)), arguments.verbose) if runs else {}
     print_table(chosen, outcomes)
     failed = sum(bool(outcome.faults) for outcome in outcomes.values())
     print(f"\n{len(runs) - failed} passed, {failed} failed in {(time.monotonic() - began_s) / 60:.1f} min")
