@@ -21,8 +21,8 @@ SHORT_WAIT = f'[[alert]]\nname = "not watched"\nfor = {NOT_WATCHED_S}\n'
 EVENTS = ("unplanned reboot", "undo failed")
 LATE_S = 60
 """How long after its bound a message is still awaited, to tell a late one from none."""
-END_S = 120
-"""The time within which `over:` has to follow the cure. A service counts as failed for a minute after its last crash."""
+END_S = 150
+"""The time from the cure to `over:`. Docker may wait a minute to restart a container, which counts as failed for another."""
 AFTER_END_S = 15
 
 
@@ -60,7 +60,7 @@ class Drill:
     """Comes first, before `spec` is applied and the hosts get slow."""
     spec: str = ""
     then: tuple[Action, Rings] | None = None
-    """A second trouble, beside the first."""
+    """A second trouble beside the first, and its message. Without an action: a second message of the first trouble."""
     after_cure: str = ""
     """The title of an event that the cure may bring beside the end."""
     lasts_s: int = 40
@@ -138,8 +138,10 @@ class Run:
             self._listen(drill.quiet_s)
         else:
             troubles = [(drill.do, drill.rings), *filter(None, [drill.then])]
+            since_s = 0.0
             for action, rings in troubles:
-                self._await_message(self._step("trouble", action), rings)
+                since_s = self._step("trouble", action) if action else since_s
+                self._await_message(since_s, rings)
             self._listen(drill.lasts_s)
             self._note_state()
             self._await_ends(sum(rings.has_end for _, rings in troubles))
@@ -168,7 +170,7 @@ class Run:
             new = (each for each in self.outcome.messages if each not in self._expected and not each.is_end)
             return next((each for each in new if not lacking(rings.title, each.title)), None)
 
-        self._listen(rings.bound_s + LATE_S, found)
+        self._listen(since_s + rings.bound_s + LATE_S - time.time(), found)
         if (message := found()) is None:
             self.outcome.faults.append(f"no message with the title: {rings.title}")
             return

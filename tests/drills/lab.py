@@ -34,8 +34,6 @@ def make_disks(folder: Path) -> None:
     with HostNetwork(folder) as network:
         operator = Operator(network, folder)
         hosts = network.up(*HOSTS)
-        for host in hosts:  # else each boot makes a new id, which messages would name as a change
-            host.output("systemd-machine-id-setup --commit")
         Receivers(operator.machine, hosts).install().install_certificate()
         operator.make_mesh(*HOSTS)
         operator.output(f"qd contacts add phone ntfy://{operator.machine.addr}:8090/{TOPIC}")

@@ -20,7 +20,11 @@ from tests.drills.steps import boot, check, freeze, on, pause, qd, shown, site, 
 from tests.hosts.patch_lab import shop
 
 CHECK_S = check_notice_s(s.EVERY_S)
-OWN_KERNEL = "needs a machine with its own kernel"
+# The issues that make the other drills pass.
+STORAGE_ISSUE, PATCHES_ISSUE = "Storage that really fails", "Patches that tell the truth"
+CAUSE_ISSUE, CHECKS_ISSUE = "Every message names the real cause", "Moving in takes five minutes"
+OWN_KERNEL = f"needs a machine with its own kernel ({STORAGE_ISSUE})"
+
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
 PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
@@ -80,6 +84,8 @@ HOST = [
           then=("systemctl stop nginx", check_failed("shop", "refused", 180))),
     Drill("power-cut", do=(unplug(*HOSTS), pause(10), boot(*HOSTS)),
           rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S)),
+    Drill("power-cut-in-turn", do=(unplug("web-1"), pause(10), unplug("web-2"), pause(10), unplug("web-3"), boot(*HOSTS)),
+          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S)),
     Drill("two-of-three-off", prepare=site(s.WELL), spec=SHOP,
           do=unplug("web-2", "web-3"), cure=(site(s.WELL), boot("web-2", "web-3")),
           rings=Rings("host down", "web-1 lost contact, web-2, web-3", "no answer", DEATH_S),
@@ -99,7 +105,7 @@ SERVICES = [
           do="echo 'oops;' >/etc/nginx/conf.d/oops.conf; systemctl restart nginx || true",
           cure="rm /etc/nginx/conf.d/oops.conf; systemctl restart nginx",
           rings=service_failed("nginx", "oops, shop"), in_ci=True),
-    Drill("nftables-typo", not_yet="the message quotes the last line of the log, which is only a caret"),
+    Drill("nftables-typo", not_yet=f"the cause in its message is only a caret ({CAUSE_ISSUE})"),
     Drill("sshd-typo",
           do="echo 'Oops yes' >/etc/ssh/sshd_config.d/oops.conf; systemctl restart ssh || true",
           cure=(write("/etc/ssh/sshd_config.d/oops.conf", ""), qd("start web-3/ssh")),
@@ -111,7 +117,7 @@ SERVICES = [
           rings=service_failed("dump", "No such file")),
     *container_drills("podman"),
     *container_drills("docker"),
-    Drill("podman-5", not_yet="the hosts have Podman 4"),
+    Drill("podman-5", not_yet=f"the hosts have Podman 4 ({PATCHES_ISSUE})"),
     Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"), rings=not_watched("systemd, web-3", "answer")),
 ]
 
@@ -125,7 +131,7 @@ STORAGE = [
           then=((s.acknowledge, "fallocate -l 8M /mnt/logs/b"),
                 Rings("disk full", "worse:, /mnt, web-3", "free", DISK_S, is_worse=True))),
     Drill("share-hangs", prepare=s.SHARE, do=freeze("share"), cure=thaw("share"), rings=disk_full("answer")),
-    Drill("mount-gone", not_yet="a file system that is missing has no row"),
+    Drill("mount-gone", not_yet=f"a missing file system has no row ({STORAGE_ISSUE})"),
     Drill("mount-gone-after-reboot", not_yet=OWN_KERNEL),
     Drill("ext4-stopped", not_yet=OWN_KERNEL),
     Drill("xfs-stopped", not_yet=OWN_KERNEL),
@@ -147,7 +153,7 @@ CHECKS = [
     Drill("certificate-ends", prepare=(s.public_sites, site(s.WELL, "good")),
           spec=check("shop", "https://shop.example.test:8080/"), do=site(s.WELL, "ending"), cure=site(s.WELL, "good"),
           rings=Rings("certificate expires", "certificate expires, shop", "expires in", CHECK_S)),
-    Drill("certificate-behind-redirect", not_yet="the message blames the certificate of the checked site"),
+    Drill("certificate-behind-redirect", not_yet=f"its message blames the wrong certificate ({CAUSE_ISSUE})"),
     Drill("resolver-stops", prepare=(site(s.WELL), s.START_RESOLVER, s.USE_RESOLVER),
           spec="".join(check(name, f"http://{name}.lab.test:8080/") for name in s.NAMES),
           do=on("laptop", "systemctl stop resolver"), cure=s.START_RESOLVER,
@@ -174,16 +180,18 @@ PATCHES = [
     Drill("package-breaks-check", prepare=s.package_upgrade(s.shop_with_script("chmod 0 /var/www/html")), spec=NGINX,
           do=(s.open_window(spec=NGINX), s.upgraded),
           cure=("chmod 755 /var/www/html", pause(CHECK_S), s.cancel_job, qd("resume web-3")),
-          rings=job_failed("check shop, 403, shop 1 → 2", JOB_HEALTH_S)),
+          rings=job_failed("check shop, 403, shop 1 → 2", JOB_HEALTH_S),
+          then=((), check_failed("shop", "403", JOB_HEALTH_S + CHECK_S))),
     Drill("package-script-hangs", prepare=s.package_upgrade(s.shop_with_script("until test -e /run/go; do sleep 1; done")),
           do=(s.open_window("1m"), s.upgraded), cure="touch /run/go", rings=job_failed("still runs", 60),
           after_cure="patch report"),
-    Drill("source-fails-for-days", not_yet="a source that fails is forgotten"),
-    Drill("boot-full", not_yet="old kernels aren't removed, and the message lacks the cause"),
+    Drill("source-fails-for-days", not_yet=f"a source that fails is forgotten ({PATCHES_ISSUE})"),
+    Drill("boot-full", not_yet=f"its message lacks the cause ({PATCHES_ISSUE})"),
     Drill("host-stays-away", prepare=s.package_upgrade(s.shop_with_script(s.BREAK_BOOT)), do=(s.open_window(), s.gone),
           cure=(lambda lab: lab.host.unplug(), s.mend_boot, boot("web-3"), s.all_alive, s.cancel_job, qd("resume web-3")),
-          rings=job_failed("back", JOB_REBOOT_S)),
-    Drill("window-missed", not_yet="a window that can't begin leaves no row and no message"),
+          rings=job_failed("not back", JOB_REBOOT_S),
+          then=((), Rings("host down", "host down, web-3", "not back", JOB_REBOOT_S))),
+    Drill("window-missed", not_yet=f"it leaves no row and no message ({PATCHES_ISSUE})"),
     Drill("undo-fails", do=qd("run web-3 --confirm 10s --undo 'rm /srv/missing' -- true"),
           rings=Rings("undo failed", "undo failed, web-3", "rm /srv/missing", 10 + LIST_S), in_ci=True),
 ]
@@ -225,7 +233,7 @@ ORDINARY = [
     Drill("full-cpu", prepare=s.agent_setting("Environment=QD_CPU_BUDGET=10"),
           do=("systemd-run chrt --idle 0 timeout 120 sh -c 'while :; do :; done'", shown("nodes", "degraded"))),
     Drill("laptop-sleeps", prepare=s.OPEN_CONSOLE, do=(freeze("console", "laptop"), pause(70), thaw("console", "laptop"))),
-    Drill("schedule-moved", not_yet="a heartbeat whose schedule has moved rings at once"),
+    Drill("schedule-moved", not_yet=f"the heartbeat rings at once ({CHECKS_ISSUE})"),
     Drill("daylight-saving", prepare=s.change_clocks_soon, spec=s.heartbeat("backup", "* * * * *", "30s", s.IN_BERLIN),
           do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(180)), verify=shown("checks", " up ")),
 ]
