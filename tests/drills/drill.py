@@ -35,13 +35,20 @@ class Rings:
     title: str
     cause: str
     notice_s: float
+    at_once: bool = False
+    """True if it doesn't wait for the alert's `for`."""
     is_worse: bool = False
-    """True if it continues an alert that was sent: it has no `for` to wait for, and no end of its own."""
+    """True if it continues an alert that was sent: it comes at once, and has no end of its own."""
 
     @property
     def bound_s(self) -> float:
-        shortened_s = NOT_WATCHED_S if self.alert == "not watched" else None
-        return bound_s(self.alert, self.notice_s, 0 if self.is_worse else shortened_s)
+        if self.at_once or self.is_worse:
+            return bound_s(self.alert, self.notice_s, 0)
+        return bound_s(self.alert, self.notice_s, NOT_WATCHED_S if self.is_shortened else None)
+
+    @property
+    def is_shortened(self) -> bool:
+        return self.alert == "not watched" and not self.at_once
 
     @property
     def has_end(self) -> bool:
@@ -123,7 +130,7 @@ class Run:
     def prepare(self) -> None:
         drill, operator = self._drill, self._lab.operator
         self._step("prepare", drill.prepare)
-        shortened = drill.rings is not None and drill.rings.alert == "not watched"
+        shortened = drill.rings is not None and drill.rings.is_shortened
         if spec := drill.spec + SHORT_WAIT * shortened:
             operator.apply(spec)
         if "url" in spec:

@@ -114,6 +114,11 @@ def boot_clone(lab: Lab) -> None:
     lab.boot(lab.network.add("clone", lab.disks / lab.host.name))
 
 
+CLONE_IS_REFUSED = on(
+    "clone", "timeout 60 sh -c 'until journalctl -u quarterdeck | grep rekey; do sleep 1; done'"
+)
+
+
 def reboot(lab: Lab) -> None:
     boot_id = "cat /proc/sys/kernel/random/boot_id"
     before = lab.host.output(boot_id)
@@ -287,19 +292,22 @@ START_RESOLVER = on(
 USE_RESOLVER = tuple(write("/etc/resolv.conf", "nameserver 10.98.0.11\n", name) for name in HOSTS)
 REPORT_OFTEN = "systemd-run sh -c 'while qd heartbeat backup; do sleep 15; done'"
 TAKES_REPORTS = "until ls /var/spool/quarterdeck/*/*/socket; do sleep 1; done"
-REPORT_EACH_MINUTE = "systemd-run --on-calendar minutely --timer-property AccuracySec=1 qd heartbeat backup"
-IN_BERLIN = 'timezone = "Europe/Berlin"'
+REPORT_EACH_MINUTE = (
+    write("/srv/minutely", "while qd heartbeat backup; do sleep $((61 - $(date +%-S))); done\n"),
+    "systemd-run sh /srv/minutely",
+)
 
 
-def change_clocks_soon(lab: Lab) -> None:
-    """Gives all hosts a time zone Europe/Berlin whose summer begins in one to two minutes, and lasts two."""
-    now_s = time.time()
-    spring, autumn = (
-        time.strftime("%Y %b %d %H:%Mu", time.gmtime(now_s + later_s)) for later_s in (120, 240)
-    )
-    for machine in lab.network.machines:
-        machine.write("srv/zone", f"Zone Europe/Berlin 1 - CET {spring}\n2 - CEST {autumn}\n1 - CET\n")
-        machine.output("zic /srv/zone && ln -sf /usr/share/zoneinfo/Europe/Berlin /etc/localtime")
+def change_clocks_soon(before: str, after: str) -> Action:
+    """Gives all machines a time zone Europe/Berlin that changes within two minutes, as from `1 - CET` to `2 - CEST`."""
+
+    def install(lab: Lab) -> None:
+        at = time.strftime("%Y %b %d %H:%Mu", time.gmtime(time.time() + 120))
+        for machine in lab.network.machines:
+            machine.write("srv/zone", f"Zone Europe/Berlin {before} {at}\n{after}\n")
+            machine.output("zic /srv/zone && ln -sf /usr/share/zoneinfo/Europe/Berlin /etc/localtime")
+
+    return install
 
 
 # Patches

@@ -28,6 +28,7 @@ OWN_KERNEL = f"needs a machine with its own kernel ({STORAGE_ISSUE})"
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
 PUBLIC_SITES = "".join(check(name, f"https://{name}.example.test:8080/") for name in s.NAMES[:2])
+EACH_MINUTE = s.heartbeat("backup", "* * * * *", "30s", 'timezone = "Europe/Berlin"')
 ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
 
 
@@ -90,8 +91,10 @@ HOST = [
           do=unplug("web-2", "web-3"), cure=(site(s.WELL), boot("web-2", "web-3")),
           rings=Rings("host down", "web-1 lost contact, web-2, web-3", "no answer", DEATH_S),
           then=(site(s.BAD_GATEWAY), check_failed("shop", "502"))),
-    Drill("clone", prepare=s.boot_clone,
+    Drill("clone", prepare=(s.boot_clone, s.CLONE_IS_REFUSED),
           do=unplug("web-3"), cure=(boot("web-3"), unplug("clone")), rings=host_down("no answer"), lasts_s=60),
+    Drill("twins", do=("systemctl stop quarterdeck", s.boot_clone, s.all_alive, "systemctl start quarterdeck"),
+          cure=unplug("clone"), rings=Rings("not watched", "web-3", "10.98.0.14, 10.98.0.15", UNWATCHED_S, at_once=True)),
     Drill("snapshot-restored", prepare=(f"cp -a {s.STATE} /srv/snapshot", qd("run web-3 -- true"), pause(10)),
           do=unplug("web-3"), cure=(s.restore_snapshot, boot("web-3")), rings=host_down("no answer"),
           verify=(qd("run web-3 -- true"), shown("status", "all is well"), "! qd doctor | grep WRONG")),
@@ -234,8 +237,10 @@ ORDINARY = [
           do=("systemd-run chrt --idle 0 timeout 120 sh -c 'while :; do :; done'", shown("nodes", "degraded"))),
     Drill("laptop-sleeps", prepare=s.OPEN_CONSOLE, do=(freeze("console", "laptop"), pause(70), thaw("console", "laptop"))),
     Drill("schedule-moved", not_yet=f"the heartbeat rings at once ({CHECKS_ISSUE})"),
-    Drill("daylight-saving", prepare=s.change_clocks_soon, spec=s.heartbeat("backup", "* * * * *", "30s", s.IN_BERLIN),
-          do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(180)), verify=shown("checks", " up ")),
+    Drill("summer-time-begins", prepare=s.change_clocks_soon("1 - CET", "2 - CEST"), spec=EACH_MINUTE,
+          do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(120)), verify=shown("checks", " up ")),
+    Drill("summer-time-ends", prepare=s.change_clocks_soon("2 - CEST", "1 - CET"), spec=EACH_MINUTE,
+          do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(120)), verify=shown("checks", " up ")),
 ]
 # fmt: on
 
