@@ -268,6 +268,7 @@ ANSWERS: dict[str, Answer] = {
             "trouble": "what is wrong, the worst first: `node` and `mesh` (null: it concerns no single one), `subject`, "
             "`text`, `since_ms` (how long it has lasted; null: unknown)",
             "notes": "likewise what is worth knowing, though nothing is broken: a busy host, a silence, a wrong clock",
+            "unwatched": "the rows of `qd unwatched`",
         },
     ),
     "doctor": Answer(

@@ -200,9 +200,10 @@ async def _print_state(scope: Scope) -> None:
     """Prints how many nodes there are and everything that is wrong, worst first."""
     from agent.views.plain_text import describe_meshes
     from tui.cli.status import read_status, sentence
+    from tui.model.overview import without_lasting_notes
 
     status = await read_status(scope)
-    wrong = list(map(sentence, status.troubles))
+    wrong = list(map(sentence, without_lasting_notes(status.troubles)))
     if firing := status.fleet.firing:
         wrong.insert(0, f"{firing} alert{'s fire' if firing != 1 else ' fires'}; type alerts to see them")
     meshes = describe_meshes(row.data for row in status.fleet.rows.values())

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.trouble import DAEMON, Rank, Trouble, place, worst
+from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
@@ -233,6 +234,15 @@ def _marked(line: TroubleLine, first: Trouble) -> TroubleLine:
     is_unsent = first.rank == Rank.WARNING or (first.is_ignored and first.cause == DAEMON)
     rank = min(line.rank, AWAY) if first.is_blind_spot else line.rank
     return replace(line, rank=rank, is_blind_spot=first.is_blind_spot, is_unsent=is_unsent)
+
+
+def without_lasting_notes(troubles: Iterable[TroubleLine]) -> list[TroubleLine]:
+    """Returns the troubles for a first screen, which would else say for ever what a host never could watch."""
+    return [
+        each
+        for each in troubles
+        if each.view != UNWATCHED.name or each.is_blind_spot or not any(c.node for c in each.cases)
+    ]
 
 
 def all_is_well(troubles: Iterable[TroubleLine], words: str = "all is well") -> str:

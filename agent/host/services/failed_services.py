@@ -100,14 +100,10 @@ class FailedServices:
         await asyncio.wait([self._asked], timeout=wait_s)
 
     def unwatched(self) -> list[Unread]:
-        """Returns the sources that gave no answer to the last question of any kind."""
-        late = stuck("services", self._checked_at, STUCK_S)
-        found = [
-            each
-            for each in self._host_services.unread(None)
-            if not (each.is_absent and each.reason == NO_SYSTEMD)
-        ]
-        return [*found, *late] if self.is_reporter() else []
+        """Returns the sources that gave no answer to the last question of any kind, unless this host has no such thing."""
+        unread, not_there = self._host_services.unread(None), (NO_SYSTEMD, "DOCKER_HOST is")
+        found = [each for each in unread if not (each.is_absent and each.reason.startswith(not_there))]
+        return [*found, *stuck("services", self._checked_at, STUCK_S)] if self.is_reporter() else []
 
     async def check(self, *, asked: bool) -> None:
         """Looks for failed services, unless that was just done. `asked`: lists units and containers before they are due."""

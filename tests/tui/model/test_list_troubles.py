@@ -11,7 +11,7 @@ from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
 from tui.cli.status import sentence
-from tui.model.overview import overview
+from tui.model.overview import all_is_well, overview, without_lasting_notes
 
 ON_NAS = {"node": "nas", "node_id": f"{1:016x}", "mesh": "alpha"}
 
@@ -56,9 +56,18 @@ def test_each_trouble_is_named_with_its_place_and_reason() -> None:
 
 
 def test_check_that_nobody_probes_is_noted() -> None:
-    unknown = {"name": "api", "mesh": "alpha", "state": "unknown", "reason": "secret tok is missing"}
-    [found] = lines_of("checks", unknown)
-    assert found.is_note and sentence(found) == "api unknown: secret tok is missing"
+    unknown = {
+        "subject": "api",
+        "mesh": "alpha",
+        "kind": "check",
+        "reason": "secret tok is missing",
+        "lost": True,
+    }
+    [found] = lines_of("unwatched", unknown)
+    assert found.is_note and sentence(found) == "check api not watched: secret tok is missing"
+    assert all_is_well([found]) == "all is well, but not watched: check api"
+    never = lines_of("unwatched", {**ON_NAS, "subject": "/dev/sda", "reason": "no smartctl"})
+    assert all_is_well(never) == "all is well" and without_lasting_notes([found, *never]) == [found]
 
 
 def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:
@@ -114,7 +123,7 @@ def test_full_disk_is_on_the_first_screen_and_its_key_leads_to_it() -> None:
 def test_service_counts_as_its_alert_judges_it() -> None:
     unit = {**ON_NAS, "kind": "unit", "name": "shop.service"}
     [ignored] = lines_of("daemons", {**unit, "state": "failed", "failing": False})
-    assert ignored.is_note and sentence(ignored) == "shop.service on nas failed"
+    assert ignored.is_note and sentence(ignored) == "shop.service on nas failed; nothing is sent"
     [between_crashes] = lines_of("daemons", {**unit, "state": "running", "failing": True})
     assert not between_crashes.is_note and sentence(between_crashes) == "shop.service on nas crash looping"
 

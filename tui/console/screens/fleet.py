@@ -20,7 +20,7 @@ from tui.console.trouble_poll import PanePoll, TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
-from tui.model.overview import TroubleLine, all_is_well, overview, recovered
+from tui.model.overview import TroubleLine, all_is_well, overview, recovered, without_lasting_notes
 from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
 from tui.model.trouble_text import trouble_lines
 
@@ -93,6 +93,7 @@ class FleetView(PanedTable):
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
             notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
+        troubles = without_lasting_notes(troubles)
         app.filled_views |= self.lookout.filled_views()
         looked_ms = app.looks.ago_ms
         over = (
