@@ -77,11 +77,14 @@ class Evaluation:
         self._ends_seen = known_alerts.ends
 
     def set_rules(self, rules: Iterable[Rule]) -> None:
-        """Takes the alerts of a new spec."""
-        self._rules = {rule.name: rule for rule in rules}
+        """Takes the alerts of a new spec. A new `for` also counts for the matches that wait."""
+        before, self._rules = self._rules, {rule.name: rule for rule in rules}
         for key in [key for key in self.matches if key[0] not in self._rules]:
             del self.matches[key]
             self.pending.pop(key, None)
+        for key, waiting in self.pending.items():
+            longer_s = self._rules[key[0]].for_s - before[key[0]].for_s
+            self.pending[key] = msgspec.structs.replace(waiting, until_s=waiting.until_s + longer_s)
         self.next_s = 0.0
 
     # --- matches
