@@ -178,7 +178,7 @@ class AlertLoop:
         view, awaits_news = self.evaluator.views.get(name), False
         try:
             rows, silent = await self._remote_rows.rows(name)
-            unlisted = [] if view is None else self.evaluator.unlisted_alerts(view, rows, silent)
+            unlisted = [] if view is None else self.evaluator.ends.unlisted(view, rows, silent)
             whole = (
                 await self._remote_rows.whole_list(name, [each.node_id for each in unlisted])
                 if unlisted
@@ -202,7 +202,7 @@ class AlertLoop:
         if not alert.is_firing and not alert.is_event:
             return alert
         if alert.cause != DEAD or alert.node_id is None:
-            return await self._remote_rows.with_details(alert, self.evaluator.ports_of(alert))
+            return await self._remote_rows.with_details(alert, self.evaluator.match_of(alert).serves)
         alert, names = await asyncio.gather(
             self._remote_rows.with_details(alert), self._alerts.last_daemons(alert.node_id)
         )

@@ -7,13 +7,14 @@ Only the notifier writes records and sends. `alert_loop` does the I/O; `tests/si
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
 from agent.alerts import holds
 from agent.alerts.alert_record import LISTED_MAX, Alert, AlertKey, KnownAlerts, causes_of, new_alert_id
 from agent.alerts.blame import Blame, Seat, is_silent
+from agent.alerts.ends import Ends, WholeList
 from agent.alerts.evaluation import (
     FIRING_MAX,
     FLAPS,
@@ -29,10 +30,9 @@ from agent.alerts.match_groups import MatchGroups
 from agent.alerts.matchers import RuleMatcher, ViewRows, has_current_state, is_passing
 from agent.alerts.muting import Muting, RowsBehind
 from agent.alerts.partition import Peers
-from agent.alerts.row_matches import removal_text, troubles_of
 from agent.chain.admin.admin_state import AdminState
 from agent.core.lists import LISTS
-from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, PAUSED, Rank, Trouble, death
+from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, PAUSED, Trouble, death
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.views.fleet import NodeRow
 from agent.views.registry import LocatorError
@@ -53,15 +53,6 @@ FIRST_CONTACT_MS = 120_000
 """Milliseconds after the first contact was added in which a first look at a view shows what was wrong before."""
 WORSE_AFTER_S, OTHER_STATE_S = 10.0, 60.0
 """Seconds for which a further step has to last, and one that is another state, unless the rule's `for` is shorter."""
-REMOVED_AFTER_S = 4.0
-"""Seconds for which a thing has to be gone: a container that is made anew is, for a moment."""
-
-
-class WholeList(NamedTuple):
-    """All rows of a view, also those that are well or ignored, and the names of the nodes that may have more."""
-
-    rows: Iterable[Any] = ()
-    unsure: Collection[str] = ()
 
 
 class Evaluator:
@@ -88,12 +79,11 @@ class Evaluator:
             known_alerts, lambda key, began_ms: new_alert_id(seat.mesh, key, began_ms, seat.node)
         )
         self._groups = MatchGroups(self.evaluation, self.blame.place)
+        self.ends = Ends(known_alerts, self._groups, self.blame, self._is_forgotten)
         self._start_timeouts_s = start_timeouts_s
         self.rules: dict[str, AlertRule] = {}
         self.former: dict[str, AlertRule] = {}
         """Rules that have left the spec, and whose receivers this node has yet to tell so."""
-        self._rewritten: dict[str, RuleMatcher] = {}
-        """For the id of an alert whose `when` has changed since it began: the earlier condition."""
         self.state = AdminState()
         self.views: dict[str, ViewRows] = {}
         self._matchers: dict[str, RuleMatcher] = {}
@@ -102,7 +92,6 @@ class Evaluator:
         self._muted_causes: dict[str, tuple[str, str | None]] = {}
         """Cause and node of each alert that an operator has acked or silenced, by its id."""
         self._absent_since: dict[str, float] = {}
-        self._gone_since: dict[AlertKey, float] = {}
         self._worse_since: dict[str, float] = {}
         self._figures_read_s = 0.0
         self._ends_from_s = 0.0
@@ -128,12 +117,7 @@ class Evaluator:
             if key[0] in elsewhere:  # the rule now uses another view
                 self.evaluation.clear(key, now)
         earlier, self._matchers = self._matchers, {each.name: each for each in matchers}
-        self._rewritten = {
-            alert.id: self._rewritten.get(alert.id, old)
-            for alert in self.known_alerts.all_firing()
-            if (old := earlier.get(alert.name)) and alert.name in self.rules
-            if alert.id in self._rewritten or old.when != self.rules[alert.name].when
-        }
+        self.ends.rules_changed(earlier, self._matchers)
         self.views = {
             view: ViewRows(view, matchers, self._start_timeouts_s)
             for view in {"fleet", *(each.view for each in matchers)}
@@ -217,65 +201,10 @@ class Evaluator:
         whole: WholeList | None = None,
     ) -> None:
         """Evaluates the rows of a view other than the fleet. `silent`: names of the nodes that didn't answer. `whole` is
-        needed if there are `unlisted_alerts`, unless the rows are all."""
+        needed for `Ends.unlisted` alerts, unless the rows are all."""
         view.put_all(rows, self._groups, now)
         self._first_read_ms.setdefault(view.view, now.ms)
-        gone, whole = self._gone(view, view.rows, silent), whole or WholeList(rows)
-        others = {name: row for row in whole.rows for name in _names_of(row, now)} if gone else {}
-        self._gone_since = {key: at_s for key, at_s in self._gone_since.items() if key[1] not in view.rows}
-        for key, about in gone.items():
-            if self._needs_evidence(view, key):
-                row = others.get(key[1]) or others.get(_anywhere(about.subject))
-                view.unlisted[self._groups.group_of(key)[1]] = row
-                if row is not None and row.id == key[1] and troubles_of(row, now.s)[0].rank >= Rank.FAILING:
-                    continue
-                is_unsure = bool(whole.unsure) if about.node_id is None else about.node in whole.unsure
-                if row is None and (
-                    is_unsure or now.s < self._gone_since.setdefault(key, now.s) + REMOVED_AFTER_S
-                ):
-                    continue
-            self._gone_since.pop(key, None)
-            self._groups.clear(key, now)
-        firing = {alert.row for alert in self.known_alerts.all_firing()}
-        view.unlisted = {key: row for key, row in view.unlisted.items() if key in firing}
-
-    def unlisted_alerts(
-        self, view: ViewRows, rows: Iterable[Any], silent: Collection[str]
-    ) -> list[Alert | Trouble]:
-        """Returns the alerts that have none of these rows, so that only the whole list says if they are cured or removed."""
-        gone = self._gone(view, {row.id for row in rows}, silent)
-        return [about for key, about in gone.items() if self._needs_evidence(view, key)]
-
-    def _gone(
-        self, view: ViewRows, listed: Container[str], silent: Collection[str]
-    ) -> dict[AlertKey, Alert | Trouble]:
-        """Returns the matches and alerts of a view whose node has answered without their row."""
-        if view.view == "meshes":
-            return {}  # a mesh that is no longer listed has not recovered
-        names, groups = {alert.name for alert in view.alerts}, self._groups
-        is_shared = LISTS[view.view].asks == "nobody"
-        found: dict[AlertKey, Alert | Trouble] = {
-            alert.key: alert
-            for alert in self.known_alerts.all_firing()
-            if alert.cause != CUT_OFF and not groups.rows_of(alert.key)
-            if alert.cause != DEAD or self._has_answer(alert, silent)
-        }
-        return {
-            key: about
-            for key, about in (found | groups.rows).items()
-            if key[0] in names and key[1] not in listed
-            if (not silent if is_shared else self._has_answer(about, silent))
-        }
-
-    def _needs_evidence(self, view: ViewRows, key: AlertKey) -> bool:
-        alerts = self.known_alerts.firing_for(self._groups.group_of(key))
-        return any(not _ends_unlisted(view.view, alert) for alert in alerts)
-
-    def _has_answer(self, about: Alert | Trouble, silent: Collection[str]) -> bool:
-        """Returns True if the node that knows this row has answered, or was forgotten and will never answer."""
-        if about.node_id is None:
-            return not silent
-        return about.node not in silent and (self._sees(about) or self._is_forgotten(about.node_id))
+        self.ends.clear_gone(view, silent, whole or WholeList(rows), now)
 
     def _is_forgotten(self, node_id: str) -> bool:
         known = self.state.nodes.get(node_id)
@@ -385,7 +314,7 @@ class Evaluator:
             alert, doubtful=self.blame.is_doubtful(alert, match, now), is_untimed=self.has_wrong_clock
         )
         if alert.cause != DEAD or alert.node_id is None:
-            ports = set(self.ports_of(alert))
+            ports = set(self.match_of(alert).serves)
             checks = {each.subject for each in matches if ports.intersection(each.needs)} if ports else ()
             return replace(alert, checks=sorted(checks)[:LISTED_MAX])
         paused = {each.text for each in matches if each.cause == PAUSED}
@@ -395,47 +324,11 @@ class Evaluator:
             details=[*alert.details, *sorted(paused)[:1]],
         )
 
-    def ports_of(self, alert: Alert) -> tuple[str, ...]:
-        match = self.evaluation.matches.get(alert.key)
-        return () if match is None else match.serves
-
     def _ended(self, alert: Alert, now: Now) -> Alert:
-        """Returns an alert that ends, with the sentence about that."""
-        matcher, row, earlier = (
-            self._matchers.get(alert.name),
-            self.row_of(alert),
-            self._rewritten.get(alert.id),
-        )
-        if matcher is None:
+        if (matcher := self._matchers.get(alert.name)) is None:
             return alert
         alert = replace(alert, is_untimed=alert.is_untimed or self.has_wrong_clock)
-        if earlier is not None and (
-            earlier.view != matcher.view
-            or (
-                not self._sees(alert)
-                if alert.cause == DEAD
-                else row is not None and earlier.matches(row, now.s)
-            )
-        ):
-            return replace(alert, removed=True, end=removal_text(alert, "the alert's `when` was changed"))
-        if alert.cause == DEAD:
-            is_removed = not self._sees(alert)
-        elif row is None:
-            is_removed = self._is_forgotten(alert.node_id or "") or not _ends_unlisted(matcher.view, alert)
-        else:
-            is_removed = matcher.trouble_of(row, now.s).is_ignored
-        alert = replace(alert, removed=is_removed and alert.cause != CUT_OFF)
-        return replace(alert, end=matcher.end_text(alert, row, now.s)[:1024])
-
-    def row_of(self, alert: Alert) -> Any:
-        """Returns the present row of an alert, or that of its node if that was dead; None if it has gone."""
-        if alert.cause == DEAD:
-            return self._fleet.get(alert.node_id or "")
-        if (matcher := self._matchers.get(alert.name)) is None:
-            return None
-        view = self.views[matcher.view]
-        grouped = (row for row in view.rows.values() if troubles_of(row, row.received)[0].group == alert.row)
-        return view.rows.get(alert.row) or view.unlisted.get(alert.row) or next(grouped, None)
+        return self.ends.worded(alert, matcher, self.views, now)
 
     def daemons_behind(self, alert: Alert) -> set[str]:
         """Returns the names of the daemons whose rows belong to an alert about a dead node."""
@@ -614,20 +507,3 @@ class Evaluator:
                 rows[view.view] = view.rows.get(each[1], rows.get(view.view))
             found.append((match.subject, rows))
         return found
-
-
-def _ends_unlisted(view: str, alert: Alert) -> bool:
-    """Returns True if the end of an alert needs no row."""
-    watch = LISTS[view].watch if view in LISTS else None
-    return alert.cause in (DEAD, CUT_OFF) or (watch is not None and watch.ends_unlisted(alert.state))
-
-
-def _anywhere(subject: str) -> str:
-    return f"anywhere {subject}"
-
-
-def _names_of(row: Any, now: Now) -> list[str]:
-    """Returns the names under which a row is evidence for the end of an alert."""
-    trouble = troubles_of(row, now.s)[0]
-    has_moved = trouble.moves and trouble.is_current and trouble.rank < Rank.FAILING
-    return [row.id, *filter(None, (trouble.group, has_moved and _anywhere(trouble.subject)))]

@@ -270,8 +270,6 @@ class ViewRows:
         self.alerts = [alert for alert in alerts if alert.view == view]
         self.rechecked = [alert for alert in self.alerts if alert.needs_recheck]
         self.rows: dict[str, Any] = {}
-        self.unlisted: dict[str, Any] = {}
-        """For alerts whose row isn't among these: the row that the whole list has."""
         self._near_since_s: dict[AlertKey, float] = {}
         """Since when the figure of a firing alert has been just short of its threshold."""
         self._matched_s: dict[AlertKey, float] = {}

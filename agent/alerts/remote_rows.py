@@ -8,7 +8,7 @@ from typing import Any
 
 from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
-from agent.alerts.evaluator import WholeList
+from agent.alerts.ends import WholeList
 from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
 from agent.core.lists.failures import FAILURES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.alerts import blame, evaluator, notices
+from agent.alerts import blame, ends, evaluator, notices
 from agent.alerts.alert_record import KnownAlerts
 from agent.alerts.muting import Muting
 from agent.core.lists.trouble import Trouble
@@ -45,7 +45,7 @@ def take_no_answer_for_an_empty_list(patch):
 
 
 def take_a_removal_for_a_cure(patch):
-    patch.setattr(evaluator, "_ends_unlisted", lambda view, alert: True)
+    patch.setattr(ends, "_ends_unlisted", lambda view, alert: True)
 
 
 def take_a_late_answer_for_trouble(patch):
@@ -71,7 +71,7 @@ def ring_for_a_unit_and_for_its_check(patch):
         (mute_a_turn_for_ever, "hanging job", "lost"),
         (say_nothing_of_worse, "ack", "lost"),
         (believe_alerts_from_the_future, "wrong clock", "lost"),
-        (take_no_answer_for_an_empty_list, "calm", "not over"),
+        (take_no_answer_for_an_empty_list, "slow host", "not over"),
         (take_a_removal_for_a_cure, "calm", "wrong end"),
         (take_a_late_answer_for_trouble, "slow host", "false"),
         (ring_for_a_unit_and_for_its_check, "calm", "too many"),

@@ -6,9 +6,11 @@ import msgspec
 import pytest
 
 from agent.alerts import holds
+from agent.alerts.ends import WholeList
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.spec.builtin_alerts import rules_in_force
 from agent.spec.parser import read_spec
+from agent.views.registry import VIEWS
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, about, rule
 from tests.agent.alerts.test_check_matches import check, on
@@ -99,6 +101,18 @@ def test_last_known_row_neither_begins_nor_ends_an_alert():
     assert len(mesh.titles(5)) == 1
     mesh.daemons = [unit("running", ago_ms=5000)]
     assert mesh.titles(300) == []
+
+
+def test_pool_that_can_no_longer_be_read_is_not_cured():
+    mesh, pool = watched(), {"kind": "pool", "name": "tank", "state": "failing"} | about(2)
+    mesh.hardware = [pool]
+    mesh.titles(70)
+    view, whole = (
+        mesh.evaluator.views["hardware"],
+        WholeList(VIEWS["hardware"].items([pool | {"state": "unknown"}], 0.0)),
+    )
+    mesh.evaluator.put_rows(view, [], (), mesh.now, whole)
+    assert mesh.evaluator.due_changes(mesh.evaluator.rules, mesh.now) == []
 
 
 def test_figure_that_is_not_known_ends_nothing():

@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
+from agent.alerts.ends import WholeList
 from agent.alerts.evaluation import Now
-from agent.alerts.evaluator import Evaluator, WholeList
+from agent.alerts.evaluator import Evaluator
 from agent.alerts.notifier_election import WRONG_CLOCK, Candidate
 from agent.chain.admin.admin_state import AdminState, Job
 from agent.checks.check_node import BACK_S

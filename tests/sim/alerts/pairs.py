@@ -54,7 +54,7 @@ class Truth:
 
 
 class Pairs:
-    """One circumstance, and one or two troubles that begin before, with or after it. In the end all is repaired."""
+    """One circumstance, and up to three troubles that begin before, with or after it. In the end all is repaired."""
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -74,7 +74,7 @@ class Pairs:
         world, rng = self.world, self.rng
         world.run(70)
         self._begin_circumstance()
-        first, *second = rng.sample(TROUBLES, rng.choice((1, 2)))
+        first, *second = rng.sample(TROUBLES, rng.choice((1, 2, 2, 3)))
         self._begin(first)
         world.run(rng.choice((1, LASTS_S)))
         self._meanwhile()
