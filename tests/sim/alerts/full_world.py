@@ -152,15 +152,15 @@ class FullAgent(Agent):
         }
         disk["since_ms"] = self._lasted_ms("disk")
         lost = Listing.of(source_rows([*self.units.unread(), *self.containers.unread()], ())).rows
+        good = (each.source for each in (self.units, self.containers) if not each.reason)
+        seen = [{"subject": name, "kind": "source", "state": "watched"} for name in good]
         rows = {
             "daemons": [
                 {**msgspec.to_builtins(row), "age_ms": row.since_ms, "agent_age_ms": agent_age_ms}
                 for row in self.services
             ],
             "disks": [disk] * ("disk" not in host.removed),
-            "unwatched": []
-            if host.is_old
-            else lost or [{"subject": "systemd", "kind": "source", "state": "watched"}],
+            "unwatched": [] if host.is_old else [*lost, *seen],
         }
         return {view: [row | host.about for row in of] for view, of in rows.items()}
 
