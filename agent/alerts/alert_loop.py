@@ -179,11 +179,7 @@ class AlertLoop:
         try:
             rows, silent = await self._remote_rows.rows(name)
             unlisted = [] if view is None else self.evaluator.ends.unlisted(view, rows, silent)
-            whole = (
-                await self._remote_rows.whole_list(name, [each.node_id for each in unlisted])
-                if unlisted
-                else None
-            )
+            whole = await self._remote_rows.whole_list(name, unlisted)
             if view is not None and view is self.evaluator.views.get(name):
                 self.evaluator.put_rows(view, rows, silent, _now(), whole)
                 rules = {rule.name for rule in view.alerts}

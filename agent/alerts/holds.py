@@ -26,7 +26,9 @@ PLANNED = Hold(
 )
 SILENCED = Hold("silenced", "the silence ends")
 ACKED = Hold("acked by {}", "it ends or gets worse")
-COVERED = Hold("another alert has reported its cause", "that alert ends")
+COVERED = Hold(
+    "another alert has reported its cause", "that alert has ended, and this one has had time to end with it"
+)
 ANOTHER_COMES = Hold("another alert is about to report its cause", "that one is sent, or is over")
 SERVICE_COMES = Hold("a failed service on its port may explain it", "a minute has passed")
 COMPANY_COMES = Hold("other checks of its host or origin may join it", "15 s have passed")

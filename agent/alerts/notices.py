@@ -40,6 +40,8 @@ TOGETHER_MS = 15_000
 """Milliseconds for which a message waits for others of its company: ten seconds, and one look at their list."""
 SERVICE_KNOWN_MS, SERVICE_WAIT_MS = 10_000, 65_000
 """Milliseconds after a check went down by which a failed service on its port is known, and has an alert."""
+BLIND_SPOT_LAG_MS = 30_000
+"""Milliseconds by which a source may be seen again later than another that the same cause had hidden."""
 FORMER_MS = 600_000
 """Milliseconds in which the last sender of a rule that has left the spec tells its receivers so."""
 _NOTHING = ""
@@ -414,7 +416,8 @@ class Round:
         if self._is_momentary(other):
             is_same_time = abs(other.began_ms - alert.began_ms) <= SAME_TIME_MS
             return is_same_time and (alert.is_event or not other.is_event)
-        lag_ms = self._evaluator.match_of(alert).lag_ms
+        match = self._evaluator.match_of(alert)
+        lag_ms = match.lag_ms
         if lag_ms and alert.state != EXPIRING and alert.began_ms - other.began_ms > SAME_TIME_MS + lag_ms:
             return False  # they didn't fail together, so that the other may last for another reason by now
         if other.over_ms is None:
@@ -425,6 +428,7 @@ class Round:
             return False
         if alert.over_ms is not None:
             return alert.cause == DEAD or alert.over_ms <= other.over_ms + SAME_TIME_MS
+        lag_ms = min(lag_ms, BLIND_SPOT_LAG_MS) if match.is_blind_spot else lag_ms
         return not self._has_come(other.over_ms + SAME_TIME_MS + lag_ms, lag_ms)
 
     def _is_momentary(self, alert: Alert) -> bool:

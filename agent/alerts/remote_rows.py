@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
@@ -13,12 +13,26 @@ from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.trouble import Trouble
 from agent.mesh.federation.federation import Federation
 from agent.rpc.judged_rows import judged_rows, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from agent.views.meshes import mesh_rows
 from agent.views.registry import SECOND_NAMES, VIEWS
+from discovery.errors import QuarterdeckError
+
+WHOLE_EVERY_S = 30.0
+
+
+class _Whole(NamedTuple):
+    """The last whole list of a view, the alerts that needed it, since when they do, and when it was read."""
+
+    wanted: frozenset[tuple[str | None, str]]
+    first_s: float
+    read_s: float
+    found: WholeList
 
 
 class RemoteRows:
@@ -35,6 +49,7 @@ class RemoteRows:
         self._federation = federation
         self._sources = sources
         self._rules = rules
+        self._whole: dict[str, _Whole] = {}
 
     async def with_details(self, alert: Alert, ports: Collection[str] = ()) -> Alert:
         """Returns an alert that begins, with what other nodes know of its cause. Takes a few seconds at most."""
@@ -67,10 +82,25 @@ class RemoteRows:
             rows = failures_for_alerts(rows, now, everybody_here=everybody_here)
         return rows, silent
 
-    async def whole_list(self, view: str, nodes: Collection[str | None]) -> WholeList:
-        """Returns all rows of a list, at least for these nodes. None among them stands for all."""
-        spec, asked = LISTS[view], tuple(sorted({node for node in nodes if node}))
-        is_narrow = spec.asks != "nobody" and None not in nodes
-        found = await whole_list(self._sources.gather, spec, self._mesh, asked if is_narrow else None)
+    async def whole_list(self, view: str, alerts: Collection[Alert | Trouble]) -> WholeList:
+        """Returns all rows of a list, as far as the end of these alerts needs them. That costs hosts more, so it is
+        read less and less often while the same alerts wait, as for a timer's job that runs again."""
+        wanted, now = frozenset((each.node_id, each.subject) for each in alerts), time.monotonic()
+        last = self._whole.pop(view, None)
+        if not wanted:
+            return WholeList()
+        first_s = last.first_s if last is not None and last.wanted == wanted else now
+        if last is None or now - last.read_s >= min(WHOLE_EVERY_S, (now - first_s) / 3):
+            last = _Whole(wanted, first_s, now, await self._read_whole(LISTS[view], alerts))
+        self._whole[view] = last
+        return last.found
+
+    async def _read_whole(self, spec: ListSpec[Any], alerts: Collection[Alert | Trouble]) -> WholeList:
+        nodes = {each.node_id or "" for each in alerts}
+        asked = tuple(sorted(nodes)) if spec.asks != "nobody" and all(nodes) else None
+        try:
+            found = await whole_list(self._sources.gather, spec, self._mesh, asked)
+        except QuarterdeckError:
+            return WholeList(unsure={each.node or "" for each in alerts})
         unsure = {*found.missing.names, *(each.node for each in found.unread if not each.is_absent)}
-        return WholeList(VIEWS[view].items(found.rows, time.monotonic()), unsure)
+        return WholeList(VIEWS[spec.name].items(found.rows, time.monotonic()), unsure)

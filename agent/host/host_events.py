@@ -31,6 +31,8 @@ CLOCK_WAIT_MS = 120_000
 """Time after a boot in which the clock has to be synchronised, for the length of the outage to be known."""
 FIRST_WAIT_MS = 180_000
 """Time after a boot in which a host may still find one that has been up for longer."""
+SAME_BOOT_MS = 10_000
+"""Hosts that boot within this time may all count as the first: their reports of uptimes aren't more exact."""
 CLOCK_STEP_MS = 2_000
 """Difference from which on the time of a boot is corrected. It identifies the row, so it must not jitter."""
 LOOK_EVERY_S = 1.0
@@ -88,7 +90,7 @@ class HostEvents:
                     event.at_ms = wall_ms() - up_ms
                 if up_ms <= CLOCK_WAIT_MS and self.last_record_ms is not None and is_clock_synchronised():
                     event.down_ms = outage_ms(self.last_record_ms, event.at_ms)
-            event.first_up = event.first_up and all(other <= up_ms for other in uptimes_ms())
+            event.first_up = event.first_up and all(other <= up_ms + SAME_BOOT_MS for other in uptimes_ms())
             self._journal.set(EVENTS_FACT, self._events)
             await asyncio.sleep(LOOK_EVERY_S)
 

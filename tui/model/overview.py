@@ -113,11 +113,15 @@ def overview(
     dead = {row.id for row in nodes if row.state == "dead"}
     found = [*notes, *_nodes(nodes, now, meshes, lists.get("daemons", ()))]
     found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead)]
-    listed = {case.subject for trouble in found if trouble.rank < AWAY for case in trouble.cases}
-    listed.update(name for trouble in found if trouble.rank < AWAY for name in trouble.names)
-    listed.update(
-        t.subject for of in lists.values() for row in of for t in row.troubles if t.rank > Rank.NOTE
-    )
+    listed: dict[str, set[str]] = {}
+    for trouble in (each for each in found if each.rank < AWAY):
+        for name in trouble.names:
+            listed.setdefault(name, set()).add("")
+        for case in trouble.cases:
+            listed.setdefault(case.subject, set()).add(case.node if case.node != case.subject else "")
+    for name, of in lists.items():
+        for each in (t for row in of for t in row.troubles if t.rank > Rank.NOTE):
+            listed.setdefault(each.subject, set()).add((LISTS[name].asks != "nobody" and each.node) or "")
     alerts = list(alerts)
     sent = {alert.subject for alert in alerts if alert.state != "over"}
     found = [
@@ -269,13 +273,13 @@ def _case(row: ReportedRow, subject: str, now: float) -> Case:
     return Case(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
 
 
-def _alerts(alerts: Iterable[AlertRow], listed: Container[str], now: float) -> list[TroubleLine]:
-    """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles, which aren't repeated.
-    Neither is the same text under the name of another alert."""
+def _alerts(alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: float) -> list[TroubleLine]:
+    """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles with their nodes (empty: any),
+    which aren't repeated. Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
     said: dict[str, str] = {}
     for alert in sorted(alerts, key=lambda alert: alert.name != "host down"):
-        if alert.state != "firing" or alert.subject in listed:
+        if alert.state != "firing" or listed.get(alert.subject, set()) & {"", alert.node}:
             continue
         if said.setdefault(alert.reason or alert.id, alert.name) == alert.name:
             names.setdefault(alert.name, []).append(alert)

@@ -133,7 +133,7 @@ def service_troubles(row: AnyService) -> Iterator[Trouble]:
         else None,
         causes=(same_row("daemons", f"{row.mesh}/{row.name}"),),
         missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
-        is_current=not is_lost,
+        is_current=not is_lost and row.state not in ("starting", "restarting"),  # it may fail again
         wait_s=_wait_s(row),
         is_ignored=not is_lost and _rank(row, False) == Rank.NOTE,
         moves=row.kind == "daemon",

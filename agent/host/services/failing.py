@@ -102,6 +102,7 @@ class FailingServices:
             return False
         known.restarts, known.run_ms, known.seen_s = row.restarts, run_ms, now_s
         self._crashes[key] = known
-        is_looping = known.count >= LOOP_CRASHES and run_ms < CALM_MS + 2 * known.longest_ms
+        hangs_again = row.state == "starting" and known.count > 1 and (row.since_ms or 0) >= CALM_MS
+        is_looping = (known.count >= LOOP_CRASHES or hangs_again) and run_ms < CALM_MS + 2 * known.longest_ms
         known.looping = row if is_looping else None
         return is_looping

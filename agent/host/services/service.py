@@ -68,6 +68,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Ports of checks on which it listens, or last did."""
 
 
+CRASHED = "restarted after a crash: "
 UNREAD_CRASH = "its exit status could not be read"
 """Reason of a restart whose cause got no answer. It counts as a crash, unless the last end that was read was clean."""
 
@@ -76,9 +77,7 @@ def with_crash(row: Service, reason: str | None) -> Service:
     """Marks a service that was restarted after a crash with this reason, unless it has a worse problem now."""
     if reason is None or row.bad or row.state not in ("running", "starting"):
         return row
-    return msgspec.structs.replace(
-        row, reason=f"restarted after a crash: {reason}", health="degraded", bad=True
-    )
+    return msgspec.structs.replace(row, reason=CRASHED + reason, health="degraded", bad=True)
 
 
 def aged(row: Service, ago_ms: int | None) -> Service:

@@ -24,6 +24,7 @@ from agent.host.services.journalctl import (
 )
 from agent.host.services.process_table import user_of
 from agent.host.services.service import (
+    CRASHED,
     START_CHECK_S,
     Service,
     State,
@@ -149,7 +150,7 @@ class SystemdServices:
 
     async def _read(self, question: str, ask: Ask, wait_s: float | None = None) -> Report[Service]:
         """Asks each manager. Without an answer its last known services stay."""
-        found: dict[str, Service] = {}
+        found, unread = dict[str, Service](), list[Unread]()
         readings = self._readings.setdefault(question, {})
         for own in (True, False) if os.geteuid() else (False,):
             reading = readings.setdefault(own, Reading("systemd --user" if own else "systemd", []))
@@ -163,15 +164,25 @@ class SystemdServices:
                     *(aged(row, failed.age_ms) for row in failed.value),
                     *(row for row in rows if not row.bad),
                 ]
+            age_ms = failed.age_ms if reading.age_ms is None else reading.age_ms
+            unread += [msgspec.structs.replace(each, age_ms=age_ms) for each in reading.unread()]
             for row in rows:
                 found.setdefault(row.name, row)
-        return Report(list(found.values()), unread=self.unread(question))
+        return Report(list(found.values()), unread=unread)
 
     async def _failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
         units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
-        if crashes := await self._crashes.recent(manager):
-            units += [unit for unit in await manager.services() if unit.name in crashes]
-        last = self._readings["failed"][manager.bus.own]
+        last, crashes = self._readings["failed"][manager.bus.own], await self._crashes.recent(manager)
+        # a crash counts until the service has come up again, however long its start takes
+        starting = {
+            row.name: (row.reason or "").removeprefix(CRASHED)
+            for row in last.value
+            if row.state == "starting"
+        }
+        for unit in await manager.services() if crashes or starting else ():
+            if unit.name in starting and unit_state(unit.active, unit.sub) == "starting":
+                crashes = {unit.name: starting[unit.name], **crashes}
+            units += [unit] * (unit.name in crashes)
         old = _old_failures(last) if is_unchanged and not last.reason else {}
         rows = [await self._row(manager, unit, None) for unit in units if unit.name not in old]
         old = _old_failures(last) if old else {}  # their age includes the time that this took

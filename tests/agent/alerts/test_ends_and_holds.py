@@ -51,6 +51,17 @@ def test_unit_that_is_gone_or_ignored_ends_as_removed(after):
     assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_removal
 
 
+def test_job_of_a_timer_that_only_begins_again_is_not_cured():
+    mesh = watched()
+    mesh.daemons = [unit()]
+    mesh.titles(70)
+    for state in ("starting", "failed", "starting"):
+        mesh.daemons = [unit(state)]
+        assert mesh.titles(300) == []
+    mesh.daemons = [unit("stopped")]
+    assert mesh.titles() == ["a: over: service failed: nginx.service on n2"]
+
+
 def test_container_that_is_made_anew_was_not_removed():
     mesh = watched()
     mesh.daemons = [unit()]
@@ -262,6 +273,14 @@ def test_what_one_cause_hides_on_a_host_is_one_message_after_a_quarter_of_an_hou
     mesh.unwatched = [lost(name, lost=False, state="watched") for name in ("systemd", "podman")]
     ((_, _, end),) = mesh.messages(400)
     assert "is watched again" in end
+
+
+def test_source_that_stays_hidden_rings_soon_after_the_other_is_back():
+    mesh = watched()
+    mesh.unwatched = [lost(since_ms=1000), lost("podman")]
+    assert mesh.titles(930) == ["a: not watched: systemd on n2"]
+    mesh.unwatched = [lost(lost=False, state="watched"), lost("podman")]
+    assert mesh.titles(50) == ["a: over: not watched: systemd on n2", "a: not watched: podman on n2"]
 
 
 def test_host_that_dies_explains_what_it_could_not_see():

@@ -84,3 +84,11 @@ def test_crash_loop_lasts_through_a_lapse_of_its_engine(lapse) -> None:
         row = unit("shop", kind="container", state="running", restarts=restarts, since_ms=3000, **more)
         verdicts += [each.failing for each in judge.judged([row], restarts * 10.0)]
     assert verdicts == [False] * 2 + [True] * 9
+
+
+def test_service_that_never_comes_up_is_failing_from_its_second_start_that_hangs() -> None:
+    judge, verdicts = FailingServices(()), []
+    for now_s in range(0, 270, 30):
+        row = unit(state="starting", restarts=1 + now_s // 90, since_ms=now_s % 90 * 1000)
+        verdicts += [each.failing for each in judge.judged([row], now_s)]
+    assert verdicts == [False] * 4 + [True] * 5
