@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agent.alerts import holds
 from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, NEVER, OVER, Now
 from agent.alerts.evaluator import Evaluator
@@ -114,7 +115,7 @@ class Delivery:
         look = Round(self._evaluator, self._receivers_for, sending, now)
         if (leads or self._evaluator.former) and self._evaluator.may_notify:
             look.run(leads)
-        self.holds = look.holds
+        self.holds = look.holds | {notice.alert.id: holds.ON_ITS_WAY for notice in look.notices}
         for queue in self._queues.values():
             queue.waiting = []
         for notice in look.notices:

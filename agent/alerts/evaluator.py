@@ -389,7 +389,7 @@ class Evaluator:
         is_same = alert.owed and causes_of(match) == causes_of(alert)
         if alert.cause == CUT_OFF:
             is_same = list(match.causes) == alert.causes
-        if not is_same:
+        if not is_same or match.is_blind_spot:
             return replace(alert, **described_by(match))
         text = (match.text + "".join(alert.text.partition(FLAPS)[1:]))[:1024]
         return alert if text == alert.text else replace(alert, text=text)

@@ -36,8 +36,10 @@ OUTAGE_COMES = Hold(
     "a message about an outage of all hosts may cover it", "the hosts have had their time to start"
 )
 OTHER_SENDER = Hold("another host may have sent its end", "this host has been in contact again for 10 s")
+AGAIN = Hold("its trouble has come again, so its end would be untrue", "that is over, or has been reported")
 FLAPPING = Hold("it flaps, so its end waits", "it has been well for a while; 5 minutes at most")
 NO_RECEIVER = Hold("its rule has no receiver", "a contact or `to` is added")
+ON_ITS_WAY = Hold("it is on its way", "the receiver answers, or the attempt has failed")
 NOT_DELIVERED = Hold("{}", "the receiver takes it; a week after its end at most")
 WAS_MUTED = Hold("it was silenced, or planned work, for as long as it lasted", "")
 WAS_DOUBTFUL = Hold("it may have been only the sender's own network", "")

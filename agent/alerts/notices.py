@@ -235,6 +235,9 @@ class Round:
                 return _NOTHING
             if self._has_same_end(alert, receiver, name):
                 return _NOTHING
+            if self._is_back(alert) and not receiver.is_for_programs and not receiver.program:
+                is_told = any(name in (each.notified or ()) for each in self._known.firing_for(alert.key))
+                return _NOTHING if is_told else holds.AGAIN
             return OVER if evaluator.may_end(alert, self._now) else holds.OTHER_SENDER
         is_worse = alert.worse_ms is not None and (at_ms or 0) < alert.worse_ms
         if (ack := evaluator.state.acks.get(alert.id)) is not None and not is_worse:
@@ -264,6 +267,12 @@ class Round:
                 if causes_of(other) == causes_of(alert) and (is_due or is_told):
                     return _NOTHING
         return WORSE
+
+    def _is_back(self, alert: Alert) -> bool:
+        """Returns True if the trouble of an alert has come again before its end was sent."""
+        match = self._evaluator.evaluation.matches.get(alert.key)
+        is_late = self._now.ms - (alert.over_ms or 0) > SAME_TIME_MS
+        return match is not None and match.cause == alert.cause and is_late
 
     def _has_same_end(self, alert: Alert, receiver: Receiver, name: str) -> bool:
         """Returns True if the receiver hears of the end of the alert that the other part of a split had for this row."""

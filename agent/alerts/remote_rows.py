@@ -11,9 +11,11 @@ from agent.alerts.alert_record import Alert
 from agent.alerts.ends import WholeList
 from agent.alerts.event_rows import failures_for_alerts
 from agent.core.lists import LISTS
+from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import Query
 from agent.core.lists.trouble import Trouble
 from agent.mesh.federation.federation import Federation
 from agent.rpc.judged_rows import judged_rows, whole_list
@@ -99,7 +101,10 @@ class RemoteRows:
         nodes = {each.node_id or "" for each in alerts}
         asked = tuple(sorted(nodes)) if spec.asks != "nobody" and all(nodes) else None
         try:
-            found = await whole_list(self._sources.gather, spec, self._mesh, asked)
+            units = tuple({each.subject for each in alerts}) if spec is DAEMONS else None
+            found = await whole_list(
+                self._sources.gather, spec, Query(mesh=self._mesh, nodes=asked, all=True, units=units)
+            )
         except QuarterdeckError:
             return WholeList(unsure={each.node or "" for each in alerts})
         unsure = {*found.missing.names, *(each.node for each in found.unread if not each.is_absent)}

@@ -44,15 +44,13 @@ async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: 
     return found
 
 
-async def whole_list(
-    gather: Gather, spec: ListSpec[Any], mesh: str, nodes: tuple[str, ...] | None
-) -> Listing:
-    """Returns a list with the rows that are left out by default. Of units and containers only those of `nodes`."""
+async def whole_list(gather: Gather, spec: ListSpec[Any], query: Query) -> Listing:
+    """Returns a list with the rows that are left out by default. The daemons are those of all nodes, since they move."""
     if spec is not DAEMONS:
-        return await gather(spec, Query(mesh=mesh, nodes=nodes, all=True))
+        return await gather(spec, query)
     daemons, services = await asyncio.gather(
-        gather(DAEMONS, Query(mesh=mesh, all=True, brief=True)),
-        gather(SERVICES, Query(mesh=mesh, nodes=nodes, all=True)),
+        gather(DAEMONS, Query(mesh=query.mesh, all=True, brief=True)),
+        gather(SERVICES, query),
     )
     return Listing.join(
         with_services(daemons, services.rows), Listing(missing=services.missing, unread=services.unread)

@@ -54,6 +54,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Only changes with one of these values of `kind`, `subject` and `to`."""
     name: str | None = None
     """Only the check of this name, with its past."""
+    units: Annotated[tuple[str, ...], msgspec.Meta(max_length=ROWS_PER_NODE)] | None = None
+    """Of the units only these, also if `all` would leave them out, as the job of a timer."""
 
     @classmethod
     def of(cls, params: object) -> Query:

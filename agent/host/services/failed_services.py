@@ -123,7 +123,13 @@ class FailedServices:
             must_ask = changed_ns is None or self._host_services.needs_polling
             is_recent = not asked and now - self._containers_at < CONTAINERS_EVERY_S
             if not must_ask and now - self._pinged_at >= CONTAINERS_EVERY_S:
-                self._pinged_at, must_ask = now, await self._host_services.has_silent_engine()
+                may_run_again = any(
+                    row.failing for row in self._containers
+                )  # `podman start` changes no folder
+                self._pinged_at, must_ask = (
+                    now,
+                    may_run_again or await self._host_services.has_silent_engine(),
+                )
             if changed_ns != self._containers_changed_ns or (must_ask and not is_recent):
                 self._containers_at = now
                 self._containers = await self._host_services.failed_containers()

@@ -96,9 +96,10 @@ class HostServices:
     def _adopted_names(self, kind: str) -> dict[str, str]:
         return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
 
-    async def services(self, every: bool) -> Report[Row]:
-        """Lists services, trouble first: all of them, or the short list."""
-        units, containers = await asyncio.gather(self._units.rows(every), self._containers.rows())
+    async def services(self, every: bool, names: Sequence[str] | None = None) -> Report[Row]:
+        """Lists services, trouble first: all of them, or the short list. `names`: as `Query.units`."""
+        asking = self._units.rows(every) if names is None else self._units.named(names)
+        units, containers = await asyncio.gather(asking, self._containers.rows())
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         reasons = {daemon.name: daemon.reason for daemon in daemons}
         adopted = [

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -119,6 +119,25 @@ class SystemdServices:
                 note = f"the log lines that say why a service failed are missing: {no_permission()}"
                 return found._replace(notes=[note])
         return found
+
+    async def named(self, names: Iterable[str]) -> Report[Service]:
+        """Returns those of these units that exist, in whichever state."""
+
+        async def ask(manager: SystemdConnection) -> list[Service]:
+            rows = []
+            for name in (name for name in names if name.endswith((SUFFIX, *OTHER_SUFFIXES))):
+                with contextlib.suppress(Refused):  # a container may have such a name, and no valid one
+                    path = await manager.load_unit(name)
+                    load, active, sub = await manager.get_all(
+                        path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"
+                    )
+                    if (
+                        unit := UnitRow(name, load, active, sub, path)
+                    ).load != "not-found" or unit.active != "inactive":
+                        rows.append(await self._row(manager, unit, self._wanted_as().get(name)))
+            return rows
+
+        return await self._read("named", ask)
 
     async def states(self) -> Report[Service]:
         """Returns the loaded services with their states only, which takes one call for each manager."""
@@ -240,7 +259,7 @@ class SystemdServices:
             bad=state in ("failed", "restarting"),
         )
         if not unit.name.endswith(SUFFIX):
-            return await self._other_row(manager, unit, row)
+            return row if not row.bad else await self._other_row(manager, unit, row)
         with contextlib.suppress(Refused):
             changed, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
             reason = None

@@ -7,6 +7,7 @@ import pytest
 
 from agent.alerts import holds
 from agent.alerts.ends import WholeList
+from agent.alerts.receivers import Receiver
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.spec.builtin_alerts import rules_in_force
 from agent.spec.parser import read_spec
@@ -124,6 +125,25 @@ def test_pool_that_can_no_longer_be_read_is_not_cured():
     )
     mesh.evaluator.put_rows(view, [], (), mesh.now, whole)
     assert mesh.evaluator.due_changes(mesh.evaluator.rules, mesh.now) == []
+
+
+@pytest.mark.parametrize("is_for_programs", [False, True])
+def test_end_that_a_silence_has_held_is_not_sent_to_people_while_the_trouble_is_back(
+    monkeypatch, is_for_programs
+):
+    monkeypatch.setattr(Receiver, "is_for_programs", is_for_programs)
+    mesh = watched()
+    mesh.disks = [FULL]
+    mesh.titles(70)
+    silence = Silence(locator="fleet n2", by="ops", at_ms=mesh.now.ms, until_ms=mesh.now.ms + 80_000)
+    mesh.evaluator.set_admin_state(AdminState(silences={"fleet n2": silence}))
+    mesh.disks = [disk(2, state="ok")]
+    mesh.run(50)
+    mesh.disks = [FULL]
+    assert mesh.titles(100) == ["a: over: disk full: /srv on n2"] * is_for_programs + [
+        "a: disk full: /srv on n2"
+    ]
+    assert len(mesh.known_alerts.unclosed()) == 1
 
 
 def test_figure_that_is_not_known_ends_nothing():

@@ -95,3 +95,19 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
         assert found["masked"].reason == "masked: it can't be started"
 
     run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@needs("dbus-daemon")
+def test_units_that_no_list_shows_are_found_by_name_unless_they_have_gone(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeSystemd) -> None:
+        there.add("dump.service", "inactive", SubState="dead", UnitFileState="static")
+        there.add("srv.mount", SubState="mounted")
+        found = await SystemdServices(dict).named(["dump.service", "srv.mount", "gone.service", "shop"])
+        assert [(row.name, row.state) for row in found.rows] == [
+            ("dump.service", "stopped"),
+            ("srv.mount", "running"),
+        ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
