@@ -74,6 +74,8 @@ class Ends:
                 row = others.get(key[1]) or others.get(_anywhere(about.subject))
                 if not (self._is_removed(key, about, whole, now) if row is None else _is_well(row, now)):
                     continue
+                if row is not None and view.may_not_know_yet(key[0], row, self._groups, now):
+                    continue
                 self._evidence[self._groups.group_of(key)] = row
             self._gone_since.pop(key, None)
             self._groups.clear(key, now)

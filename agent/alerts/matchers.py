@@ -268,6 +268,7 @@ class ViewRows:
         self._start_timeouts_s = start_timeouts_s
         self._waits_since_s: dict[str, float] = {}
         self.alerts = [alert for alert in alerts if alert.view == view]
+        self._asking_health = {alert.name for alert in self.alerts if alert.asks_health}
         self.rechecked = [alert for alert in self.alerts if alert.needs_recheck]
         self.rows: dict[str, Any] = {}
         self._near_since_s: dict[AlertKey, float] = {}
@@ -295,10 +296,10 @@ class ViewRows:
         self._waits_since_s.pop(row.id, None)
         return wait_s > 0
 
-    def _may_not_know_yet(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
+    def may_not_know_yet(self, name: str, row: Any, due: MatchGroups, now: Now) -> bool:
         """Returns True if a service may only seem well, because its agent has started since it was last seen in trouble."""
-        age_ms: float | None = row.figure("agent_age_ms") if alert.asks_health else None
-        key = alert.name, row.id
+        age_ms: float | None = row.figure("agent_age_ms") if name in self._asking_health else None
+        key = name, row.id
         if age_ms is None or not due.is_firing(key):
             return False
         has_crashed = row.figure("restarts") and (row.figure("age_ms") or 0) < CRASH_SHOWN_MS
@@ -324,7 +325,7 @@ class ViewRows:
             if is_stale:
                 due.note_stale(key, now)
             elif not self._matches(alert, row, due, now):
-                if has_current_state(row) and not self._may_not_know_yet(alert, row, due, now):
+                if has_current_state(row) and not self.may_not_know_yet(alert.name, row, due, now):
                     self._matched_s.pop(key, None)
                     due.clear(key, now)
             elif not starting or alert.names_state(row):

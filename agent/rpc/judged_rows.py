@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from agent.core.lists import LISTS, WATCHED
@@ -36,7 +36,7 @@ async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: 
         )
         found.missing.silent.update(name for name, start in starts.items() if start.get("incomplete"))
         found.rows = [
-            {**row, "agent_age_ms": starts.get(row.get("node"), {}).get("agent_age_ms")}
+            _with_agent_age(row, starts)
             for row in rows
             if row.get("node") not in unjudged or row["state"] != "running"
         ]
@@ -52,9 +52,16 @@ async def whole_list(gather: Gather, spec: ListSpec[Any], query: Query) -> Listi
         gather(DAEMONS, Query(mesh=query.mesh, all=True, brief=True)),
         gather(SERVICES, query),
     )
-    return Listing.join(
+    starts = daemons.more.get("starts", {})
+    found = Listing.join(
         with_services(daemons, services.rows), Listing(missing=services.missing, unread=services.unread)
     )
+    found.rows = [_with_agent_age(row, starts) for row in found.rows]
+    return found
+
+
+def _with_agent_age(row: Row, starts: Mapping[Any, Row]) -> Row:
+    return {**row, "agent_age_ms": starts.get(row.get("node"), {}).get("agent_age_ms")}
 
 
 async def mesh_troubles(

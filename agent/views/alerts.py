@@ -80,7 +80,8 @@ class AlertRow(ReportedRow):
         why, until = clean(self.data.get("not_sent")), clean(self.data.get("held_until"))
         if why:
             return f"not sent to {why}" + f"; it is tried until {until}" * bool(until)
-        return f"not sent: {self.note}; until {until}" if until and not self.operator else ""
+        what = "not sent" if self.figure("told_at_ms") is None else "further messages wait"
+        return f"{what}: {self.note}; until {until}" if until and not self.operator else ""
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""

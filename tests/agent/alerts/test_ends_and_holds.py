@@ -146,6 +146,19 @@ def test_end_that_a_silence_has_held_is_not_sent_to_people_while_the_trouble_is_
     assert len(mesh.known_alerts.unclosed()) == 1
 
 
+@pytest.mark.parametrize(("agent_age_s", "is_over"), [(20, False), (100, False), (200, True)])
+def test_agent_that_has_just_started_has_not_seen_a_crash_loop_yet(agent_age_s, is_over):
+    mesh = watched()
+    mesh.daemons = [unit()]
+    mesh.titles(70)
+    mesh.restart()
+    mesh.evaluator.put_fleet([mesh._row(node) for node in mesh.states], (), set(), mesh.now)
+    between_crashes = unit("running", restarts=40, age_ms=2000, agent_age_ms=agent_age_s * 1000)
+    whole = WholeList(VIEWS["daemons"].items([between_crashes], mesh.now_s))
+    mesh.evaluator.put_rows(mesh.evaluator.views["daemons"], [], (), mesh.now, whole)
+    assert len(mesh.evaluator.due_changes(mesh.evaluator.rules, mesh.now)) == is_over
+
+
 def test_figure_that_is_not_known_ends_nothing():
     mesh = Mesh(rule("hot", "fleet mem>90"))
     mesh.more[2] = {"mem": 0.95}
