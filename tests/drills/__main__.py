@@ -28,7 +28,7 @@ from tests.needs import HOSTS_PACKAGES, need
 
 DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
 PACES = ("calm", "slow")
-AT_ONCE = 10
+AT_ONCE = 12
 """A drill mostly waits, and its four machines take about 500 MB."""
 FORK = multiprocessing.get_context("fork")
 BOOTS = FORK.Semaphore(os.cpu_count() or 1)

@@ -29,6 +29,7 @@ CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks ev
 DISK_S = 45  # disks.md
 ARRAY_S = 60  # hardware.md
 UNWATCHED_S = 45  # from the reading that failed to its row
+ASK_SYSTEMD_S, ASK_ENGINE_S = 60, 30  # alerts.md: the time between the readings of an idle agent
 BACK_WITHIN_S = 180  # states.md: a host that was shut down
 POWER_CUT_S = 180  # alerts.md: the wait for all hosts
 JOB_HEALTH_S = 300  # jobs.md: a host has to be as well as before

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from tests.drills import steps as s
 from tests.drills.bounds import (
+    ASK_ENGINE_S,
+    ASK_SYSTEMD_S,
     CRASH_S,
     DEATH_S,
     DISK_S,
@@ -44,7 +46,7 @@ def check_failed(names: str, cause: str, notice_s: float = CHECK_S) -> Rings:
     return Rings("check failed", f"check failed, {names}", cause, notice_s)
 
 
-def not_watched(title: str, cause: str, notice_s: float = UNWATCHED_S) -> Rings:
+def not_watched(title: str, cause: str, notice_s: float) -> Rings:
     return Rings("not watched", f"not watched, {title}", cause, notice_s)
 
 
@@ -69,7 +71,7 @@ def container_drills(engine: str) -> list[Drill]:
               rings=service_failed("app", "exit status 2, no database", CRASH_S + 4)),
         Drill(f"{engine}-hangs", prepare=s.container(engine, "--restart always"),
               do=freeze(engine), cure=thaw(engine),
-              rings=not_watched(f"{engine}, web-3", "answer")),
+              rings=not_watched(f"{engine}, web-3", "answer", ASK_ENGINE_S + UNWATCHED_S)),
     ]  # fmt: skip
 
 
@@ -84,9 +86,9 @@ HOST = [
           rings=Rings("host down", "host down, web-3", "still answer", 20),
           then=("systemctl stop nginx", check_failed("shop", "refused", 180))),
     Drill("power-cut", do=(unplug(*HOSTS), pause(10), boot(*HOSTS)),
-          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S)),
+          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S), lasts_s=90),
     Drill("power-cut-in-turn", do=(unplug("web-1"), pause(10), unplug("web-2"), pause(10), unplug("web-3"), boot(*HOSTS)),
-          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S)),
+          rings=Rings("unplanned reboot", "unplanned reboot", "web-1, web-2, web-3", POWER_CUT_S), lasts_s=90),
     Drill("two-of-three-off", prepare=site(s.WELL), spec=SHOP,
           do=unplug("web-2", "web-3"), cure=(site(s.WELL), boot("web-2", "web-3")),
           rings=Rings("host down", "web-1 lost contact, web-2, web-3", "no answer", DEATH_S),
@@ -121,7 +123,8 @@ SERVICES = [
     *container_drills("podman"),
     *container_drills("docker"),
     Drill("podman-5", not_yet=f"the hosts have Podman 4 ({PATCHES_ISSUE})"),
-    Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"), rings=not_watched("systemd, web-3", "answer")),
+    Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"),
+          rings=not_watched("systemd, web-3", "answer", ASK_SYSTEMD_S + UNWATCHED_S)),
 ]
 
 STORAGE = [
