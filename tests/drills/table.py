@@ -199,7 +199,7 @@ PATCHES = [
           then=((), Rings("host down", "host down, web-3", "not back", JOB_REBOOT_S))),
     Drill("window-missed", not_yet=f"it leaves no row and no message ({PATCHES_ISSUE})"),
     Drill("undo-fails", do=qd("run web-3 --confirm 10s --undo 'rm /srv/missing' -- true"),
-          rings=Rings("undo failed", "undo failed, web-3", "rm /srv/missing", 10 + LIST_S), in_ci=True),
+          rings=Rings("undo failed", "undo failed, web-3", "undo command failed, /srv/missing", 10 + LIST_S), in_ci=True),
 ]
 
 WAY_OUT = [
