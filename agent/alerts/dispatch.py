@@ -14,8 +14,8 @@ from agent.core.lists.trouble import CUT_OFF
 from agent.secrets.contact_url import is_plain_json
 from agent.spec.alert_rules import AlertRule
 
-GREETING_S, LAST_GREETING_S = 5.0, 0.2
-"""Seconds for the answer of a missing node: if this node's line may just have come back, and otherwise."""
+RETRY_GREETING_S, GREETING_S, LAST_GREETING_S = 5.0, 2.0, 0.2
+"""Seconds for the answer of a missing node: after a failed attempt, if this node's line is in doubt, and otherwise."""
 SLOW_CONNECT_S = 0.9
 """Time for a connection from which its first packet was lost, so that the line may have come back only now."""
 
@@ -37,7 +37,7 @@ async def dispatch(contacts: Receivers, message: Message, word: Notification, pe
         """Greets the missing nodes between connecting and sending: then the line is known to work."""
         nonlocal is_outdated
         if is_doubted or time.monotonic() - began_s > SLOW_CONNECT_S:
-            is_outdated = await peers.find(missed, GREETING_S)
+            is_outdated = await peers.find(missed, RETRY_GREETING_S if message.is_retry else GREETING_S)
         if is_outdated:
             raise ReceiverProblem("the line of this host was down")
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
+from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet, wait_for
+from tests.fleet.test_unwatched import CHECK, add_contact, apply
+from tests.fleet.web_site import WebSite
 from tests.needs import libfaketime
 
 pytestmark = pytest.mark.fleet
@@ -47,3 +51,32 @@ def test_damaged_run_files_block_neither_nodes_nor_commands(fleet: Fleet) -> Non
     done = fleet.qd("nodes", "--json")
     assert done.returncode == 0, done.stderr
     wait_for(lambda: set(fleet.rows(a)) == {"a", "b"}, "a sees b and answers")
+
+
+@pytest.mark.slow
+def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    a, b = fleet.boot("a", "b")
+    with WebSite() as site, AlertReceiver() as phone:
+        add_contact(fleet, "phone", phone)
+        apply(fleet, tmp_path, CHECK.format(name="shop", url=site.url))
+
+        def fail_and_mend(count: int) -> str:
+            site.statuses["/shop"] = 502
+            alert_id = phone.wait("502", count=count)["id"]
+            site.statuses.clear()
+            assert "days" not in phone.wait("shop", "over", count)["message"]
+            rows = fleet.qd_json("alerts", "--via", "a")
+            return next(row["by"] for row in rows if row["id"] == alert_id)
+
+        fail_and_mend(1)
+        for agent in (a, b):
+            agent.signal(signal.SIGKILL)
+            agent.wait_exit()
+        library = libfaketime("libfaketimeMT.so.1")
+        a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        a.start().wait("node.ready")
+        assert fail_and_mend(2) == "a"
+        fleet.converged([a, b.start()])
+        assert fail_and_mend(3) == "b"

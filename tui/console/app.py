@@ -441,7 +441,7 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
     def key_of(self, action: str) -> str:
         """Returns the key of an action as shown on screen."""
         keys = self.keymap.by_id(action).keys
-        return key_sign(keys[0], self.glyphs.name == "ascii") if keys else ":" + action
+        return key_sign(keys[0], self.glyphs.name == "ascii") if keys else ":" + action.removeprefix("view_")
 
     def run_key_action(self, action: Action) -> None:
         """Runs an action if it works here. A view implements its own ones as `do_ID`."""
