@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
-from agent.core.lists import LISTS
+from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import Query
 from agent.core.lists.trouble import Rank
 from agent.node.member_events import MemberEvents
@@ -58,6 +58,8 @@ class Announcements:
     async def _own_troubles(self) -> set[object]:
         found = set[object]()
         for spec in (spec for spec in LISTS.values() if spec.watch and spec.asks != "nobody"):
+            if spec.name in WATCHED and not spec.for_alerts:  # only screens read it
+                continue
             try:
                 rows = await self._parts.api.methods.lists.own_rows(spec, Query(brief=True))
             except QuarterdeckError:

@@ -63,15 +63,18 @@ class BuildSupport:
     async def refuse_unread(self, content: bytes) -> None:
         """Raises Refused `old_build` with the names of live nodes that can't read a spec which this node reads. Nodes
         that don't answer are skipped: they read the spec in force when they are back."""
-        news = compat.unsupported_keys(content.decode())
-        if news is None:
-            return  # every version reads the spec
+        if old := await self.unable_to_read(content):
+            raise Refused("old_build", too_old(*old, to=f"read {compat.unsupported_keys(content.decode())}"))
+
+    async def unable_to_read(self, content: bytes) -> list[str]:
+        """Returns the names of the live nodes that can't read a spec which this node reads."""
+        if compat.unsupported_keys(content.decode(errors="replace")) is None:
+            return []  # every version reads it
         answers = await self._fanout.ask(
             self._fanout.live_members(), METHOD, {"content": content}, needs=None
         )
         unread = [member.record.name for member, answer in answers.given if answer.get("why") is not None]
-        if old := [*answers.missing.old, *unread]:
-            raise Refused("old_build", too_old(*old, to=f"read {news}"))
+        return [*answers.missing.old, *unread]
 
     def refuse_misread(self, spec: FleetSpec) -> None:
         """Raises Refused `old_build` with the names of live hosts that would give a part of this spec another meaning."""

@@ -145,6 +145,7 @@ class NodeChains:
         self._spec_wanted_s = 0.0
         self._chain_spec: SpecInForce | None = None
         """The spec in force by the admin chain, even if its content is missing or unreadable here."""
+        self._build_support = build_support
         self.trial = SpecTrial(me.journal, build_support.hosts, self._end_trial)
         """The spec in force, while it waits to be confirmed."""
         self._checks = CommitChecks(swim, build_support, self.admin, self.trial)
@@ -309,6 +310,11 @@ class NodeChains:
         """True if a spec is in force but this node can't apply one: the content has not arrived yet, or was written for a
         later version."""
         return self._chain_spec is not None and self.spec_record is None
+
+    async def too_old_for_spec(self) -> list[str]:
+        """Returns the names of the live nodes that can't read the spec in force, since they came after it."""
+        content = None if self.spec_record is None else self.admin.spec_bytes(self.spec_record)
+        return [] if content is None else await self._build_support.unable_to_read(content)
 
     def spec_problems(self) -> list[str]:
         """Returns a line if this node doesn't follow the spec in force, although it has had the time to fetch it."""

@@ -122,9 +122,21 @@ class DoctorMethods:
     async def defects(self, query: Query) -> Listing:
         """Returns what hosts find wrong with themselves; unless brief, also what is wrong with the alerts and names."""
         found = await self._lists.ask(DEFECTS, query)
-        found.missing.old.clear()  # `qd unwatched` names them
+        old, found.missing.old = found.missing.old, set()  # `qd unwatched` names them
         if not query.brief and query.nodes is None:
-            of_mesh = Listing.of(_defects([*await self._alert_checks(), *self._name_conflicts.checks()]))
+            why = "its version can't read the spec in force, so it doesn't follow it; `qd deploy` upgrades it"
+            hosts = (
+                m.record for m in self._fanout.live_members() if m.record.is_host and m.record.name in old
+            )
+            unable = await self._chains.too_old_for_spec() if old else []
+            rows = [
+                ListedDefect(node=h.name, node_id=id_text(h.id), subject="spec", reason=why)
+                for h in hosts
+                if h.name in unable
+            ]
+            of_mesh = Listing.of(
+                [*rows, *_defects([*await self._alert_checks(), *self._name_conflicts.checks()])]
+            )
             found.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in of_mesh.rows]
         return found
 

@@ -113,15 +113,16 @@ class Unwatched:
         return Report(rows, more=more, unread=[Unread(AGENT, "it has only just started")] * is_young)
 
     async def gather(self, query: Query) -> Listing:
-        """Returns the rows of all hosts, and of this mesh's checks and contacts."""
-        mesh, brief = self._context.mesh, not query.all
+        """Returns the rows of all hosts, and of this mesh's checks and contacts; if brief, maybe only the lost contacts."""
+        mesh = self._context.mesh
         is_own_mesh = query.mesh in (None, mesh) and query.nodes is None
-        found, checks, contacts = await asyncio.gather(
+        found, checks = await asyncio.gather(
             self._lists.ask(UNWATCHED, query),
-            self._lists.gather(CHECKS, Query(mesh=mesh, brief=brief)) if is_own_mesh else _nothing(),
-            self._lists.gather(CONTACTS, Query()) if is_own_mesh else _nothing(),
+            self._lists.gather(CHECKS, Query(mesh=mesh, brief=not query.all)) if is_own_mesh else _nothing(),
         )
         of_mesh = UNWATCHED.parse(row for _, answer in found.answers for row in rows_of(answer, OF_MESH))
+        wants_contacts = is_own_mesh and (not query.brief or any(row.kind == CONTACT for row in of_mesh))
+        contacts = await self._lists.gather(CONTACTS, Query()) if wants_contacts else Listing()
         rows = [
             *check_rows(checks),
             *contact_rows(contacts, of_mesh),

@@ -312,3 +312,19 @@ def test_host_of_0_3_0_takes_plain_jobs_and_changes_and_is_refused_the_new_optio
         "jobs", "resume", fleet.qd_json("jobs", "--via", "new")[0]["id"], "--retry", "--via", "new"
     )
     assert done.returncode == 1 and "old runs an older version" in done.stderr
+
+
+def test_old_host_that_came_after_a_spec_that_it_cannot_read_is_trouble(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
+    new = fleet.agent("new").start()
+    new.wait("node.ready")
+    (tmp_path / "spec.toml").write_text('[[check]]\nname = "backup"\nheartbeat = "1d"\n')
+    assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+    fleet.converged(
+        [new, *(released_agent(fleet, f"v{n}", released[f"0.{n}.0"], new).start() for n in (3, 4))]
+    )
+    status = json.loads(fleet.qd("status", "--json", "--via", "new").stdout)
+    assert [(each["node"], each["subject"]) for each in status["trouble"]] == [("v3", "spec")]
+    old = {(row["node"], row["lost"]) for row in status["unwatched"] if row["subject"] == "agent"}
+    assert old == {("v3", False), ("v4", False)}

@@ -176,7 +176,9 @@ class NspawnHost:
     def output(self, command: str, user: str = "root") -> str:
         """Returns the output of a shell command that has to succeed."""
         done = self.ssh(command, user)
-        assert done.returncode == 0, f"{self.name}: {command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+        assert done.returncode == 0, (
+            f"{self.name}: {command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+        )
         return done.stdout
 
     def close(self) -> None:
