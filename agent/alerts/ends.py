@@ -29,6 +29,8 @@ class WholeList(NamedTuple):
 
     rows: Iterable[Any] = ()
     unsure: Collection[str] = ()
+    lacks_answers: bool = False
+    """True if a node that was asked gave no answer, so that any row may be missing."""
 
 
 class Ends:
@@ -81,7 +83,7 @@ class Ends:
             self._groups.clear(key, now)
 
     def _is_removed(self, key: AlertKey, about: Alert | Trouble, whole: WholeList, now: Now) -> bool:
-        is_unsure = bool(whole.unsure) if about.node_id is None else about.node in whole.unsure
+        is_unsure = whole.lacks_answers or about.node in whole.unsure
         return not is_unsure and now.s >= self._gone_since.setdefault(key, now.s) + REMOVED_AFTER_S
 
     def _gone(

@@ -106,6 +106,8 @@ class RemoteRows:
                 self._sources.gather, spec, Query(mesh=self._mesh, nodes=asked, all=True, units=units)
             )
         except QuarterdeckError:
-            return WholeList(unsure={each.node or "" for each in alerts})
-        unsure = {*found.missing.names, *(each.node for each in found.unread if not each.is_absent)}
-        return WholeList(VIEWS[spec.name].items(found.rows, time.monotonic()), unsure)
+            return WholeList(lacks_answers=True)
+        unsure = {each.node for each in found.unread if not each.is_absent} | set(found.missing.names)
+        return WholeList(
+            VIEWS[spec.name].items(found.rows, time.monotonic()), unsure, bool(found.missing.silent)
+        )

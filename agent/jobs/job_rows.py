@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from agent.chain.admin.admin_state import Job
+from agent.core.lists.jobs import at_work
 from agent.core.lists.list_spec import Row
 from agent.jobs.job_state import (
     Progress,
@@ -17,7 +18,7 @@ from agent.jobs.job_state import (
     stopped_by,
     turn_ms,
 )
-from discovery.wording import some_names
+from discovery.wording import some_names, span_text
 
 OUTPUT_BUDGET_CHARS = 100_000
 """Output in one list. When it is spent, older jobs keep only that of failed hosts."""
@@ -65,6 +66,14 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
             reason += _last_upgrade(progress, view)
     elif state == "done":
         reason = "; ".join(filter(None, (reason, *_left_behind(job, progress, view)))) or None
+    if late := [host for host in hosts if host["overdue"]]:
+        where, lasted = (
+            some_names(host["node"] for host in late),
+            span_text(max(host["turn_ms"] for host in late)),
+        )
+        reason = "; ".join(
+            filter(None, (reason, f"it still runs on {where} after {lasted}: {at_work(late)}"))
+        )
     ended_at_ms = max((step.at_ms for step in progress.steps.values()), default=job.at_ms)
     if _not_reached(job, progress):
         ended_at_ms = max(ended_at_ms, job.args.until_ms)

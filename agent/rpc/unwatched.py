@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.context.node_context import NodeContext
 from agent.core.lists.checks import CHECKS, LINE_DOWN, UNKNOWN, LineDown
@@ -81,6 +82,8 @@ class Unwatched:
         self._lists = lists
         self._sources = sources
         self._started_s = time.monotonic()
+        self._seen_since: dict[str, float] = {}
+        """For sources that don't say since when they give no answer."""
         self._silent_since: dict[str, float] = {}
 
     async def own(self, query: Query) -> Report[ListedUnwatched]:
@@ -102,6 +105,12 @@ class Unwatched:
         if not query.brief:
             await sources.read()
         found = [*sources.unread(), *[Unread("root", AS_USER, is_absent=True)] * bool(os.geteuid())]
+        now = time.monotonic()
+        self._seen_since = {each.source: self._seen_since.get(each.source, now) for each in found}
+        found = [
+            replace(each, since_ms=each.since_ms or round((now - self._seen_since[each.source]) * 1000))
+            for each in found
+        ]
         rows = source_rows(found, self._context.settings.ignore_unwatched)
         if not query.all:
             return Report([row for row in rows if row.state != IGNORED], more=more)
@@ -145,7 +154,8 @@ class Unwatched:
                 continue
             if record.name in missing.old:
                 why = "its version doesn't say what it can't see; `qd deploy` upgrades it"
-                rows.append({**msgspec.to_builtins(ListedUnwatched(subject=AGENT, reason=why)), **node})
+                row = ListedUnwatched(subject=AGENT, reason=why, since_ms=round((now - member.since) * 1000))
+                rows.append({**msgspec.to_builtins(row), **node})
             elif record.name in missing.silent:
                 since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
                 row = ListedUnwatched(
@@ -171,7 +181,7 @@ def source_rows(unread: Iterable[Unread], ignored: Sequence[str]) -> list[Listed
         ListedUnwatched(
             subject=name,
             reason=each.reason,
-            since_ms=each.since_ms if each in lost else None,
+            since_ms=each.since_ms,
             lost=each in lost,
             others=tuple(
                 other.source
@@ -215,9 +225,10 @@ def contact_rows(contacts: Listing, reported: Iterable[ListedUnwatched]) -> Iter
         row = ListedUnwatched(subject=contact.name, reason=contact.last_error or "", kind=CONTACT)
         if wait is not None and contact.last_error and not is_partial:
             since_ms = min(wait.since_ms or 0, max(0, wall_ms() - (contact.last_sent_at_ms or 0)))
-            yield msgspec.structs.replace(row, since_ms=since_ms, lost=True)
+            yield replace(row, since_ms=since_ms, lost=True)
         else:
-            yield row if contact.last_error else msgspec.structs.replace(row, state=SEEN)
+            since_ms = max(0, wall_ms() - (contact.last_tried_at_ms or contact.at_ms))
+            yield replace(row, since_ms=since_ms) if contact.last_error else replace(row, state=SEEN)
     for wait in waits.values():  # those of contact files
         is_failing = wait.reason or (wait.since_ms or 0) > UNANSWERED_MS
         yield wait if is_failing else ListedUnwatched(subject=wait.subject, kind=CONTACT, state=SEEN)

@@ -20,7 +20,7 @@ from agent.core.lists.trouble import (
     with_reason,
 )
 from agent.core.safe_text import clean, elide, shorten
-from discovery.wording import counted, some_names, span_text
+from discovery.wording import counted, some_names
 
 STATES = ("running", "paused", "failed", "done", "cancelled")
 STAGES = {
@@ -57,7 +57,8 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     no_majority: Annotated[bool, Doc("true if it is paused because too few nodes can be reached")] = False
     command: Annotated[str | None, Doc("what each host runs; null: nothing", "operate")] = None
     reason: Annotated[
-        str | None, Doc("why it is paused, waits or has failed; when it is done, the hosts that it left out")
+        str | None,
+        Doc("why it is paused, waits, is overdue or has failed; when it is done, the hosts that it left out"),
     ] = None
     hosts: Annotated[list[Row], Doc(HOSTS, for_admins=("output",))]
     window: Annotated[str | None, Doc("the `[[patch]]` entry for which the hosts began it")] = None
@@ -121,10 +122,7 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
     late = [host for host in hosts if host.get("overdue")]
     rank = Rank.FAILING if job.state == "failed" or job.no_majority or late else Rank.WELL
     found = Trouble(name, None, None, rank, job.state, job.reason, job.age_ms, more=f"qd jobs show {job.id}")
-    if late:
-        lasted = span_text(max(formatting.number(host.get("turn_ms")) or 0 for host in late))
-        reason = f"it still runs on {some_names(_names(late))} after {lasted}"
-        found = found._replace(words="overdue", reason=f"{reason}; {at_work(late)}")
+    found = found._replace(words="overdue") if late else found
     found = found._replace(causes=(same_row("jobs", job.id, job.state),))
     changed = [host for host in hosts if host.get("upgraded") or host.get("rebooted")]
     if job.window and job.state == "done" and not job.failed and changed:
@@ -142,7 +140,6 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
     parts = (
         f"{shorten(name, COMMAND_CHARS)}: {job.state}, {progress}",
         job.reason,
-        late and found.reason,
         at_work([host for host in hosts if host not in late]),
         left and f"not started: {', '.join(left)}",
         f"started by {job.by} at {formatting.date(job.started_at_ms)}; job {job.id}",
