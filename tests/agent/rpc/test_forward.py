@@ -119,7 +119,8 @@ def test_challenge_after_many_attempts_is_not_ahead_of_target() -> None:
 
     me: Any = SimpleNamespace(local=SimpleNamespace(record=None))
     slow = Slow(me, me, me, me)
-    ops = OpMethods(me, me, slow, processor=me, authority=me, invitations=me)
+    single: Any = SimpleNamespace(refuse_twins=lambda *_: None)
+    ops = OpMethods(me, me, slow, processor=me, authority=me, invitations=me, duplicates=single)
     answer = asyncio.run(ops.challenge(link("home"), {"target": id_text(OTHER)}))
     assert 999_000 < answer["wall_ms"] <= 1_000_000 - 100
     assert (answer["nonce"], answer["route"]) == ("n", "relay")
