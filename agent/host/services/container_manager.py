@@ -77,6 +77,8 @@ class ContainerManager(ManagerWatch):
         state, reason, bad = container_state(container.state)
         ended = state in ("failed", "stopped")
         on_request = ended and ended_on_request(container.details, events)
+        if state == "failed" and not on_request:
+            on_request = await self._containers.has_podman_stopped(container)
         undecided = (
             state == "failed"
             and not on_request

@@ -118,7 +118,7 @@ def ended_on_request(details: Mapping[str, object], events: Iterable[EndEvent]) 
     """Returns True if a container that has ended did so because somebody stopped it. A signal such as SIGHUP, which makes
     programs read their settings again, counts only if it was the one that ended it.
 
-    Podman reports no stop, but cleans up twice after one: as after every end, and at the end of its command.
+    Podman 4 reports no stop, but cleans up twice after one: as after every end, and at the end of its command.
     """
     state = mapping(details.get("State"))
     if state.get("OOMKilled"):

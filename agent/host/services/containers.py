@@ -51,6 +51,7 @@ from agent.host.services.service import (
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.system.path_calls import find_program
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, Unreachable
 
 PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
@@ -175,6 +176,8 @@ class Containers:
         self._stopped_by = stopped_by
         self._ends: dict[str, tuple[object, bool]] = {}
         """Last end of each container that ended badly, and True if somebody had stopped it."""
+        self._podman_stops = BoundedDict[tuple[str, object], bool]()
+        """True for each end that `podman stop` brought about, by container and time."""
         self.needs_polling = False
         """True if the last list lacked an engine, or had a container with a health check or a recent crash."""
         self.images: dict[str, str] = {}
@@ -338,6 +341,8 @@ class Containers:
         known = self._ends.get(container.id)
         if known is not None and known[0] == ended_at:
             return known[1]
+        if await self.has_podman_stopped(container):
+            return True
         until_s = min(ended_ms, wall_ms() - EVENTS_AFTER_S * 1000) // 1000 + EVENTS_AFTER_S
         events = await _past_events(container, ended_ms // 1000 - EVENTS_BEFORE_S, until_s)
         if not events and wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
@@ -354,6 +359,14 @@ class Containers:
         if wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
             self._ends[container.id] = ended_at, stopped
         return stopped
+
+    async def has_podman_stopped(self, container: Container) -> bool:
+        """Returns True if `podman stop` has ended a container. Podman 5 has no event for that, but a mark."""
+        if not container.engine.is_libpod or container.state.get("OOMKilled"):
+            return False
+        if (end := (container.id, container.state.get("FinishedAt"))) not in self._podman_stops:
+            self._podman_stops[end] = await _has_stop_mark(container)
+        return self._podman_stops[end]
 
     def describe(self, container: Container, rules: BootRules, was_stopped: bool) -> Service:
         state, reason, bad = container_state(container.state)
@@ -493,14 +506,31 @@ def check_not_own(container: Container) -> None:
 
 
 async def _past_events(
-    container: Container, since_s: float, until_s: float
+    container: Container,
+    since_s: float,
+    until_s: float,
+    timeout_s: float = EVENTS_TIMEOUT_S,
+    **filters: list[str],
 ) -> list[dict[str, object]] | None:
-    """Returns the events of a container between two Unix times; None if its engine doesn't answer at once."""
+    """Returns the events of a container between two Unix times; None if its engine doesn't answer in time."""
     try:
-        async with asyncio.timeout(EVENTS_TIMEOUT_S):
-            return await container.engine.past_events(container.id, since_s, until_s)
+        async with asyncio.timeout(timeout_s):
+            return await container.engine.past_events(container.id, since_s, until_s, **filters)
     except (Refused, Unreachable, TimeoutError, ValueError):
         return None
+
+
+async def _has_stop_mark(container: Container) -> bool:
+    """Returns True if Podman's own API has `StoppedByUser`, and no signal explains that: `podman kill` sets it, too, also
+    where it only has the program read its settings again."""
+    try:
+        details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
+    except Refused:
+        return False
+    if not mapping(details.get("State")).get("StoppedByUser"):
+        return False
+    started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
+    return not await _past_events(container, started_s, wall_ms() / 1000, LIST_TIMEOUT_S, event=["kill"])
 
 
 def _ended_just_now(container: Container) -> bool:

@@ -37,8 +37,12 @@ class DockerApi:
         self.socket = socket
         self._version: str | None = None
         """Beginning of each path, such as `/v1.41`; None until the engine was asked."""
-        self.is_libpod = False
-        """True once the engine has said that it is Podman, whose events differ from Docker's."""
+        self._libpod_version: str | None = None
+
+    @property
+    def is_libpod(self) -> bool:
+        """Returns True once the engine has said that it is Podman, whose events differ from Docker's."""
+        return self._libpod_version is not None
 
     @property
     def is_podman(self) -> bool:
@@ -88,9 +92,11 @@ class DockerApi:
                 if len(incomplete) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: an event is too long")
 
-    async def past_events(self, container: str, since_s: float, until_s: float) -> list[dict[str, object]]:
-        """Events of a container in that time, as far as the engine remembers them."""
-        filters = json.dumps({"type": ["container"], "container": [container]})
+    async def past_events(
+        self, container: str, since_s: float, until_s: float, **more: list[str]
+    ) -> list[dict[str, object]]:
+        """Events of a container in that time, as far as the engine remembers them. `more`: further filters."""
+        filters = json.dumps({"type": ["container"], "container": [container], **more})
         query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}
         async with self._request("GET", "/events", query) as body:
             lines = b"".join([part async for part in body]).split(b"\n")
@@ -130,11 +136,11 @@ class DockerApi:
             try:
                 async with asyncio.timeout(ANSWER_TIMEOUT_S), self._exchange("GET", "/_ping") as answer:
                     version = answer[1].get("api-version", "")
-                    self.is_libpod = "libpod-api-version" in answer[1]
+                    self._libpod_version = answer[1].get("libpod-api-version")
             except TimeoutError as why:
                 raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from why
             self._version = f"/v{version}" if version else ""
-        return self._version + path
+        return (f"/v{self._libpod_version}" if path.startswith("/libpod/") else self._version) + path
 
     @contextlib.asynccontextmanager
     async def _request(

@@ -31,7 +31,7 @@ CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE = 64
 """Open calls on one connection. More can fill the socket, which dbus-fast takes for a lost connection."""
 CALL_TIMEOUT_S = 10.0
-PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-[0-9a-f]+)?\.service")
+PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-startup)?(-[0-9a-f]+)?\.service")
 """Names of the units that run the health checks of Podman's containers."""
 UNKNOWN_UNIT_ERRORS = frozenset({f"{NAME}.NoSuchUnit", f"{NAME}.LoadFailed"})
 PERMISSION_ERRORS = frozenset(
