@@ -100,6 +100,13 @@ class _Client(Client):
     tls_wanted = False
     login: NatsLogin | None = None
 
+    @property
+    def ssl_context(self) -> ssl.SSLContext:
+        """Returns a context without the strict rules of Python 3.13, which refuse most home-made authorities."""
+        context = super().ssl_context
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
+
     def _connect_command(self) -> bytes:
         if self.tls_wanted and not self._server_info.get("tls_required"):
             raise SecureConnWantedError

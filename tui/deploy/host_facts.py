@@ -28,7 +28,7 @@ CHECKSUMS = "checksums.json"
 """The file in the folder of a version with a checksum of each file that was unpacked."""
 CERTIFICATES = (
     *("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"),
-    *("/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
+    *("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
 )
 """The files with certificate authorities on common distributions."""
 

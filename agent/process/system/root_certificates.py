@@ -5,20 +5,24 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import ssl
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 SYSTEM_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 )
-"""Bundles of Debian, Red Hat, SUSE and Alpine. A Python that `qd deploy` brings may look in none of them."""
+"""Bundles of Debian, Red Hat, Fedora 44, SUSE and Alpine. A Python that `qd deploy` brings may look in none of them."""
 _CERTIFICATE = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----[^-]+-----END [A-Z ]*CERTIFICATE-----")
 VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE")
 SYSTEM_FOLDER = "/etc/ssl/certs"
 CURL_VARIABLES = ("CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR")
+VERIFY_FLAGS = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+"""The rules of curl. Those of Python 3.13 refuse an authority that a plain `openssl req -x509` has made."""
 
 
 class RootFiles(NamedTuple):
@@ -41,6 +45,16 @@ def roots_of_curl() -> RootFiles:
     return RootFiles(bundle, folder, tuple(changed_at_ns))
 
 
+def trust(context: ssl.SSLContext, roots: RootFiles) -> None:
+    """Has a context accept the servers that curl accepts with these roots. Blocks."""
+    context.verify_flags = VERIFY_FLAGS
+    # A bundle that is missing or damaged leaves the folder, and the handshake says what isn't trusted.
+    with contextlib.suppress(OSError):
+        context.load_verify_locations(cafile=roots.bundle)
+    with contextlib.suppress(OSError):
+        context.load_verify_locations(capath=roots.folder)
+
+
 def _system_bundle() -> str | None:
     return next((path for path in SYSTEM_FILES if Path(path).is_file()), None)
 
@@ -52,7 +66,15 @@ def _mozilla_bundle() -> str:
 
 
 def trust_host_and_mozilla() -> None:
-    """Makes `ssl` and `requests` trust both for the rest of this process, and the files that their variables name."""
+    """Makes `ssl` and `requests` trust both for the rest of this process, and the files that their variables name.
+    Each of Apprise's services makes its own context, so every context gets the trust of a probe before its handshake."""
+    plain_wrap = ssl.SSLContext.wrap_socket
+
+    def wrap_socket(context: ssl.SSLContext, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        trust(context, roots_of_curl())
+        return plain_wrap(context, *arguments, **options)
+
+    ssl.SSLContext.wrap_socket = wrap_socket  # type: ignore[assignment,method-assign]
     own = _system_bundle()
     named = map(os.environ.get, (*VARIABLES, "CURL_CA_BUNDLE"))
     found: list[bytes] = []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import json
 import socket
 import sys
@@ -15,6 +14,7 @@ import pytest
 from discovery.backbone.buckets import ServerAddress, parse_servers
 from discovery.backbone.nats_backbone import LEASE_TTL_S
 from discovery.errors import LocalError
+from tests.agent.mesh.network.probe.test_tls import ROOT, WEB, server_with
 from tests.discovery.backbone.nats_nodes import Node, nodes, raw, summary, until, until_true
 from tests.nats_server import NatsServer, nats_cluster
 
@@ -219,7 +219,9 @@ def test_password_is_not_told_to_a_server_without_tls_when_tls_is_asked_for() ->
 def test_tls_is_used_when_the_certificate_is_trusted_and_refused_otherwise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cert, key = certificate(tmp_path)
+    server_with(tmp_path, WEB)
+    cert = key = tmp_path / "server.pem"
+    (authority := tmp_path / "ca.pem").write_bytes(ROOT.pem)
     monkeypatch.delenv("SSL_CERT_FILE", raising=False)
     monkeypatch.setattr("discovery.backbone.jetstream.CONNECT_S", 60.0)
 
@@ -231,43 +233,12 @@ def test_tls_is_used_when_the_certificate_is_trusted_and_refused_otherwise(
             await until(lambda: bool(stranger.statuses))
             await stranger.backbone.close()
             assert stranger.statuses[0][0] is False and "not trusted" in stranger.statuses[0][1]
-            monkeypatch.setenv("SSL_CERT_FILE", str(cert))
+            monkeypatch.setenv("SSL_CERT_FILE", str(authority))
             node = Node(url, "alpha")
             async with nodes(node):
                 assert await node.backbone.hold(1)
 
     asyncio.run(run())
-
-
-def certificate(folder: Path) -> tuple[Path, Path]:
-    """A certificate for localhost that vouches for itself."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
-    now = datetime.datetime.now(datetime.UTC)
-    cert = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(1)
-        .not_valid_before(now - datetime.timedelta(days=1))
-        .not_valid_after(now + datetime.timedelta(days=1))
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    cert_file, key_file = folder / "cert.pem", folder / "key.pem"
-    cert_file.write_bytes(cert.public_bytes(serialization.Encoding.PEM))
-    key_file.write_bytes(
-        key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-    )
-    return cert_file, key_file
 
 
 # Addresses and the library

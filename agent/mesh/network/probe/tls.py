@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import ssl
 import time
@@ -15,7 +14,7 @@ from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.process.system.addresses import is_numeric
 from agent.process.system.path_calls import call_on_path
-from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, roots_of_curl
+from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, roots_of_curl, trust
 
 ROOTS_FRESH_S = 2.0
 """Time after which the files of the root certificates are looked at again."""
@@ -50,11 +49,7 @@ class _Roots:
         files = roots_of_curl()
         if self._loaded is None or self._loaded[0] != files:
             context = _new_context(ssl.CERT_REQUIRED)
-            # A bundle that is missing or damaged leaves the folder, and the handshake says what isn't trusted.
-            with contextlib.suppress(OSError):
-                context.load_verify_locations(cafile=files.bundle)
-            with contextlib.suppress(OSError):
-                context.load_verify_locations(capath=files.folder)
+            trust(context, files)
             self._loaded = files, context
         return self._loaded[1]
 
@@ -67,7 +62,6 @@ def _new_context(mode: ssl.VerifyMode) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # `names_host` does it
     context.verify_mode = mode
-    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_ciphers("DEFAULT")
     return context
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import ssl
+import sys
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from agent.alerts.send_attempt import SendRequest
 from agent.mesh.network.probe import tls
 from agent.mesh.network.probe.certificates import Lifetime, names_host
 from agent.programs.supervisor.health_checks import check_once
@@ -124,6 +127,24 @@ def test_only_an_unknown_issuer_gets_the_advice(case: str, end: str, trusted: Pa
     assert str(probed(url, OK, server_with(trusted.parent, *chain), if_untrusted="ADVICE").detail).endswith(
         end
     )
+
+
+@pytest.mark.parametrize("case", ["private authority", "only the intermediate is trusted", "self-signed"])
+def test_contact_judges_the_same(case: str, trusted: Path) -> None:
+    url, chain, root, accepted = CASES[case]
+    trusted.write_bytes(root.pem)
+
+    async def run() -> bytes:
+        async with served(OK, server_with(trusted.parent, *chain)) as port:
+            asked = SendRequest(url.format(port), "title", "text", "info", "test", action="ping")
+            pipes = {"stdin": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.PIPE}
+            sender = await asyncio.create_subprocess_exec(
+                sys.executable, "-m", "agent.alerts.apprising", **pipes
+            )
+            return (await sender.communicate(msgspec.json.encode(asked)))[1]
+
+    errors = asyncio.run(run())
+    assert errors == b"" if accepted else b"certificate" in errors
 
 
 @needs("curl")
