@@ -64,7 +64,10 @@ class BuildSupport:
         """Raises Refused `old_build` with the names of live nodes that can't read a spec which this node reads. Nodes
         that don't answer are skipped: they read the spec in force when they are back."""
         if old := await self.unable_to_read(content):
-            raise Refused("old_build", too_old(*old, to=f"read {compat.unsupported_keys(content.decode())}"))
+            why = too_old(*old, to=f"read {compat.unsupported_keys(content.decode())}")
+            records = (member.record for member in self._fanout.live_members())
+            own = [record.name for record in records if record.name in old and not record.is_host]
+            raise Refused("old_build", f"{why}, but a workstation with `qd update {own[0]}`" if own else why)
 
     async def unable_to_read(self, content: bytes) -> list[str]:
         """Returns the names of the live nodes that can't read a spec which this node reads."""

@@ -120,6 +120,7 @@ class Lists:
         except Refused as why:
             refused[me.name], is_mine = why, False
         limit_s = max(spec.timeout_s, BRIEF_S * query.brief) + spec.refresh_s * query.refresh
+        members = list(members)
         others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, limit_s))
         try:
             own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []
@@ -128,6 +129,8 @@ class Lists:
             others.cancel()
         found = Reports(missing=answers.missing)
         found.missing.refused |= refused
+        if query.nodes is None and spec.asks != "nodes":  # no deploy upgrades a workstation
+            found.missing.old -= {member.record.name for member in members if not member.record.is_host}
         found.answers = [*own, *((node_fields(member), answer) for member, answer in answers.given)]
         lacks = ONLY_COPIES if about_others else "what is there now is not listed"
         found.notes += self._fanout.away_notes(lacks, query.mesh, query.nodes)

@@ -13,12 +13,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from agent.process.home import Home
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, closed_port, copy_code, wait_for
 from tests.fleet.test_ssh_console import run_over_ssh
 from tests.needs import find
 from tests.stored.releases import COMMITS, argv, code_of, environment, is_since
 from tests.stored.test_started_modules import install_daemon
+from tui.keys.known_hosts import KnownHost, KnownHosts
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
@@ -174,6 +176,23 @@ def test_lists_have_the_same_rows_for_clients_and_agents_of_a_release_and_of_tod
 
     for command in ("daemons", "services", "changes", "chains", "jobs", "specs", "operators", "alerts"):
         wait_for(partial(same_for_all, command), f"the same {command}")
+
+
+def test_old_workstation_leaves_commands_to_a_newer_host(fleet: Fleet, released: dict[str, Path]) -> None:
+    host = fleet.agent("web-1").start()
+    mine = released_agent(fleet, "a-laptop", released["0.3.0"], join=host)
+    mine.argv.append("--workstation")
+    fleet.converged([host, mine.start()])
+    home, entry = Home.open(fleet.home), fleet.entry(host)
+    KnownHosts(home).add(KnownHost(mesh=entry.mesh, name=entry.name, id=entry.id, addr=entry.host_port))
+    for path in home.run.glob(
+        "*.json"
+    ):  # as on the operator's machine, only the workstation runs in this home
+        if json.loads(path.read_text())["name"] == host.name:
+            path.rename(path.with_suffix(".elsewhere"))
+    for command in ("patches", "disks", "contacts"):
+        done = fleet.qd(command)
+        assert done.returncode == 0 and "older version" not in done.stderr, done.stderr
 
 
 @pytest.mark.soak

@@ -19,6 +19,7 @@ from agent.process.home.other_agents import other_agents, starting_agent
 from agent.views.node_kinds import is_host
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
+from discovery.levels import LEVEL, level_of
 from discovery.member import Addr
 from tui.client.client import Client, Tell
 from tui.client.connect import BUSY_LIMIT_S, LOCAL_LIMIT_S, attach_entry, attach_outside
@@ -142,20 +143,31 @@ async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, t
 
 
 async def _or_host(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Returns a client of a host in the place of a workstation or console that reaches no host, as in another network."""
+    """Returns a client of a host in the place of a workstation or console that reaches no host, as in another network, or
+    that runs an older version than the host: `qd deploy` upgrades only hosts."""
     from tui.client.any_host import attach_any
     from tui.client.nearby_agents import hosts_of
 
     try:
-        if await reaches_a_host(client):
+        reaches = await reaches_a_host(client)
+        if reaches and not await _is_old_workstation(client):
             return client
         host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as why:
         with contextlib.suppress(QuarterdeckError):  # a host that it sees may only be slow
             client.no_changes = "" if await sees_a_host(client) else str(why)
         return client
+    if reaches and level_of(host.hello) <= level_of(client.hello):
+        await host.close()
+        return client
     await client.close()
     return host
+
+
+async def _is_old_workstation(client: Client) -> bool:
+    if level_of(client.hello) >= LEVEL:
+        return False
+    return any(row["id"] == client.id and not is_host(row) for row in await client.nodes(client.mesh))
 
 
 async def reaches_a_host(client: Client) -> bool:

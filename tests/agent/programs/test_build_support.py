@@ -46,7 +46,7 @@ def test_spec_keys_that_version_0_1_0_cannot_read_are_named(text: str, what: str
 
 def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -> None:
     def member(name: str) -> Any:
-        return SimpleNamespace(present=True, record=SimpleNamespace(name=name))
+        return SimpleNamespace(present=True, record=SimpleNamespace(name=name, is_host=name != "older"))
 
     members = {name: member(name) for name in ("new", "released", "older", "silent")}
 
@@ -63,7 +63,7 @@ def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -
     asyncio.run(old_builds.refuse_unread(PLAIN.encode()))
     with pytest.raises(Refused, match="older, released run an older version") as refused:
         asyncio.run(old_builds.refuse_unread((PLAIN + '[[alert]]\nname = "down"\n').encode()))
-    assert refused.value.code == "old_build"
+    assert refused.value.code == "old_build" and "a workstation with `qd update older`" in str(refused.value)
 
 
 def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_1_0(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def call(
     settings = SimpleNamespace(kind="compute", max_role=max_role)
     me: Any = SimpleNamespace(name="me", mesh="lab", id=9, settings=settings)
     members = [
-        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute"))
+        SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute", is_host=True))
         for at, name in enumerate(others)
     ]
 
