@@ -31,6 +31,9 @@ def test_locked_versions_are_within_the_projects_bounds() -> None:
         for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", LOCK, re.MULTILINE)
     }
     wanted = [Requirement(text) for text in PROJECT["dependencies"] + PROJECT["optional-dependencies"]["dev"]]
+    wanted = [
+        each for each in wanted if each.marker is None or each.marker.evaluate({"sys_platform": "linux"})
+    ]
     assert [
         str(each) for each in wanted if locked.get(canonicalize_name(each.name), "") not in each.specifier
     ] == []

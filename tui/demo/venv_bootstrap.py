@@ -45,7 +45,8 @@ def run_in_venv(script: str) -> None:
 
 def missing() -> list[str]:
     """Returns the names of missing packages. Looks for textual and the others without importing them."""
-    return [name for name in DEPENDENCIES if importlib.util.find_spec(name.replace("-", "_")) is None]
+    needed = [name for name in DEPENDENCIES if name != "dbus-fast" or sys.platform == "linux"]
+    return [name for name in needed if importlib.util.find_spec(name.replace("-", "_")) is None]
 
 
 def set_up(root: Path) -> str:
