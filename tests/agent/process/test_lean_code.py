@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
 from typing import Any
 
@@ -28,6 +29,9 @@ def words() -> list:
     return ["first" for _ in "a"] + list("second" for _ in "a") + [(lambda: "third")()]
 '''
 
+DROPS_ANNOTATIONS = sys.version_info < (3, 14)
+"""Later versions compile annotations into functions of their own, which stay."""
+
 
 def load(source: str, *, annotations: bool) -> dict[str, Any]:
     names: dict[str, Any] = {}
@@ -39,7 +43,7 @@ def test_docstrings_and_annotations_of_functions_are_dropped() -> None:
     names = load(SOURCE, annotations=False)
     row = names["Row"]
     assert (names["__doc__"], row.__doc__, row.method.__doc__) == (None, None, None)
-    assert row.method.__annotations__ == {} and row.__annotations__ == {"size": "int"}
+    assert (row.method.__annotations__ == {}) is DROPS_ANNOTATIONS and row.__annotations__ == {"size": "int"}
     assert row().method() == "x"
 
 
@@ -57,7 +61,7 @@ def test_module_with_more_than_256_constants_keeps_them() -> None:
     many = "".join(f"n{k} = 'text {k}'\n" for k in range(600))
     names = load(SOURCE + many + "def last(k: int) -> str: return n599", annotations=False)
     assert [names[f"n{k}"] for k in range(600)] == [f"text {k}" for k in range(600)]
-    assert names["last"].__annotations__ == {}
+    assert (names["last"].__annotations__ == {}) is DROPS_ANNOTATIONS
 
 
 def test_error_has_its_line_but_no_columns() -> None:

@@ -233,9 +233,7 @@ def test_dispatch_cancelled_from_inside_is_sent_again(monkeypatch: pytest.Monkey
 def test_executor_that_ended_refuses_actions() -> None:
     bench = Bench()
 
-    async def body() -> None: ...
-
-    bench.run(body)
+    bench.run(lambda: asyncio.sleep(0))  # lets it begin
     assert bench.executor.submit(StopDaemon("a", 0)) is False
 
 
