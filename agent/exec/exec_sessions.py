@@ -239,7 +239,7 @@ class ExecSessions:
 
     async def confirm(self, link: Link, params: Any) -> AsyncIterator[ExecItem]:
         """`{"target", "message", "signature"}` → `{"begun": true}`, then `{"result": "done", "confirmed": [text]}`: what
-        stays. Refused `unknown`, `too_late` or `locked_out`."""
+        stays. Refused `unknown`, `too_late`, `then_failed` or `locked_out`."""
         target = await self._forwarder.resolve_target(link, text_of(params, "target"))
         if target is not None:
             async for item in self._forward(target, "confirm_change", params):
@@ -250,6 +250,7 @@ class ExecSessions:
                 raise Refused("unknown_op", f"{request.op.verb} confirms nothing")
             yield {"begun": True}
             if not request.op.args.force:
+                self.changes.refuse_failed_then(request.op.args.ids)
                 await self._witnesses.refuse_lockout(self.changes.witnesses(request.op.args.ids))
             confirmed = self.changes.confirm(request.op.args.ids, request.judged.operator.comment)
             request.reason = ", ".join(confirmed)

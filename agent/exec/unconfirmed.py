@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -167,6 +168,20 @@ class UnconfirmedChanges:
     def witnesses(self, ids: Sequence[str]) -> list[Witness]:
         """Returns the nodes that could connect to this host before the changes with these ids."""
         return [each.witness for each in self._waiting.values() if each.confirm_id in ids and each.witness]
+
+    def refuse_failed_then(self, ids: Sequence[str]) -> None:
+        """Refused `then_failed` if the command of `--then` failed behind one of these copies. Such a file may first be
+        loaded at the next boot, so new connections prove nothing about it."""
+        for change in self._waiting.values():
+            is_last_file = change.confirm_id in ids and change.file and change.undo and not change.more
+            entry = self._context.journal.find_op(change.op_id) if is_last_file else None
+            ending = (entry.result if entry else None) or {}
+            if ending.get("result") == "refused" or ending.get("status"):
+                raise Refused(
+                    "then_failed",
+                    f"{change.what}: its --then command `{shlex.join(change.undo)}` failed ({ending.get('reason')}); "
+                    f"it will be undone, unless you run `qd confirm {change.confirm_id} --force`",
+                )
 
     def confirm(self, ids: Sequence[str], by: str) -> list[str]:
         """Lets all changes with these ids stay, and returns what they are. Refused `unknown` if there is none, and

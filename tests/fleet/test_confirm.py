@@ -86,6 +86,27 @@ def test_command_of_then_runs_after_the_last_file_and_its_failure_is_told(two: F
     assert log.read_text() == "cert\nkey\n"
 
 
+@pytest.mark.parametrize(("then", "cause"), [("sh -c 'exit 3'", "exit 3"), ("/no/reload", "/no/reload")])
+def test_copy_whose_then_failed_is_kept_only_by_force(
+    two: Fleet, tmp_path: Path, then: str, cause: str
+) -> None:
+    (tmp_path / "rules").write_text("new")
+    two.qd("copy", f"{tmp_path}/rules", f"b:{tmp_path}/live", "--then", then, "--confirm", "5m", "--via", "a")
+    done = two.qd("confirm", "--via", "a")
+    assert done.returncode == 1 and all(word in done.stderr for word in ("then_failed", cause, "--force")), (
+        done.stderr
+    )
+    assert two.qd("confirm", "--force", "--via", "a").returncode == 0 and not waiting(two)
+
+
+def test_copy_whose_then_succeeded_is_kept(two: Fleet, tmp_path: Path) -> None:
+    (tmp_path / "rules").write_text("new")
+    two.qd(
+        "copy", f"{tmp_path}/rules", f"b:{tmp_path}/live", "--then", "true", "--confirm", "5m", "--via", "a"
+    )
+    assert [row["result"] for row in two.qd_json("confirm", "--via", "a")] == ["done"]
+
+
 def test_change_after_which_sshd_takes_no_connection_is_kept_only_by_force(two: Fleet, sshd: Greeter) -> None:
     assert two.qd("run", "b", "--confirm", "5m", "--undo", "true", "--via", "a", "--", "true").returncode == 0
     (change,) = stored(two.agents["b"])

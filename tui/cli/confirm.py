@@ -83,13 +83,17 @@ def say_unconfirmed(condition: Mapping[str, Any] | None, done: bool) -> None:
 
 @click.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.option("--force", is_flag=True, help="Keep the changes even if new connections to a host fail since.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Keep the changes even if new connections to a host fail since, or the command of --then failed.",
+)
 @scoped("yes", "dry_run", dry_run="List the changes that wait, and confirm nothing.")
 def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
     """Keep changes that were made with --confirm. Otherwise the hosts undo them when the time is over.
 
     A change is kept only if its host still takes the new connections that it took before: to its agent and its sshd, from
-    this machine and from one other node.
+    this machine and from one other node. A file whose command of --then failed is not kept either.
 
     ID: the id that the command with --confirm printed. Without ID, all changes that your key has signed are kept.
 
