@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import glob
+import re
 import time
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,6 +13,7 @@ from agent.host.services.service import unit_reason
 from agent.host.services.systemd_dbus import SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
 from discovery.errors import Refused
 
@@ -23,6 +26,7 @@ TRIGGER_TIMES = {
 REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
 """Times of a timer that start its service again and again. The others start it once, as a daemon with a delay."""
 UNSET_US = 2**63
+UNIT_LINKS = Path("/etc/systemd/system")
 PASSING = ("user@", "run-", "getty@", "autovt@", "container-getty@", "container-shell@")
 """Beginnings of the names of units that serve one login or one command."""
 BY_OTHERS = frozenset({"static", "indirect", "generated"})
@@ -31,12 +35,23 @@ BY_OTHERS = frozenset({"static", "indirect", "generated"})
 
 async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None:
     """Returns True if a unit starts when its host boots; None for one without a file. What is linked, masked, transient or
-    enabled until the next boot doesn't start.
+    enabled until the next boot doesn't start, and neither does a unit that is enabled only for a service which doesn't.
     """
     (file_state,) = await manager.get_all(path, "Unit.UnitFileState")
-    if file_state in BY_OTHERS:
-        return await _is_wanted_at_boot(manager, path, set())
-    return file_state == "enabled" if file_state else None
+    if file_state != "enabled" and file_state not in BY_OTHERS:
+        return False if file_state else None
+    is_wanted = await _is_wanted_at_boot(manager, path, set())
+    return is_wanted or (file_state == "enabled" and not await _is_enabled_for_a_service(path))
+
+
+async def _is_enabled_for_a_service(path: str) -> bool:
+    """Returns True if a service's folder links to a unit. systemd doesn't report that link if the service is missing."""
+    name = re.sub(r"_([0-9a-f]{2})", lambda code: chr(int(code[1], 16)), path.rpartition("/")[2])
+    with contextlib.suppress(OSError):
+        return await call_on_path(
+            UNIT_LINKS, lambda: any(UNIT_LINKS.glob(f"*{SUFFIX}.*/{glob.escape(name)}"))
+        )
+    return False
 
 
 async def was_started_by_hand(manager: SystemdConnection, name: str, path: str) -> bool:

@@ -81,10 +81,20 @@ def test_unit_without_install_section_starts_with_the_host_only_if_what_wants_it
         "hen": ("static", ["egg.service"], False),
         "egg": ("static", ["hen.service"], False),
         "nfs": ("enabled", [], True),
+        "for-absent-firewall": ("enabled", [], False),
+        "for-nfs": ("enabled", ["nfs.service"], True),
         "mountd": ("static", ["session-4.scope", "nfs.service"], True),
         "idmapd": ("static", ["mountd.service"], True),
         "ifup@eth0": ("static", ["sys-subsystem-net-devices-eth0.device"], True),
     }
+
+    monkeypatch.setattr("agent.host.services.unit_details.UNIT_LINKS", socket_folder)
+    for link in (
+        "firewalld.service.wants/for-absent-firewall.service",
+        "nfs.service.requires/for-nfs.service",
+    ):
+        (socket_folder / link).parent.mkdir()
+        (socket_folder / link).touch()
 
     async def check(there: FakeSystemd) -> None:
         for name, (state, wanted_by, _) in units.items():
