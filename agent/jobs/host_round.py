@@ -17,7 +17,8 @@ import msgspec
 from agent.chain.admin.admin_state import Job
 from agent.chain.journal.effects import record_effect
 from agent.context.node_context import NodeContext
-from agent.core.ops.job_args import SETTLE_MS, PatchArgs
+from agent.core.lists.jobs import NOTHING_PENDING
+from agent.core.ops.job_args import SETTLE_MS, SHORT_CHARS, PatchArgs
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output
 from agent.exec.running_commands import describe, keep_last_lines, node_variables
@@ -25,10 +26,19 @@ from agent.host.log_query import escaped
 from agent.jobs.as_before import NAMES_MAX, Lack, lacks_text
 from agent.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
 from agent.jobs.job_health import JobHealth
-from agent.jobs.job_state import OUTPUT_CHARS, REASON_CHARS, HostStep, Progress, Stage, done_hosts
-from agent.jobs.patch_round import PatchRound, packages_text
+from agent.jobs.job_state import (
+    OUTPUT_CHARS,
+    REASON_CHARS,
+    SOURCES_MAX,
+    HostStep,
+    Progress,
+    Stage,
+    done_hosts,
+)
+from agent.jobs.patch_round import PatchRound, packages_text, units_text
 from agent.jobs.reboot_blockers import reboot_blockers, working_managers
 from agent.jobs.round_state import COMMAND_FOLDER, STATE_FILE, Result, RoundFailed, RoundState
+from agent.patches.package_state import joined
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.process_id import boot_id
@@ -107,6 +117,9 @@ class HostRound:
             output=state.output if self.ended else None,
             upgraded=len(state.packages) if self.ended else 0,
             packages=packages_text(state.packages) if self.ended and state.packages else None,
+            restarted=len(state.restarted),
+            unread=[name[:SHORT_CHARS] for name in state.unread[:SOURCES_MAX] if self.ended],
+            left_out=state.left_out,
             attempt=state.attempt,
             drained=state.drained,
             rebooted=state.rebooted,
@@ -151,6 +164,8 @@ class HostRound:
 
     def _fail(self, result: Result, reason: str) -> None:
         end = f"; it stays drained until `qd resume {self._context.name}`" if self._is_drained else ""
+        if self.state.restarted:
+            end = f"; restarted: {some_names(self.state.restarted, 3)[: REASON_CHARS // 5]}{end}"
         if self.state.packages:
             end = f"; its upgrade: {packages_text(self.state.packages, reason, REASON_CHARS // 3)}{end}"
         self.state.stage, self.state.result = "failed", result
@@ -168,6 +183,15 @@ class HostRound:
         drain = self._engine.loop.life.drain
         return drain is not None and drain.op_id == self.state.job
 
+    @property
+    def _is_cancelled(self) -> bool:
+        return (latest := self._latest()) is not None and latest[0].wanted == "cancelled"
+
+    def _stop_if_cancelled(self) -> None:
+        """Raises RoundFailed if the job was cancelled before this host has changed anything."""
+        if self.state.stage == "begin" and self._is_cancelled:
+            raise RoundFailed("refused", "not started: the job was cancelled")
+
     # --- stages; each returns the next one
 
     async def _begin(self, job: Job) -> Stage:
@@ -183,20 +207,36 @@ class HostRound:
         try:
             await self._wait(self._lacks_of_done, self._check_s(job))
         except RoundFailed as why:
+            self._stop_if_cancelled()
             raise RoundFailed("refused", f"not begun, because an earlier host is worse now: {why}") from None
         if self.state.services is None:
             await self._wait(lambda: self._health.note_before(self.state, self._batch(job)), CHECK_S)
             self.save()
+        self._stop_if_cancelled()
         return "drain" if args.drain else self._stage_after_drain(job)
 
     async def _prepare_patch(self, job: Job, args: PatchArgs) -> str | None:
         """Downloads the upgrades. Returns why the host has nothing to do, or None."""
         life = self._engine.loop.life
         is_resting = life.maintenance.state != "active" or (life.drain is not None and not self._is_drained)
-        if job.window is not None and is_resting and not self.state.attempt:
-            return "left out: drained or in maintenance"
-        plan = await self._patch_round(job, args).prepare()
-        return None if plan.has_work or await self._is_reboot_due(job) else "nothing is pending"
+        patch, in_window = self._patch_round(job, args), job.window is not None and not self.state.attempt
+        if in_window and is_resting:
+            return self._leave_out("drained or in maintenance")
+        plan = await patch.prepare(in_window=in_window)
+        if plan.cause is not None:
+            return (
+                self._leave_out("no known package manager") if plan.cause == "unsupported" else "not upgraded"
+            )
+        if plan.has_work or await self._is_reboot_due(job):
+            return None
+        await self._wait(patch.look_at_units, CHECK_S)
+        if patch.restartable and job.args.reboot != "never":
+            return None
+        return "no upgrade was found" if plan.note else NOTHING_PENDING
+
+    def _leave_out(self, why: str) -> str:
+        self.state.left_out, self.state.status = why, None
+        return f"left out: {why}"
 
     def _patch_round(self, job: Job, args: PatchArgs) -> PatchRound:
         async def run_command(argv: Sequence[str]) -> None:
@@ -206,7 +246,9 @@ class HostRound:
             await self._run_command(job, argv)
             self.state.reason = None
 
-        return PatchRound(self._context, self._folder, self.state, args, run_command)
+        return PatchRound(
+            self._context, self._folder, self.state, args, run_command, self._health.adopted_units()
+        )
 
     @staticmethod
     async def _is_reboot_due(job: Job) -> bool:
@@ -250,15 +292,24 @@ class HostRound:
         return [Lack(name, "still running") for name in sorted(self._engine.daemons.names())]
 
     async def _run(self, job: Job) -> Stage:
-        if job.args.patch is not None:
-            await self._patch_round(job, job.args.patch).upgrade()
-        else:
-            await self._run_command(job, job.args.argv)
-        return "reboot" if await self._is_reboot_due(job) else "check"
+        patch = self._patch_round(job, job.args.patch) if job.args.patch else None
+        await (self._run_command(job, job.args.argv) if patch is None else patch.upgrade())
+        if await self._is_reboot_due(job):
+            return "reboot"
+        if patch is not None and job.args.reboot != "never":
+            await self._wait(patch.look_at_units, CHECK_S)
+            await patch.restart_units()
+        return "check"
 
     async def _run_command(self, job: Job, argv: Sequence[str]) -> None:
         """Starts a command, or finds the one that the last agent started, and waits for its end. Raises RoundFailed."""
         command = RemoteCommand.find(self._command_folder) or await self._start_command(job, argv)
+        while self.state.stage == "begin" and command.ending is None:
+            if self._is_cancelled:
+                command.terminate()  # it only downloads
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(command.wait(), SLOW_POLL_S)
+        self._stop_if_cancelled()
         ending = await command.wait()
         self.state.status = ending.status
         with contextlib.suppress(OSError):
@@ -329,8 +380,8 @@ class HostRound:
         is cancelled meanwhile."""
         until, state = time.monotonic() + BLOCKED_S, self.state
         while blockers := await find():
-            names, latest = some_names(blockers, NAMES_MAX), self._latest()
-            if latest is not None and latest[0].wanted == "cancelled":
+            names = some_names(blockers, NAMES_MAX)
+            if self._is_cancelled:
                 raise RoundFailed("refused", f"{outcome}: the job was cancelled while it waited for {names}")
             if time.monotonic() >= until:
                 raise RoundFailed("timed_out", f"{outcome}: waited {span_text(BLOCKED_S * 1000)} for {names}")
@@ -354,6 +405,8 @@ class HostRound:
         if state.daemons:
             await asyncio.sleep(PLACEMENT_S)
         await self._wait(lambda: self._lacks(job), limit_s)
+        if job.args.patch is not None:
+            await self._patch_round(job, job.args.patch).finish()
         gone = await health.gone_by_hand(state) if state.rebooted else []
         return self._end(
             f"not enabled, so not started again: {some_names(gone, NAMES_MAX)}" if gone else None
@@ -361,7 +414,7 @@ class HostRound:
 
     def _end(self, reason: str | None) -> Stage:
         self.state.result = "done"
-        self.state.reason = "; ".join(filter(None, (reason, self.state.remark))) or None
+        self.state.reason = joined(reason, units_text(self.state), self.state.remark)
         return "done"
 
     # --- as well as before
@@ -396,6 +449,7 @@ class HostRound:
         """Waits until nothing lacks. Raises RoundFailed with what still does after `limit_s`."""
         began = said_at = time.monotonic()
         while lacks := await find_lacks():
+            self._stop_if_cancelled()
             now = time.monotonic()
             if now - began >= limit_s:
                 causes = await self._health.troubles_elsewhere({lack.name for lack in lacks})

@@ -85,6 +85,9 @@ class JobHealth:
                     named.add(name)
         return found
 
+    def adopted_units(self) -> list[str]:
+        return self._services.adopted_units()
+
     async def failing_checks(self, state: RoundState) -> list[Lack]:
         """Has the checks probed that were up before, and returns those that fail."""
         failed = await self._checks.probe_again(state.checks)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from itertools import chain
 from typing import NamedTuple
 
 from agent.chain.admin.admin_state import Job
-from agent.core.lists.jobs import at_work
+from agent.core.lists.jobs import at_work, left_out_text
 from agent.core.lists.list_spec import Row
 from agent.jobs.job_state import (
+    HostStep,
     Progress,
     blames_earlier_upgrade,
     is_overdue,
@@ -36,9 +38,13 @@ class MeshView(NamedTuple):
 
 def job_rows(jobs: Mapping[str, tuple[Job, Progress]], view: MeshView) -> list[Row]:
     """Returns a row for each job, newest first. `jobs` is by id, oldest first."""
-    rows, first = [], None
+    rows, first, unread = [], None, dict[str, list[str]]()
     for job_id, (job, progress) in jobs.items():
         rows.append(row := _job_row(job_id, job, progress, view))
+        if job.window is not None and row["state"] == "done" and not progress.failed:
+            now = {host: step.unread for host, step in progress.steps.items() if step.status is not None}
+            row["newly_unread"] = sorted({*chain(*now.values())} - {*chain(*unread.values())})
+            unread |= now
         if first is not None and row["state"] == "running" and not progress.busy():
             row["reason"] = f"waits for the end of job {first}"
         if first is None and (progress.busy() or next_hosts(job, progress, view.now_ms)):
@@ -57,6 +63,7 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         _host_row(host, number, job, progress, view)
         for number, batch in enumerate(job.args.batches, 1)
         for host in batch
+        if not job.missed
     ]
     if state == "failed" and reason is None:
         reason = "; ".join(
@@ -75,6 +82,7 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
             filter(None, (reason, f"it still runs on {where} after {lasted}: {at_work(late)}"))
         )
     ended_at_ms = max((step.at_ms for step in progress.steps.values()), default=job.at_ms)
+    has_ended = state == "done" or job.missed is not None
     if _not_reached(job, progress):
         ended_at_ms = max(ended_at_ms, job.args.until_ms)
     return {
@@ -83,8 +91,8 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         "op": job.args.verb,
         "by": job.by,
         "state": state,
-        "done": sum(host["stage"] == "done" for host in hosts),
-        "total": len(hosts),
+        "done": sum(step.stage == "done" and not step.left_out for step in _steps(job, progress)),
+        "total": len(hosts or _left_out(job, progress, view)),
         "failed": len(progress.failed),
         "started_at_ms": job.at_ms,
         "until_ms": job.args.until_ms,
@@ -94,9 +102,15 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Row:
         "hosts": hosts,
         "window": job.window and job.window.name,
         "left_out": _left_out(job, progress, view),
-        "ended_at_ms": ended_at_ms if state == "done" else None,
-        "age_ms": max(0, view.now_ms - ended_at_ms) if state == "done" else None,
+        "ended_at_ms": ended_at_ms if has_ended else None,
+        "age_ms": max(0, view.now_ms - ended_at_ms) if has_ended else None,
+        "missed": job.missed is not None,
+        "newly_unread": [],
     }
+
+
+def _steps(job: Job, progress: Progress) -> list[HostStep]:
+    return [progress.steps[host] for host in job.args.hosts if host in progress.steps]
 
 
 def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshView) -> Row:
@@ -119,6 +133,7 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "output": step and step.output,
         "upgraded": step.upgraded if step else 0,
         "packages": step and step.packages,
+        "restarted": step.restarted if step else 0,
     }
 
 
@@ -144,10 +159,11 @@ def _not_reached(job: Job, progress: Progress) -> list[str]:
 
 def _left_out(job: Job, progress: Progress, view: MeshView) -> dict[str, str]:
     """Returns the names of the hosts that have no turn in a window, each with the reason."""
-    if job.window is None:
-        return {}
+    if job.window is None or job.missed:
+        return job.window.left_out if job.window else {}
     waiting = (host for host in job.args.hosts if host not in progress.steps and host not in job.forgotten)
     reasons = {view.name_of(host): _why_no_turn(host, job, progress, view) for host in waiting}
+    reasons |= {view.name_of(step.host): step.left_out for step in _steps(job, progress)}
     return job.window.left_out | {name: why for name, why in reasons.items() if why}
 
 
@@ -158,6 +174,4 @@ def _left_behind(job: Job, progress: Progress, view: MeshView) -> list[str]:
     forgotten = [host for host in job.args.hosts if host in job.forgotten and host not in progress.steps]
     groups = {"failed and left out": failed, "still drained": drained, "forgotten and left out": forgotten}
     texts = [f"{what}: {some_names(map(view.name_of, hosts))}" for what, hosts in groups.items() if hosts]
-    if left_out := _left_out(job, progress, view):
-        texts.append(f"left out: {some_names(f'{name} ({why})' for name, why in left_out.items())}")
-    return texts
+    return [*texts, left_out_text(_left_out(job, progress, view))]

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from agent.chain.admin.admin_state import Job
 from agent.chain.hlc import Position
-from agent.core.ops.job_args import HostId, JobId
+from agent.core.ops.job_args import HostId, JobId, ShortText
 from discovery.identity import id_text
 
 STEP_KIND = "job.step"
@@ -24,7 +24,7 @@ Stage = Literal["begin", "drain", "run", "reboot", "check", "done", "failed"]
 JobState = Literal["running", "paused", "done", "failed", "cancelled"]
 ENDED = ("done", "failed")
 REASON_CHARS, OUTPUT_CHARS = 500, 2_000
-PACKAGES_CHARS = 300
+PACKAGES_CHARS, SOURCES_MAX = 300, 16
 TURN_MS = 3_600_000
 """Time for which a turn may mute its host."""
 CLOCKS_APART_MS = 120_000
@@ -50,6 +50,12 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Number of packages that its upgrade was to install, once the host has ended."""
     packages: Annotated[str, Meta(max_length=PACKAGES_CHARS)] | None = None
     """The first of them."""
+    restarted: Annotated[int, Meta(ge=0)] = 0
+    """Number of units that it restarted because they ran replaced code."""
+    unread: Annotated[list[ShortText], Meta(max_length=SOURCES_MAX)] = []
+    """Sources of packages that it could not fetch."""
+    left_out: ShortText | None = None
+    """Reason why a window has passed the host over at its turn."""
     away: bool = False
     """True in the report of another node that the host was away at its turn in a window."""
     drained: bool = False
@@ -266,7 +272,7 @@ def done_hosts(job: Job, progress: Progress) -> list[str]:
 def state_of(job: Job, progress: Progress, sight: Sight, now_ms: int) -> tuple[JobState, str | None]:
     """Returns the state of a job, and the reason for one that does not go on."""
     if job.wanted == "cancelled":
-        return "cancelled", f"cancelled by {job.wanted_by}"
+        return "cancelled", f"missed: {job.missed}" if job.missed else f"cancelled by {job.wanted_by}"
     if stopped_by(job, progress):
         return "failed", None
     left = _hosts_left(job, progress, job.args.hosts)

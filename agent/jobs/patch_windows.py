@@ -1,4 +1,4 @@
-"""Begins the windows of the spec's `[[patch]]` entries. It is loaded only while the spec has one.
+"""Begins the windows of the spec's `[[patch]]` entries, and records missed ones. Loaded only while there is an entry.
 
 Every host watches the clock. The first by id begins a window at once, and each further one a little later, if it still sees
 no job for it. So a window begins though any of them is dead or can't write.
@@ -16,13 +16,16 @@ import msgspec
 from agent.chain.admin.admin_state import Job, Spec
 from agent.chain.admin.windows import WINDOW, window_id
 from agent.context.node_context import NodeContext
+from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.message import role_suffices
 from agent.core.rights import ADMIN
 from agent.jobs.job_state import Progress, sight_of, state_of
 from agent.jobs.window_plan import (
     KnownHost,
     holds_windows,
+    missed_start,
     open_since,
+    plan_missed,
     plan_window,
     sees_majority,
     why_not_wanted,
@@ -42,6 +45,8 @@ LONGEST_SLEEP_S, WAITING_S = 30.0, 2.0
 """Time between two looks at the clock, which somebody may set; and while a window waits to begin."""
 STAND_BY_S = 15.0
 """Time that a host leaves to each one before it. It may be dead."""
+MISSED_S = 10.0
+"""Time for the job of a window to arrive from other hosts, before the window counts as missed."""
 GATHER_S = 30.0
 """Time after its start in which an agent waits for hosts that come back together with its own."""
 
@@ -70,8 +75,10 @@ class PatchWindows:
         """Time since which each entry is in force. A window that opened before is not made up for."""
         self._due_since: dict[str, float] = {}
         """Time since which each window could have begun, by its id."""
-        self._said: dict[str, str] = {}
-        """The last reported reason why a window waits, by the name of its entry."""
+        self._missed_since: dict[str, float] = {}
+        """Time since which this host could have recorded each missed window, by its id."""
+        self._waited: dict[str, dict[int, str]] = {}
+        """The last reason why each window has waited, by the name of its entry and its scheduled time."""
 
     async def run(self, spec_changed: asyncio.Event) -> None:
         """Begins windows until the spec has no entry."""
@@ -86,8 +93,12 @@ class PatchWindows:
         """Begins a window that is due. Returns the time until the next look."""
         entries, spec, now_ms = self._chains.spec.patch, self._chains.spec_record, wall_ms()
         if spec is None or spec.confirm is not None:
+            for entry in entries:
+                if (start_ms := open_since(entry, now_ms)) is not None:
+                    self._note_wait(entry, start_ms, "the spec waits for `qd confirm`")
             return LONGEST_SLEEP_S
         self._since_ms = {entry: self._since_ms.get(entry, spec.at_ms) for entry in entries}
+        has_missed = await self._record_missed(spec)
         known = self._chains.admin.state().jobs
         due = [
             (start_ms, entry)
@@ -97,9 +108,14 @@ class PatchWindows:
             and window_id(entry.name, start_ms) not in known
         ]
         if not due:
-            self._due_since, self._said = {}, {}
+            self._due_since = {}
             coming = (next_time(entry.schedule, entry.timezone, now_ms) for entry in entries)
-            return min([LONGEST_SLEEP_S, *((at_ms - now_ms) / 1000 for at_ms in coming if at_ms is not None)])
+            return min(
+                [
+                    WAITING_S if has_missed else LONGEST_SLEEP_S,
+                    *((at_ms - now_ms) / 1000 for at_ms in coming if at_ms is not None),
+                ]
+            )
         nodes, jobs = self._nodes(), self._jobs()
         for start_ms, entry in sorted(due, key=lambda each: each[0]):
             why = self._why_it_waits(spec, nodes, jobs) or await self._begin(
@@ -108,10 +124,36 @@ class PatchWindows:
             if why is None:
                 break
             self._due_since.pop(window_id(entry.name, start_ms), None)
-            if self._said.get(entry.name) != why and self._rank(nodes) == 0:
-                self._said[entry.name] = why
+            if self._note_wait(entry, start_ms, why) and self._rank(nodes) == 0:
                 self._context.events.emit("job.waits", reason=f"patch {entry.name}: {why}")
         return WAITING_S
+
+    def _note_wait(self, entry: PatchSpec, start_ms: int, why: str) -> bool:
+        """Notes why a window waits, and keeps that of the one before. Returns True if the reason is new."""
+        waited = self._waited.get(entry.name, {})
+        self._waited[entry.name] = dict(sorted({**waited, start_ms: why}.items())[-2:])
+        return waited.get(start_ms) != why
+
+    async def _record_missed(self, spec: Spec) -> bool:
+        """Writes a job for each window that has closed without one, if it is this host's turn to. A host without a majority
+        can't know that. Returns True if there was such a window."""
+        jobs, now = self._chains.admin.state().jobs.values(), time.monotonic()
+        missed = {
+            window_id(entry.name, start_ms): (entry, start_ms)
+            for entry, since_ms in self._since_ms.items()
+            if (start_ms := missed_start(entry, since_ms, jobs, wall_ms())) is not None
+        }
+        if not missed or self._why_blind(nodes := self._nodes()):
+            self._missed_since = {}
+            return bool(missed)
+        self._missed_since = {job_id: self._missed_since.get(job_id, now) for job_id in missed}
+        for job_id, (entry, start_ms) in missed.items():
+            if now - self._missed_since[job_id] >= MISSED_S + self._rank(nodes) * STAND_BY_S:
+                why = self._waited.get(entry.name, {}).get(
+                    start_ms, "no agent that could begin it was running"
+                )
+                await self._commit(spec, *plan_missed(entry, start_ms, nodes, why, id_text(self._context.id)))
+        return True
 
     def _nodes(self) -> list[KnownHost]:
         swim = self._swim
@@ -126,12 +168,16 @@ class PatchWindows:
                 found[member.id] = KnownHost(member.record, True)
         return list(found.values())
 
-    def _why_it_waits(self, spec: Spec, nodes: Sequence[KnownHost], jobs: Jobs) -> str | None:
+    def _why_blind(self, nodes: Sequence[KnownHost]) -> str | None:
+        """Returns why this host may not know what the others have done."""
         is_new = wall_ms() - self._context.start_ms < GATHER_S * 1000
         if not self._engine.loop.life.joined or (is_new and not self._inventory.is_everybody_here()):
             return "hosts are starting"
-        if not sees_majority(nodes):
-            return "at most half of the hosts are reachable"
+        return None if sees_majority(nodes) else "at most half of the hosts are reachable"
+
+    def _why_it_waits(self, spec: Spec, nodes: Sequence[KnownHost], jobs: Jobs) -> str | None:
+        if why := self._why_blind(nodes):
+            return why
         present = {id_text(node.record.id) for node in nodes if node.is_present}
         for job_id, (job, progress) in jobs.items():
             state, _ = state_of(job, progress, sight_of(job, progress, present), wall_ms())
@@ -166,7 +212,11 @@ class PatchWindows:
         self, spec: Spec, entry: PatchSpec, start_ms: int, nodes: Sequence[KnownHost], jobs: Jobs
     ) -> str | None:
         """Writes the job of a window, if it is this host's turn to. Returns why no host can."""
-        earlier = [(job, done) for job, done in jobs.values() if job.window and job.window.name == entry.name]
+        earlier = [
+            (job, done)
+            for job, done in jobs.values()
+            if job.window and job.window.name == entry.name and not job.missed
+        ]
         not_reached = {
             host for job, done in earlier[-1:] for host in job.args.hosts if host not in done.steps
         }
@@ -174,12 +224,16 @@ class PatchWindows:
         if planned is None:
             return "none of its hosts can be patched now"
         since = self._due_since.setdefault(window_id(entry.name, start_ms), time.monotonic())
-        if time.monotonic() - since >= self._rank(nodes) * STAND_BY_S:
-            window, args = map(msgspec.to_builtins, planned)
-            try:
-                await self._chains.admin.commit_own_state(WINDOW, spec=spec.op_id, window=window, args=args)
-            except Refused as why:
-                return why.sentence
+        is_my_turn = time.monotonic() - since >= self._rank(nodes) * STAND_BY_S
+        return await self._commit(spec, *planned) if is_my_turn else None
+
+    async def _commit(self, spec: Spec, window: Window, args: JobArgs) -> str | None:
+        """Writes the job of a window. Returns why that failed."""
+        try:
+            fields = msgspec.to_builtins({"window": window, "args": args})
+            await self._chains.admin.commit_own_state(WINDOW, spec=spec.op_id, **fields)
+        except Refused as why:
+            return why.sentence
         return None
 
     def check_turn(self, job: Job) -> None:
@@ -194,5 +248,6 @@ class PatchWindows:
                 f"the key of {spec.by}, which signed the spec, is no admin's now; an admin has to apply the spec again",
             )
         others = {id_text(node.record.id): node.record for node in self._nodes()}
-        if why := why_not_wanted(self._chains.spec.patch, job.window, job.args, me, others, wall_ms()):
+        entries, is_resumed = self._chains.spec.patch, job.wanted_by is not None
+        if why := why_not_wanted(entries, job.window, job.args, me, others, wall_ms(), is_resumed=is_resumed):
             raise Refused("not_wanted", why)

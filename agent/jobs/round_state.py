@@ -42,7 +42,17 @@ class RoundState(msgspec.Struct, kw_only=True):
     packages: list[str] = []
     """Upgrades of a job that patches, as texts."""
     remark: str | None = None
-    """Says what such a job could not fetch or install."""
+    """Says what such a job could not fetch or install, and which kernels it removed."""
+    unread: list[str] = []
+    """Sources of packages that could not be fetched."""
+    restarted: list[str] = []
+    """Units that were restarted because they ran replaced code."""
+    stale: list[str] = []
+    """Units that still do."""
+    kernel: str = ""
+    """Release of the kernel that ran when the first attempt began."""
+    left_out: str | None = None
+    """Reason why a window passes this host over."""
     rebooted: bool = False
     boot: str = ""
     """Boot in which the reboot was asked for."""
@@ -68,6 +78,7 @@ class RoundState(msgspec.Struct, kw_only=True):
             by_hand=self.by_hand,
             drained=self.drained,
             packages=self.packages,
+            kernel=self.kernel,
         )
 
 

@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from agent.chain.admin.admin_rules import JOBS_KEPT
 from agent.chain.admin.admin_state import Job
-from agent.core.ops.job_args import HOSTS_MAX, JobArgs, PatchArgs, Window
+from agent.core.ops.job_args import HOSTS_MAX, SHORT_CHARS, JobArgs, PatchArgs, Window
 from agent.core.ops.job_batches import batch_size, plan_batches, tag_key
-from agent.jobs.job_state import Progress, blames_earlier_upgrade, stopped_by
+from agent.jobs.job_state import Progress, stopped_by
 from agent.spec.patch_entries import selects, settle_ms, window_ms
 from agent.spec.schedule import last_time
 from agent.spec.spec_file import PatchSpec
@@ -41,6 +44,32 @@ def open_since(entry: PatchSpec, now_ms: int) -> int | None:
     return start_ms if start_ms is not None and now_ms < start_ms + window_ms(entry) else None
 
 
+def missed_start(entry: PatchSpec, since_ms: int, jobs: Collection[Job], now_ms: int) -> int | None:
+    """Returns the scheduled time of the entry's last window that has closed, if no job stands for it. `since_ms`: time
+    since which the entry is in force."""
+    start_ms = last_time(entry.schedule, entry.timezone, now_ms - window_ms(entry))
+    if len(jobs) >= JOBS_KEPT:  # its job may have left the list
+        since_ms = max(since_ms, min(job.at_ms for job in jobs))
+    if start_ms is None or start_ms < since_ms:
+        return None
+    starts = (job.window.start_ms for job in jobs if job.window and job.window.name == entry.name)
+    return None if any(0 <= at_ms - start_ms < window_ms(entry) for at_ms in starts) else start_ms
+
+
+def plan_missed(
+    entry: PatchSpec, start_ms: int, nodes: Sequence[KnownHost], why: str, writer: str
+) -> tuple[Window, JobArgs]:
+    """Returns the job that stands for a missed window. A job needs a host, so it has the `writer`, and no time for it."""
+    wanted = sorted(
+        (node for node in nodes if selects(entry, node.record)), key=lambda node: node.record.name
+    )
+    left_out = {
+        node.record.name: why_left_out(node) or "the window had closed" for node in wanted[:HOSTS_MAX]
+    }
+    args = replace(_job_args(entry, start_ms, [[writer]], []), until_ms=start_ms)
+    return Window(entry.name, start_ms, left_out, why[:SHORT_CHARS]), args
+
+
 def sees_majority(nodes: Iterable[KnownHost]) -> bool:
     """Returns True if no other part of the mesh can believe the same, and plan the window differently."""
     hosts = [node for node in nodes if node.record.is_host and not node.has_left]
@@ -48,10 +77,9 @@ def sees_majority(nodes: Iterable[KnownHost]) -> bool:
 
 
 def holds_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> bool:
-    """Returns True if no window may begin behind this failed job. One of `qd patch` counts while a host with which it
-    stopped is out of service: a window would leave that host out, and install the same packages on the next.
-    It also counts if the harm may be on an earlier host, which is in service."""
-    if job.window is not None or blames_earlier_upgrade(job, progress):
+    """Returns True if no window may begin behind this failed job. One of `qd patch` counts if any of its hosts has installed
+    something, or while a host with which it stopped is out of service: a window would do the same on the next."""
+    if job.window is not None or any(step.packages for step in progress.steps.values()):
         return True
     out = {id_text(node.record.id) for node in nodes if why_left_out(node) in OUT_OF_SERVICE}
     return job.args.patch is not None and not out.isdisjoint(stopped_by(job, progress))
@@ -128,8 +156,11 @@ def why_not_wanted(
     me: Record,
     others: Mapping[str, Record],
     now_ms: int,
+    *,
+    is_resumed: bool = False,
 ) -> str | None:
-    """Returns why the spec doesn't allow this host's turn in a job that claims to be a window; None if it does."""
+    """Returns why the spec doesn't allow this host's turn in a job that claims to be a window; None if it does. If an
+    operator has resumed the job, that decides its time."""
     entry = next((each for each in entries if each.name == window.name), None)
     if entry is None:
         return f"the spec has no [[patch]] {window.name}"
@@ -137,7 +168,7 @@ def why_not_wanted(
     is_scheduled = (
         start_ms <= now_ms + CLOCK_SKEW_MS and last_time(entry.schedule, entry.timezone, start_ms) == start_ms
     )
-    if not is_scheduled:
+    if not is_scheduled and not is_resumed:
         return f"by its clock and the spec, it is not the time of [[patch]] {entry.name}"
     if not selects(entry, me):
         return f"`on` of [[patch]] {entry.name} does not select it"
@@ -146,6 +177,11 @@ def why_not_wanted(
     is_apart = entry.apart is None or all(_group(entry, other) != _group(entry, me) for other in beside)
     hosts = sum(selects(entry, record) for record in {**others, my_id: me}.values())
     is_small = len(batch) <= batch_size(str(entry.batch), hosts)
-    if args != _job_args(entry, start_ms, args.batches, args.others) or not is_apart or not is_small:
+    wanted = _job_args(entry, start_ms, args.batches, args.others)
+    if (
+        args != (replace(wanted, until_ms=args.until_ms) if is_resumed else wanted)
+        or not is_apart
+        or not is_small
+    ):
         return f"the job is not what [[patch]] {entry.name} of the spec says now"
     return None

@@ -307,6 +307,7 @@ class NodeMethods:
             lambda: [
                 *work.host_services.sources(),
                 *work.hardware.names(),
+                *work.patches.names(),
                 *(each.row.mount for each in work.disks.disks),
             ],
             work.host_services.states,

@@ -164,7 +164,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         check=chains.duplicates.check_op,
     )
 
-    patches = PatchWatch(context, failed_services.is_reporter)
+    patches = PatchWatch(context, failed_services.is_reporter, host_services.adopted_units)
     stack.add(patches)
     usage = UsageSampler(host_services.owners)
     stack.add(usage)

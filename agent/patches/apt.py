@@ -8,23 +8,38 @@ import functools
 import glob
 import os
 import re
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
 
 from agent.core.lists.patches import Package
-from agent.patches.manager import Fetched, Finished, by_weight, checked, error_line, run
+from agent.patches.kernels import is_kernel, old_kernel_packages
+from agent.patches.manager import (
+    Fetched,
+    Finished,
+    ManagerFailed,
+    by_weight,
+    checked,
+    error_line,
+    run,
+    without_secrets,
+)
 from agent.patches.package_state import Plan
+from discovery.wording import some_names
 
 PROGRAM = "apt-get"
 ERRORS = ("E:", "dpkg: error")
 FETCH_ERRORS = ("E:", "W: Failed to fetch")
 KEEP_EDITS = ("--force-confdef", "--force-confold")
-UPGRADE = ("-y", "--no-remove", "-oDpkg::Use-Pty=0", *(f"-oDpkg::Options::={each}" for each in KEEP_EDITS))
+UNASKED = ("-y", "-oDpkg::Use-Pty=0", *(f"-oDpkg::Options::={each}" for each in KEEP_EDITS))
+UPGRADE = (*UNASKED, "--no-remove")
 INTERRUPTED = "E: dpkg was interrupted"
 TARGET_FORMAT = "$(SITE) $(RELEASE) $(METAKEY) $(FILENAME)"
+MARK_FILE = "quarterdeck-fetch-failed"
+"""A file among the lists. apt deletes files that it doesn't know there, but only after an update without an error."""
 LOCK_WAIT_S, LOCK_RETRY_S = 3600.0, 1.0
 _LOCKED = re.compile(r"^E: Could not get lock (/\S*[^\s.])", re.MULTILINE)
 _INSTALL = re.compile(r"^Inst (\S+) (?:\[(\S+)\] )?\((\S+) ([^)]*)\)", re.MULTILINE)
@@ -50,8 +65,19 @@ def read_simulation(output: str) -> Plan:
 def read_targets(output: str) -> dict[str, Path]:
     """Returns for each source how the names of its lists begin, from `apt-get indextargets` in TARGET_FORMAT."""
     found = {}
-    for site, suite, key, file in re.findall(r"^(\S+) (\S+) (\S*Packages) (/.+)$", output, re.MULTILINE):
-        found[f"{site} {suite}"] = Path(file.rsplit("_", key.count("/") + 1)[0] + "_")
+    for site, suite, key, file in re.findall(r"^(\S+) (\S*) (\S*Packages) (/.+)$", output, re.MULTILINE):
+        found[f"{site} {suite}".strip()] = Path(file.rsplit("_", key.count("/") + 1)[0] + "_")
+    return found
+
+
+def failed_sources(output: str, sources: Iterable[str]) -> dict[str, str]:
+    """Returns the error of each of these sources that has one in the output of an update."""
+    errors, found = [line for line in output.splitlines() if line.startswith(FETCH_ERRORS)], {}
+    for source in sources:
+        site, suite = map(re.escape, source.partition(" ")[::2])
+        named = re.compile(rf"{site}(?: {suite} |/dists/{suite}/|/{suite}(?:InRelease|Release|Packages))")
+        if line := next((line for line in errors if named.search(re.sub(r"://[^/\s]*@", "://", line))), None):
+            found[without_secrets(source)] = error_line(line, FETCH_ERRORS)
     return found
 
 
@@ -75,40 +101,71 @@ class Apt:
 
     name, program = "apt", PROGRAM
 
+    def __init__(self) -> None:
+        self._options: list[str] = []
+
     @functools.cached_property
     def _targets(self) -> dict[str, Path]:
         words = ["indextargets", "--no-release-info", "--format", TARGET_FORMAT, "Created-By: Packages"]
         return read_targets(checked(PROGRAM, run([PROGRAM, *words]), ERRORS))
 
-    def _lists(self, source: str) -> list[Path]:
-        start = self._targets[source]
-        return list(start.parent.glob(f"{glob.escape(start.name)}*"))
+    def _files(self) -> dict[str, list[Path]]:
+        """Returns the lists of each source."""
+        return {
+            without_secrets(source): list(start.parent.glob(f"{glob.escape(start.name)}*"))
+            for source, start in self._targets.items()
+        }
+
+    def _beside_lists(self, name: str) -> Path:
+        return next(iter(self._targets.values()), Path("/var/lib/apt/lists/_")).with_name(name)
 
     def has_sources(self) -> bool:
         return bool(self._targets)
 
-    def unfetched(self) -> list[str]:
-        return [source for source in self._targets if not self._lists(source)]
-
-    def fetched_ms(self) -> int | None:
+    def lists(self) -> dict[str, int | None]:
         """A list has the server's date, and its inode the time of its arrival. A fetch without news leaves no trace."""
-        files = (path for source in self._targets for path in self._lists(source))
-        return max((path.lstat().st_ctime_ns // 1_000_000 for path in files), default=None)
+        return {
+            source: max((path.lstat().st_ctime_ns // 1_000_000 for path in files), default=None)
+            for source, files in self._files().items()
+        }
+
+    def mark(self) -> bool:
+        with contextlib.suppress(OSError):
+            self._beside_lists(MARK_FILE).touch()
+        return self.is_marked()
+
+    def is_marked(self) -> bool:
+        return self._beside_lists(MARK_FILE).exists()
 
     def tried_ms(self) -> int | None:
-        for start in self._targets.values():
-            with contextlib.suppress(OSError):
-                return (start.parent / "partial").stat().st_mtime_ns // 1_000_000
+        with contextlib.suppress(OSError):
+            return self._beside_lists("partial").stat().st_mtime_ns // 1_000_000
         return None
 
     def pending(self) -> Plan:
-        return self._simulate(["dist-upgrade"])
+        plan = self._simulate(["dist-upgrade"])
+        unjudged = [each.name for each in plan.packages if is_kernel(each.name) and not each.security]
+        marks = any(each.security for each in plan.packages) or self._has_security_source()
+        return msgspec.structs.replace(plan, marks_security=marks, unjudged=unjudged)
+
+    def _has_security_source(self) -> bool:
+        """Returns True if the suite of a source, or the label in its own index, says that it is for security."""
+        names = [source.partition(" ")[2] for source in self._targets]
+        for path in (
+            path for files in self._files().values() for path in files if path.name.endswith("Release")
+        ):
+            names += re.findall(r"^(?:Label|Suite): (.*)", path.read_text(errors="replace"), re.MULTILINE)
+        return any(map(_SECURITY.search, names))
+
+    def _simulated(self, action: Sequence[str]) -> str:
+        done = run([PROGRAM, "--simulate", "-oDebug::NoLocking=1", "-oquiet=0", *self._options, *action])
+        return checked(PROGRAM, done, ERRORS)
 
     def _simulate(self, action: Sequence[str]) -> Plan:
-        done = run([PROGRAM, "--simulate", "-oDebug::NoLocking=1", "-oquiet=0", *action])
-        plan = read_simulation(checked(PROGRAM, done, ERRORS))
+        plan = read_simulation(self._simulated(action))
         others = [each.name for each in plan.packages if each.before and not each.security]
-        fixed = with_security_fix(run(["apt-cache", "policy", *others]).output) if others else set()
+        policy = run(["apt-cache", *self._options, "policy", *others]).output if others else ""
+        fixed = with_security_fix(policy)
         packages = (msgspec.structs.replace(p, security=p.security or p.name in fixed) for p in plan.packages)
         return msgspec.structs.replace(plan, packages=by_weight(packages))
 
@@ -120,17 +177,34 @@ class Apt:
         lines = done.output.splitlines()
         if not done.status and not any(line.startswith(FETCH_ERRORS) for line in lines):
             return Fetched(None, some=True)
-        some = bool(_sources(lines, "Hit:", "Get:") - _sources(lines, "Err:"))
-        return Fetched(f"{PROGRAM} update: {error_line(done.output, FETCH_ERRORS)}", some)
+        failed = failed_sources(done.output, self._targets)
+        has_answer = bool(_sources(lines, "Hit:", "Get:") - _sources(lines, "Err:"))
+        some = has_answer and len(failed) < len(self._targets)
+        return Fetched(f"{PROGRAM} update: {error_line(done.output, FETCH_ERRORS)}", some, failed)
+
+    def leave_out(self, sources: Collection[str]) -> None:
+        """apt can't switch a source off, so it gets a folder with links to the lists of the others."""
+        self._others = tempfile.TemporaryDirectory(prefix="quarterdeck-lists-")
+        for path in {path for name, files in self._files().items() if name not in sources for path in files}:
+            Path(self._others.name, path.name).symlink_to(path)
+        self._options = [
+            f"-oDir::State::Lists={self._others.name}",
+            "-oDir::Cache::pkgcache=",
+            "-oDir::Cache::srcpkgcache=",
+        ]
 
     def plan(self, security: bool) -> Plan:
         plan = self.pending()
-        return self._simulate(_action(plan, security)) if security else plan
+        if not security:
+            return plan
+        fixes = self._simulate(_action(plan, security))
+        unjudged = [name for name in plan.unjudged if name not in {each.name for each in fixes.packages}]
+        return msgspec.structs.replace(fixes, marks_security=plan.marks_security, unjudged=unjudged)
 
     def upgrade(self, plan: Plan, security: bool, *, download_only: bool) -> None:
         """After a dpkg that was cut off, apt-get doesn't even download. The repair runs the scripts of packages, so it waits
         for the drain."""
-        words = [*UPGRADE, *["--download-only"] * download_only, *_action(plan, security)]
+        words = [*UPGRADE, *self._options, *["--download-only"] * download_only, *_action(plan, security)]
         done = _run_unlocked(words)
         if done.status and INTERRUPTED in done.output:
             if download_only:
@@ -141,6 +215,21 @@ class Apt:
             done = _run_unlocked(words)
         checked(PROGRAM, done, ERRORS)
 
+    def old_kernels(self, in_use: Collection[str]) -> list[str]:
+        unneeded = set(read_simulation(self._simulated(["autoremove"])).removed)
+        listed = checked("dpkg-query", run(["dpkg-query", "-Wf", "${db:Status-Abbrev}${Package}\\n"]), ERRORS)
+        installed = {line[3:]: line[0] for line in listed.splitlines() if line[1:2] not in "nc"}
+        return old_kernel_packages(
+            installed, {name for name in unneeded if installed.get(name) != "h"}, in_use
+        )
+
+    def remove(self, packages: Sequence[str]) -> None:
+        words = ["--no-auto-remove", "purge", *packages]
+        plan = read_simulation(self._simulated(words))
+        if others := sorted({*plan.removed, *(each.name for each in plan.packages)} - set(packages)):
+            raise ManagerFailed(f"{PROGRAM} would also remove or install {some_names(others, 4)}")
+        checked(PROGRAM, _run_unlocked([*UNASKED, *words]), ERRORS)
+
 
 def _sources(lines: Sequence[str], *marks: str) -> set[tuple[str, ...]]:
     """Returns address and suite of the sources whose own index has one of these marks in the output of an update."""
@@ -149,9 +238,10 @@ def _sources(lines: Sequence[str], *marks: str) -> set[tuple[str, ...]]:
 
 
 def _action(plan: Plan, security: bool) -> list[str]:
-    """Returns the words that upgrade everything, or only the security fixes of a plan with what these need."""
+    """Returns the words that upgrade everything, or only the security fixes of a plan with what these need. Without
+    `--mark-auto` these would count as installed by hand from then on; with it, each keeps its mark."""
     fixes = [each.name for each in plan.packages if each.security and each.before]
-    return ["install", "--only-upgrade", *fixes] if security else ["dist-upgrade"]
+    return ["install", "--only-upgrade", "--mark-auto", *fixes] if security else ["dist-upgrade"]
 
 
 def _run_unlocked(words: Sequence[str]) -> Finished:

@@ -7,7 +7,7 @@ import re
 import select
 import subprocess
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from agent.core.lists.patches import Package
@@ -21,11 +21,14 @@ UNATTENDED = {
     "APT_LISTCHANGES_FRONTEND": "none",
     "APT_LISTBUGS_FRONTEND": "none",
     "UCF_FORCE_CONFFOLD": "1",
+    "NEEDRESTART_SUSPEND": "1",
 }
-"""Variables with which programs answer in English, ask nothing, and keep edited settings."""
+"""Variables with which programs answer in English, ask nothing, keep edited settings, and leave restarts to the job."""
 SYSTEM_PATH = ("/usr/sbin", "/usr/bin", "/sbin", "/bin")
 """dpkg refuses to work without these."""
 ERROR_CHARS = 240
+NO_SPACE = "No space left on device"
+_URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|(?<=\S)\?\S+")
 
 
 class ManagerFailed(Exception):
@@ -45,6 +48,8 @@ class Fetched(NamedTuple):
     error: str | None
     some: bool
     """True if at least one source has answered."""
+    failed: Mapping[str, str] = {}
+    """The error of each source that is known to have failed."""
 
 
 class Manager(Protocol):
@@ -55,11 +60,13 @@ class Manager(Protocol):
 
     def has_sources(self) -> bool: ...
 
-    def unfetched(self) -> list[str]:
-        """Returns the sources that have no list, unless `pending` fails for those."""
+    def lists(self) -> dict[str, int | None]:
+        """Returns for each source the last time at which its list was certainly fetched; None if it has none."""
 
-    def fetched_ms(self) -> int | None:
-        """Returns the last time at which the lists were certainly fetched; None if there are none."""
+    def mark(self) -> bool:
+        """Leaves a mark that the next fetch of all sources removes. Returns False if it can't, or if `lists` needs none."""
+
+    def is_marked(self) -> bool: ...
 
     def tried_ms(self) -> int | None:
         """Returns a time after which nobody has tried to fetch the lists, if the manager keeps one."""
@@ -68,6 +75,9 @@ class Manager(Protocol):
         """Returns the pending upgrades by the lists that are there. Needs no lock, no network and no root."""
 
     def refresh(self) -> Fetched: ...
+
+    def leave_out(self, sources: Collection[str]) -> None:
+        """Has later plans and upgrades do without these sources."""
 
     def plan(self, security: bool) -> Plan:
         """Returns what `upgrade` would do."""
@@ -121,11 +131,17 @@ def checked(program: str, done: Finished, marks: tuple[str, ...], good: Collecti
 
 def error_line(output: str, marks: tuple[str, ...]) -> str:
     """Returns the first line that begins with one of the marks, else the last one. A line that ends with a colon gets the
-    next. Addresses lose their login."""
-    output = re.sub(r"://[^/\s]*@", "://", output)  # everybody may read the result
-    lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
+    next. A full disk comes first: the manager itself only says that a script has failed."""
+    lines = [" ".join(line.split()) for line in without_secrets(output).splitlines() if line.strip()]
     at = next((at for at, line in enumerate(lines) if line.startswith(marks)), len(lines) - 1)
-    return " ".join(lines[at : at + 1 + lines[at].endswith(":")])[:ERROR_CHARS] if lines else ""
+    error = " ".join(lines[at : at + 1 + lines[at].endswith(":")])[:ERROR_CHARS] if lines else ""
+    full = next((line[-ERROR_CHARS // 2 :] for line in lines if NO_SPACE in line), None)
+    return error if full is None or NO_SPACE in error else f"{full}; {error}"[:ERROR_CHARS]
+
+
+def without_secrets(text: str) -> str:
+    """Returns a text whose addresses have no login and no query: everybody may read it."""
+    return _URL_SECRETS.sub("", text)
 
 
 def by_weight(packages: Iterable[Package]) -> list[Package]:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
 from agent.core.lists.patches import Package
+from agent.patches.kernels import is_kernel
 from agent.process.system.small_files import write_file
-from discovery.wording import span_text
+from discovery.wording import some_names, span_text
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -25,10 +26,23 @@ WATCHED = (
 )
 SETTINGS = (
     *("/etc/apt", "/etc/apt/sources.list.d", "/etc/apt/preferences.d"),
-    *("/etc/dnf", "/etc/dnf/plugins", "/etc/yum.repos.d"),
+    *("/etc/dnf", "/etc/dnf/plugins", "/etc/dnf/vars", "/etc/dnf/repos.override.d", "/etc/yum.repos.d"),
 )
 """Folders with sources, pins and locked versions."""
 DNF_CACHES = ("/var/cache/dnf", "/var/cache/libdnf5")
+ALL_SOURCES = "package sources"
+"""Stands for the source of an error that names none."""
+
+
+class FailedSource(msgspec.Struct, frozen=True):
+    """A source whose list could not be fetched."""
+
+    name: str
+    error: str
+    since_ms: int
+    """Time of the first of its failures in a row."""
+    was_fetched: bool
+    """True if this agent has fetched it before."""
 
 
 class Refresh(msgspec.Struct, frozen=True):
@@ -36,8 +50,23 @@ class Refresh(msgspec.Struct, frozen=True):
 
     at_ms: int
     fetched_ms: int | None
-    """Time at which all lists were last known to be current."""
+    """Time at which this agent last fetched all lists."""
     error: str | None = None
+    sources: dict[str, int] = {}
+    """Time at which it last fetched each source."""
+    failed: list[FailedSource] = []
+    is_marked: bool = False
+    """Result of `Manager.mark`."""
+
+
+class StaleUnits(msgspec.Struct, frozen=True):
+    """The units that run a replaced program or library."""
+
+    pids: dict[str, int] | None = None
+    """One such process for each unit; None if the agent may not read other processes."""
+    restartable: list[str] = []
+    error: str | None = None
+    """Says why it isn't known which of them may be restarted."""
 
 
 class PackageState(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,8 +83,20 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
     reboot_needed: bool | None = None
     reboot_reason: str | None = None
     can_refresh: bool = False
-    refresh_failure: Refresh | None = None
-    """This agent's last attempt to fetch the lists, if it failed and nobody has fetched them since."""
+    sources: dict[str, int] = {}
+    """Time at which the list of each source was last known to be current."""
+    failed_sources: list[FailedSource] = []
+    is_partial: bool = False
+    """True if there may be more upgrades than the lists show."""
+    marks_security: bool | None = None
+    removed: list[str] = []
+    old_kernels: list[str] = []
+
+    @property
+    def security(self) -> int | None:
+        """The number of security fixes; None in place of a 0 that says nothing."""
+        count = sum(each.security for each in self.packages or ())
+        return count or (None if self.is_partial or self.marks_security is False else 0)
 
     def as_of(self, now_ms: int) -> PackageState:
         """Returns the state without its packages if the lists are too old by now."""
@@ -63,7 +104,9 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
             return self
         old = f"its lists are {span_text(now_ms - self.fetched_ms)} old"
         why = f"{old}; {self.reason or '`qd patches --refresh` fetches new ones'}"
-        return msgspec.structs.replace(self, packages=None, kept_back=[], reason=why)
+        return msgspec.structs.replace(
+            self, packages=None, kept_back=[], removed=[], old_kernels=[], reason=why
+        )
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,13 +118,40 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     unfinished: list[str] = []
     """Packages that an earlier run has left half installed."""
     kept_back: list[str] = []
+    marks_security: bool = True
+    """False if no source marks security fixes."""
+    unjudged: list[str] = []
+    """Pending kernel packages of sources that mark no security fixes."""
     note: str | None = None
-    """Says which lists could not be fetched."""
+    """Says why there may be more upgrades than these; after a step that installs or removes, what became of old kernels."""
+    unread: list[str] = []
+    """Sources that could not be fetched."""
+    without: list[str] = []
+    """Sources that the upgrade leaves out."""
     error: str | None = None
+    cause: Literal["unsupported", "no_source"] | None = None
+    """Given for an error with which a window goes on: an unknown package manager, or no source that answers."""
 
     @property
     def has_work(self) -> bool:
         return bool(self.packages or self.unfinished)
+
+    @property
+    def brings_kernel(self) -> bool:
+        return any(map(is_kernel, (*(each.name for each in self.packages), *self.unfinished)))
+
+    @property
+    def security_note(self) -> str | None:
+        """Says which upgrades may be security fixes without counting as such."""
+        if not self.marks_security:
+            return "no source marks security fixes"
+        names = some_names(self.unjudged, 4)
+        return f"not judged, because their source marks no security fixes: {names}" if names else None
+
+
+def joined(*texts: str | None) -> str | None:
+    """Returns the texts as one, each once; None if there is none."""
+    return "; ".join(dict.fromkeys(filter(None, texts))) or None
 
 
 def dnf_lists() -> list[Path]:

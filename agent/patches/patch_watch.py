@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
-import re
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,8 @@ from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Query, Report, Unread
 from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.core.reading import Reading
-from agent.patches.package_state import STATE_FILE, PackageState, load, stamp_files
+from agent.host.services.host_services import own_unit
+from agent.patches.package_state import STATE_FILE, PackageState, StaleUnits, joined, load, stamp_files
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
@@ -37,12 +38,14 @@ QUIET_S = 2.0
 ANSWER_S = 4.0
 """Time that a question waits for a reading."""
 READ_LIMIT_S, REFRESH_LIMIT_S = 300.0, PATCHES.refresh_s - 10
+UNITS_LIMIT_S = 60.0
 READ_AGAIN_S = 600.0
 """Time after which a reading that failed is repeated, though nothing has changed."""
 REFRESH_AGE_MS = 86_400_000
 SOURCE_LOST_MS = 3 * 86_400_000
 FIRST_REFRESH_S, REFRESH_AGAIN_S = 3600.0, 3 * 3600.0
-_URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|(?<=\S)\?\S+")
+UNITS_GOOD_S = 10.0
+"""Time for which a question takes the last look at the running units."""
 COUNT_MAX = 65535
 
 
@@ -57,17 +60,40 @@ def patch_command(context: NodeContext, step: str, *options: str) -> list[str]:
     return [sys.executable, "-P", "-m", "agent.host.patches.patch_main", step, *own, *options]
 
 
-class PatchWatch:
-    """The packages of one host. `is_reporter()` is False while another node of the mesh reads them."""
+async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> StaleUnits:
+    """Returns the units that run replaced code now. `adopted` units are daemons. A reader that fails gives an `error`."""
+    from agent.process.reader import Reader, ReaderFailed
 
-    def __init__(self, context: NodeContext, is_reporter: Callable[[], bool]) -> None:
+    if os.geteuid() != 0:
+        return StaleUnits()
+    reader = Reader("agent.patches.replaced_code:read_stale_units", list[str], StaleUnits, is_heavy=False)
+    never = [*context.settings.never_restart, *adopted, *filter(None, [own_unit()])]
+    try:
+        return await reader.run(never, UNITS_LIMIT_S)
+    except ReaderFailed as why:
+        return StaleUnits(error=f"its processes can't be read: {why}")
+
+
+class PatchWatch:
+    """The packages of one host. `is_reporter()` is False while another node of the mesh reads them. `adopted()` returns the
+    units that are daemons."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        is_reporter: Callable[[], bool],
+        adopted: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        self._adopted = adopted
+        self._units = Reading("packages", StaleUnits())
         self._context = context
         self._is_reporter = is_reporter
         self._folder = state_folder(context)
         self._reading = Reading("packages", PackageState(stamp=""))
         """Its packages are left out if they are on disk."""
         self._tried_stamp = ""
-        self._counts: tuple[int, int] | None = None
+        self._units_stamp = ""
+        self._counts: tuple[int, int | None] | None = None
         self._refresh_at = time.monotonic() + FIRST_REFRESH_S
         self._refresh_error: str | None = None
         self._work: asyncio.Task[None] | None = None
@@ -108,6 +134,8 @@ class PatchWatch:
                     await asyncio.sleep(QUIET_S)
                     if stamp == await self._stamp():
                         await self._update()
+                elif is_mine and self._are_units_outdated(READ_AGAIN_S if self._units.reason else math.inf):
+                    await self._update()
 
     async def patches(self, query: Query) -> Report[ListedPatches]:
         """Returns this host's row. If a reading takes long, the row says so, and the next question gets its result."""
@@ -118,7 +146,7 @@ class PatchWatch:
         elif not self._tried_stamp:
             self._take_stored(await self._stamp())
         stored, now_ms, counts = load(self._folder / STATE_FILE, PackageState), wall_ms(), self.counts()
-        last = self._reading.value
+        last, units = self._reading.value, self._units.value
         state = (stored if stored is not None and stored.stamp == last.stamp else last).as_of(now_ms)
         row = ListedPatches(
             manager=state.manager,
@@ -127,10 +155,18 @@ class PatchWatch:
             reboot_needed=state.reboot_needed,
             reboot_reason=state.reboot_reason,
             lists_age_ms=None if state.fetched_ms is None else max(0, now_ms - state.fetched_ms),
-            reason=self._reading.reason
-            or (state.reason if state.stamp else "its packages have not been read yet"),
+            reason=joined(
+                self._reading.reason
+                or (state.reason if state.stamp else "its packages have not been read yet"),
+                self._units.reason,
+            ),
             packages=state.packages or [],
             kept_back=state.kept_back,
+            marks_security=state.marks_security,
+            would_remove=tuple(state.removed),
+            old_kernels=tuple(state.old_kernels),
+            restart_needed=None if units.pids is None else list(units.pids),
+            would_restart=tuple(units.restartable),
             busy=self._work is not None and not self._work.done(),
         )
         notes = [self._refresh_error] if self._refresh_error and query.refresh else []
@@ -138,32 +174,47 @@ class PatchWatch:
 
     def unread(self) -> list[Unread]:
         """Returns what keeps this host from knowing its pending upgrades."""
-        last, found = self._reading.value, self._reading.unread()
+        last, found = self._reading.value, self._reading.unread() or self._units.unread()
         if last.stamp and last.manager is None:
             found.append(Unread("packages", last.reason or "no known package manager", is_absent=True))
-        if (failure := last.refresh_failure) is not None and self._context.settings.refresh_patches:
-            failing_ms = max(0, wall_ms() - (failure.fetched_ms or failure.at_ms))
-            is_lost = failure.fetched_ms is not None and failing_ms >= SOURCE_LOST_MS
-            since_ms = failing_ms - SOURCE_LOST_MS if is_lost else 0
-            found.append(
-                Unread(
-                    "package sources",
-                    _URL_SECRETS.sub("", failure.error or ""),
-                    since_ms,
-                    is_absent=not is_lost,
-                )
-            )
+        for source in last.failed_sources if self._context.settings.refresh_patches else ():
+            failing_ms = max(0, wall_ms() - source.since_ms)
+            is_lost = source.was_fetched and failing_ms >= SOURCE_LOST_MS
+            since_ms = failing_ms - SOURCE_LOST_MS * is_lost
+            found.append(Unread(source.name, source.error, since_ms, is_absent=not is_lost))
         return found
+
+    def names(self) -> list[str]:
+        """Returns the sources of packages whose last fetch has not failed."""
+        last = self._reading.value
+        return [name for name in last.sources if name not in {each.name for each in last.failed_sources}]
 
     def _is_refresh_due(self) -> bool:
         last = self._reading.value
-        is_old = last.fetched_ms is None or wall_ms() - last.fetched_ms > REFRESH_AGE_MS
+        oldest_ms = min(
+            last.sources.values(), default=last.fetched_ms
+        )  # news of one source says nothing of the others
+        is_old = oldest_ms is None or wall_ms() - oldest_ms > REFRESH_AGE_MS
         is_allowed = self._context.settings.refresh_patches and last.can_refresh
         return is_allowed and is_old and time.monotonic() >= self._refresh_at
 
     def _is_current(self, stamp: str) -> bool:
         is_retry_due = self._reading.reason and time.monotonic() - self._reading.tried_at > READ_AGAIN_S
         return stamp == self._tried_stamp and not is_retry_due
+
+    def _are_units_outdated(self, good_s: float) -> bool:
+        """Returns True if the last look at the units is older than that, or if packages or a noted process have changed."""
+        has_ended = not all(Path(f"/proc/{pid}").exists() for pid in (self._units.value.pids or {}).values())
+        is_old = time.monotonic() - self._units.tried_at > good_s
+        return is_old or self._units_stamp != self._tried_stamp or (has_ended and not self._units.reason)
+
+    async def _read_units(self) -> None:
+        stamp, found = self._tried_stamp, await find_stale_units(self._context, self._adopted())
+        self._units_stamp = stamp
+        if found.pids is None and found.error:
+            self._units.fail(found.error)
+        else:
+            self._units.succeed(found)
 
     async def _stamp(self) -> str:
         return await call_on_path("the package database", partial(stamp_files, self._folder))
@@ -184,6 +235,8 @@ class PatchWatch:
                     self._wants_refresh = False
             await self._read(forced=forced)
             await self._read()  # a question that came meanwhile expects the changes before it
+            if forced or self._are_units_outdated(UNITS_GOOD_S):
+                await self._read_units()
             if not self._wants_refresh:
                 return
 
@@ -242,8 +295,5 @@ class PatchWatch:
         found = state.packages
         self._reading.succeed(state)
         self._tried_stamp = state.stamp
-        self._counts = (
-            None
-            if found is None
-            else (min(len(found), COUNT_MAX), sum(p.security for p in found[:COUNT_MAX]))
-        )
+        security = state.security and min(state.security, COUNT_MAX)
+        self._counts = None if found is None else (min(len(found), COUNT_MAX), security)

@@ -14,16 +14,9 @@ import msgspec
 from agent.patches.apt import Apt
 from agent.patches.dnf import Dnf
 from agent.patches.manager import Manager, ManagerFailed
-from agent.patches.package_state import (
-    REFRESH_FILE,
-    STATE_FILE,
-    PackageState,
-    Refresh,
-    load,
-    stamp_files,
-    store,
-)
+from agent.patches.package_state import STATE_FILE, PackageState, joined, load, stamp_files, store
 from agent.patches.reboot_need import find_reboot_reason
+from agent.patches.source_lists import read_lists
 from discovery.wording import some_names
 
 OTHERS = {
@@ -69,17 +62,6 @@ def find_manager(node: str = HOST) -> Manager:
     raise Unsupported(next(filter(shutil.which, (*natives, *OTHERS)), None), node)
 
 
-def last_refresh(manager: Manager, folder: Path) -> Refresh | None:
-    """Returns when the lists were fetched, by this agent or by anybody else; None if there are none."""
-    fetched_ms, own = manager.fetched_ms(), load(folder / REFRESH_FILE, Refresh)
-    if fetched_ms is None:
-        return None if own is None or own.error is None else msgspec.structs.replace(own, fetched_ms=None)
-    last = own if own is not None and own.at_ms >= fetched_ms else Refresh(fetched_ms, fetched_ms)
-    fetched_ms = last.fetched_ms or fetched_ms
-    # The lists of a system that was copied from an image have new inodes.
-    return msgspec.structs.replace(last, fetched_ms=min(fetched_ms, manager.tried_ms() or fetched_ms))
-
-
 def read_state(folder: str) -> PackageState:
     """Returns the state of the packages, and stores it in `folder`. Agents that share the folder read only once."""
     place = Path(folder)
@@ -104,27 +86,30 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
     try:
         manager = find_manager()
         state = replace(state, manager=manager.name, can_refresh=os.geteuid() == 0)
-        if not manager.has_sources() and manager.fetched_ms() is None:
+        if not manager.has_sources() and not manager.lists():
             return replace(state, reason=f"{manager.name} has no sources")
-        last = last_refresh(manager, folder)
-        if last is not None and last.error:
-            state = replace(state, refresh_failure=load(folder / REFRESH_FILE, Refresh))
-        if last is None or last.fetched_ms is None:
-            why = (last and last.error) or "`qd patches --refresh` fetches them"
+        lists = read_lists(manager, folder)
+        state = replace(state, sources=lists.fetched_ms, failed_sources=lists.failed)
+        if not lists.fetched_ms:
+            why = lists.gap if lists.failed else "`qd patches --refresh` fetches them"
             return replace(state, reason=f"it has no lists of packages; {why}")
-        state = replace(state, fetched_ms=last.fetched_ms)
-        plan, unfetched = manager.pending(), manager.unfetched()
+        state = replace(state, fetched_ms=max(lists.fetched_ms.values()))
+        plan = manager.pending()
     except Unsupported as why:
         return replace(state, manager=why.manager, reason=str(why))
     except (ManagerFailed, OSError) as why:
         return replace(state, reason=str(why))
-    upgrades = [each for each in plan.packages if each.before is not None]
-    reason = last.error
-    if unfetched and reason is None:
-        reason = f"it has no list of {some_names(unfetched, 2)}; `qd patches --refresh` fetches them"
-    if plan.unfinished:
-        half = f"half installed: {some_names(plan.unfinished, 4)}, which `qd patch` completes"
-        reason = "; ".join(filter(None, (half, reason)))
-    if (unfetched or plan.unfinished) and not upgrades:
-        return replace(state, reason=reason)
-    return replace(state, packages=upgrades, kept_back=plan.kept_back, reason=reason)
+    if isinstance(manager, Apt) and plan.brings_kernel:
+        with contextlib.suppress(ManagerFailed):
+            state = replace(state, old_kernels=manager.old_kernels([os.uname().release]))
+    upgrades, gap = [each for each in plan.packages if each.before is not None], joined(lists.gap, plan.note)
+    half = f"half installed: {some_names(plan.unfinished, 4)}, which `qd patch` completes"
+    return replace(
+        state,
+        packages=None if (gap or plan.unfinished) and not upgrades else upgrades,
+        kept_back=plan.kept_back,
+        reason=joined(half if plan.unfinished else None, gap, plan.security_note),
+        is_partial=bool(gap),
+        marks_security=plan.marks_security,
+        removed=plan.removed,
+    )

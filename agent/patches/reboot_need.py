@@ -7,10 +7,10 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
+from agent.host.services.process_table import age_ms, read_process
+from agent.patches.kernels import newer_kernel
 from agent.patches.manager import ManagerFailed, run
 from agent.process.host_text import host_text
 from discovery.wording import some_names
@@ -19,8 +19,7 @@ FLAG_FILES = ("run/reboot-required", "var/run/reboot-required")
 """Files by which Debian and Ubuntu ask for a reboot."""
 CONTAINER_FILES = ("run/systemd/container", "run/.containerenv", ".dockerenv")
 NAMES_MAX = 3
-_SYSTEM = re.compile(r"(el|fc|deb|amzn|arch|rpi|zen|hardened|rt)(\d+)([a-z]*)|bpo\d*|rpt")
-"""Parts of a kernel's release that name a release of the system or of a set of patches."""
+HEAD_BYTES = 1 << 16
 
 
 def find_reboot_reason(root: str) -> str:
@@ -67,39 +66,19 @@ def _kernel_reason(root: Path) -> str | None:
         return None  # it runs the kernel of another machine
     # A kernel that was there at the last boot and wasn't chosen won't be at the next.
     newer = newer_kernel(running, (name for name, path in files.items() if path.lstat().st_ctime > booted_s))
-    return None if newer is None else host_text(f"kernel {newer} is installed, {running} runs")
+    if newer is not None:
+        return host_text(f"kernel {newer} is installed, {running} runs")
+    is_replaced = running in files and _is_another_build(files[running])
+    return host_text(f"kernel {running} was replaced since the boot") if is_replaced else None
 
 
-class _Kernel(NamedTuple):
-    """A release such as `5.14.0-362.18.1.el9_3.0.1.x86_64`, in the order in which its parts decide."""
-
-    upstream: tuple[int, ...]
-    build: tuple[int, ...]
-    rebuild: tuple[int, ...]
-    """Numbers from the system's name on."""
-    flavour: str
-
-
-def newer_kernel(running: str, installed: Iterable[str]) -> str | None:
-    """Returns the newest installed kernel of the same flavour, such as `-amd64`, if it is newer than the running one."""
-    now = _read_release(running)
-    found = [(each, name) for name in installed if (each := _read_release(name)).flavour == now.flavour]
-    newest, name = max(found, default=(now, running))
-    return name if newest > now else None
-
-
-def _read_release(release: str) -> _Kernel:
-    upstream, rest = re.fullmatch(r"([0-9.]*)(.*)", release, re.DOTALL).groups()  # type: ignore[union-attr]
-    build, rebuild, flavour = list[int](), list[int](), list[str]()
-    numbers = build
-    for part in filter(None, re.split(r"[.\-_+~]", rest)):
-        if system := _SYSTEM.fullmatch(part):
-            numbers = rebuild
-            numbers += [int(system[2])] if system[2] else []
-            flavour += [system[3]] if system[3] else []
-        elif part.isdecimal() and not flavour:
-            numbers.append(int(part))
-        else:
-            flavour.append(part)
-    version = tuple(int(part) for part in upstream.split(".") if part)
-    return _Kernel(version, tuple(build), tuple(rebuild), "-".join(flavour))
+def _is_another_build(image: Path) -> bool:
+    """Returns True if the file of the running kernel has changed since the system started. On x86 its head names its
+    build, which tells a new one from a file that was only touched."""
+    init = read_process("/proc/1", 1)
+    up_s = time.clock_gettime(time.CLOCK_BOOTTIME) if init is None else age_ms(init.start) / 1000
+    if not 0 <= time.time() - image.lstat().st_ctime + 1 < up_s:
+        return False
+    with contextlib.suppress(OSError), image.open("rb") as file:
+        return os.fsencode(os.uname().version) not in file.read(HEAD_BYTES)
+    return True

@@ -103,7 +103,7 @@ VIEW = list_view(
     )),
     hidden=(
         hidden("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
-        hidden("report", "flag", "whether it is a window that ended well and changed something", lambda j, now: j.is_report),
+        hidden("report", "flag", "whether it is a window that sends a `patch report`", lambda j, now: j.is_report),
     ),
     model=lambda: FleetAnswers(JobRow),
     order=lambda job: (-(job.figure("started_at_ms") or 0.0), job.id),

@@ -16,6 +16,12 @@ from agent.views.table import CellContext, hidden, text_column
 from discovery.wording import counted, some_names
 
 NAMES_MAX = 6
+LISTS = (
+    ("would_remove", "a full upgrade fails, because it would remove"),
+    ("restart_needed", "to restart"),
+    ("kept_back", "kept back"),
+)
+"""The fields with names that a row's remarks show, each with its words."""
 
 
 def package_text(package: Mapping[str, Any]) -> str:
@@ -52,17 +58,17 @@ class PatchRow(ListRow):
 
     @property
     def remarks(self) -> list[str]:
-        """Returns why figures are unknown, why a reboot is needed, and which packages are kept back."""
-        kept = self.data.get("kept_back")
-        return [
-            *filter(None, [self.reason]),
-            *([f"reboot: {why}"] if (why := self.text("reboot_reason")) else []),
-            *(
-                [f"kept back: {some_names(map(clean, kept), NAMES_MAX)}"]
-                if kept and isinstance(kept, list)
-                else []
-            ),
-        ]
+        """Returns why figures are unknown, why a reboot is needed, and what an upgrade leaves or can't do."""
+        why = self.text("reboot_reason")
+        texts = (
+            f"{what}: {some_names(names, NAMES_MAX)}" for key, what in LISTS if (names := self.listed(key))
+        )
+        return [*filter(None, [self.reason, why and f"reboot: {why}"]), *texts]
+
+    def listed(self, key: str) -> list[str]:
+        """Returns the names in a field that is an array."""
+        names = self.data.get(key)
+        return [clean(name) for name in names] if isinstance(names, list | tuple) else []
 
     @property
     def note(self) -> str:
@@ -74,7 +80,8 @@ class PatchRow(ListRow):
         pending, security = self.figure("pending"), self.figure("security")
         if not pending:
             return "pending upgrades are not known" if pending is None else "no upgrade is pending"
-        return f"{counted(round(pending), 'upgrade')} pending, {security or 0:.0f} for security"
+        fixes = "security fixes are not known" if security is None else f"{security:.0f} for security"
+        return f"{counted(round(pending), 'upgrade')} pending, {fixes}"
 
     def paragraph(self, now: float) -> str:
         listed = some_names(map(package_text, self.packages[:12]), 12, len(self.packages))
@@ -88,6 +95,7 @@ def _summary(rows: Sequence[PatchRow]) -> Line:
     counts = (
         (sum(bool(row.figure("security")) for row in rows), "with security fixes", "degraded"),
         (sum(row.data.get("reboot_needed") is True for row in rows), "to reboot", "degraded"),
+        (sum(bool(row.listed("restart_needed")) for row in rows), "with units to restart", "degraded"),
         (sum(row.figure("pending") is None for row in rows), "not known", "soft"),
     )
     return [
@@ -113,7 +121,13 @@ VIEW = list_view(
         "note", "NOTE", (14, 400), 1, lambda row: row.note, "what isn't known, why it needs a reboot, and the packages",
         cut=shorten, grows=(5,),
     ),
-    hidden=(hidden("packages", "text", "names of the packages", lambda row, now: " ".join(row.names) or None),),
+    hidden=(
+        hidden("packages", "text", "names of the packages", lambda row, now: " ".join(row.names) or None),
+        hidden(
+            "restart_needed", "text", "units that still run a replaced program or library",
+            lambda row, now: " ".join(row.listed("restart_needed")) or None,
+        ),
+    ),
     model=lambda: FleetAnswers(PatchRow),
     order=lambda row: (not row.figure("security"), row.data.get("reboot_needed") is not True, row.node),
     summary=_summary,

@@ -81,7 +81,10 @@ class StandIn:
     def has_sources(self):
         return True
 
-    def fetched_ms(self):
+    def lists(self):
+        return {"tea shop": 1}
+
+    def tried_ms(self):
         return None
 
     def refresh(self):

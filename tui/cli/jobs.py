@@ -108,7 +108,7 @@ def resume(scope: Scope, job: str, retry: bool) -> int:
 @job_argument
 @scoped("yes", "timeout")
 def cancel(scope: Scope, job: str) -> int:
-    """End a job: the current hosts finish, and no further host begins.
+    """End a job: no further host begins. A host that has changed nothing yet stops, and the others finish their turn.
 
     ID: as `qd jobs` shows it, or its beginning or end.
 

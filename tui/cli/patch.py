@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES
+from agent.core.safe_text import clean
+from agent.patches.kernels import is_kernel
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
 from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
@@ -22,6 +24,11 @@ if TYPE_CHECKING:
 
 READING_S = 120.0
 """Time that hosts get to read their packages."""
+EFFECTS = {
+    "would_remove": "a full upgrade would fail, because it would remove",
+    "old_kernels": "would remove the old kernel packages",
+    "would_restart": "would restart",
+}
 
 
 @click.command()
@@ -76,7 +83,7 @@ async def read_patches(scope: Scope, nodes: Sequence[str], *, refresh: bool = Fa
     "--reboot",
     type=click.Choice(["needed", "always", "never"]),
     default="needed",
-    help="When a host reboots after its upgrade. Default: needed.",
+    help="When a host reboots after its upgrade. With never, no service is restarted either. Default: needed.",
 )
 @batch_options
 @settle_option
@@ -97,7 +104,7 @@ def patch(
     continues this even if you close your laptop; `qd jobs` shows the progress. Your key needs role admin.
 
     New dependencies and kernels are installed, held packages and edited files in /etc stay as they are, and no package is
-    removed.
+    removed but old kernels. Services that still run a replaced program or library are restarted.
 
     SELECTOR: the name of a node, or a filter such as kind:compute or security_patches>0.
 
@@ -106,11 +113,11 @@ def patch(
       qd patch kind:compute --dry-run
     """
     options = Rolling(batch or "1", apart, True, reboot, settle)
-    preview = partial(_preview, scope, security) if scope.more["dry_run"] else None
+    preview = partial(_preview, scope, security, reboot) if scope.more["dry_run"] else None
     return run(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
 
 
-async def _preview(scope: Scope, security: bool, plan: str, batches: list[list[Target]]) -> int:
+async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches: list[list[Target]]) -> int:
     """Prints the plan, and what each host would install by the lists that it has."""
     from tui.cli.text_table import list_table
 
@@ -118,12 +125,32 @@ async def _preview(scope: Scope, security: bool, plan: str, batches: list[list[T
     found = await read_patches(scope, list(numbers))
     rows = [row | {"batch": numbers[row["node_id"]], "dry_run": True} for row in found.rows]
     rows.sort(key=lambda row: list(numbers).index(row["node_id"]))
-    for row in rows if security else ():
-        row.update(pending=row["security"], packages=[each for each in row["packages"] if each["security"]])
+    for row in rows:
+        if security:
+            row.update(
+                pending=row["security"], packages=[each for each in row["packages"] if each["security"]]
+            )
+            if not any(is_kernel(each["name"]) for each in row["packages"]):
+                row["old_kernels"] = []
+        if reboot != "needed" or row["reboot_needed"]:
+            row["would_restart"] = []
     if scope.json:
         document(rows)
     else:
-        out(
-            f"{plan}\n{list_table(PATCHES.name, rows)}\nnothing was started; each host fetches new lists first"
-        )
+        lines = [plan, list_table(PATCHES.name, rows), *_effects(rows)]
+        if reboot == "needed" and any(row["packages"] for row in rows):
+            lines.append(
+                "a host that doesn't reboot also restarts the services whose code this upgrade replaces"
+            )
+        out("\n".join([*lines, "nothing was started; each host fetches new lists first"]))
     return say_missing(found, by_name=True)
+
+
+def _effects(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yields what each host would do beside its upgrade, in full: the table may cut it off."""
+    for row in rows:
+        for key, what in EFFECTS.items():
+            if row[key]:
+                yield clean(f"{row['node']}: {what} {', '.join(row[key])}")
+        if row["reason"]:
+            yield clean(f"{row['node']}: {row['reason']}")

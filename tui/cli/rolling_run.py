@@ -195,7 +195,7 @@ async def _name_failed_patch(target: Target) -> None:
     except QuarterdeckError as why:
         say(f"can't tell how the last patch ended: {why}")
         return
-    patches = (row for row in rows if row["op"] == "patch")
+    patches = (row for row in rows if row["op"] == "patch" and not row["missed"])
     last = max(patches, key=lambda row: row["started_at_ms"], default=None)
     if last is not None and last["state"] == "failed" and any(host["upgraded"] for host in last["hosts"]):
         say(f"the last patch has failed, and this one may harm further hosts: {clean(last['reason'])}")

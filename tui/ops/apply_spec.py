@@ -15,6 +15,7 @@ import msgspec
 
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import STAYING_DAEMONS, supports
+from discovery.wording import some_names
 from tui.ops.condition import Condition, with_condition
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
@@ -237,9 +238,31 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     )
     slips = (*(slip.text for slip in find_slips(spec)), *_dead_alerts(spec))
     lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
+    lines += tuple(await _security_warnings(goal, now, spec))
     return [
         *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
+    ]
+
+
+async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:
+    """Returns a line for each window of security fixes that has hosts on which nothing counts as one."""
+    from agent.core.lists.listing import Query
+    from agent.core.lists.patches import PATCHES
+    from agent.spec.patch_entries import selects
+
+    if not (entries := [entry for entry in spec.patch if entry.security]):
+        return []
+    try:
+        rows = (await goal.client.fetch(PATCHES, Query(mesh=goal.mesh))).rows
+    except QuarterdeckError:
+        return []  # `qd patches` says it later
+    ids = {row["node_id"] for row in rows if row["marks_security"] is False}
+    nodes = [node for row in goal.rows if row.get("id") in ids and (node := _candidate(row, now))]
+    return [
+        f"patch {entry.name}: `security = true` installs nothing on {names}, where no source marks security fixes"
+        for entry in entries
+        if (names := some_names(sorted(node.name for node in nodes if selects(entry, node))))
     ]
 
 

@@ -334,7 +334,8 @@ def _begin_window(state: Folded, event: AdminEvent) -> None:
         raise VoidRecord("malformed", "no such spec, or one that was not confirmed")
     if (job_id := window_id(record.window.name, record.window.start_ms)) in state.jobs:
         raise VoidRecord("repeated", "another host has begun this window")
-    _add_job(state, job_id, Job(record.args, spec.by, event.dated_ms, spec.signer, window=record.window))
+    job = Job(record.args, spec.by, event.dated_ms, spec.signer, window=record.window)
+    _add_job(state, job_id, msgspec.structs.replace(job, wanted="cancelled") if job.missed else job)
 
 
 def _change_job(state: Folded, verb: str, args: JobRef, by: str, at_ms: int) -> None:

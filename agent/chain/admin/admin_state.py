@@ -166,6 +166,11 @@ class Job(msgspec.Struct, frozen=True):
     """Given for a job that the hosts began by themselves. `by` and `signer` are then those of the spec."""
 
     @property
+    def missed(self) -> str | None:
+        """The reason why this window never began, or None."""
+        return self.window.missed if self.window else None
+
+    @property
     def level(self) -> int:
         """The level that a node needs to read all that was signed for this job."""
         return max(self.args.level, levels.SETTLING) if self.retries else self.args.level

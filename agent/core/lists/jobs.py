@@ -34,12 +34,14 @@ STAGES = {
 }
 COMMAND_CHARS, LABEL_CELLS = 120, 30
 REPORT_LINES, REPORT_CHARS = 7, 240
+NOTHING_PENDING = "nothing is pending"
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
     "`began_at_ms`, `took_ms`, `turn_ms` (time at work so far, without downloads and waits), `overdue` (true if that is too "
     "long), `output` (the last lines of its command, as one text; null below the role `admin`), "
-    "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one text)"
+    "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one text), "
+    "`restarted` (the number of units that it restarted because they ran replaced code)"
 )
 
 
@@ -67,6 +69,13 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     )
     ended_at_ms: Annotated[int | None, Doc("when it was done")] = None
     age_ms: Annotated[int | None, Doc("time since it was done")] = None
+    missed: Annotated[
+        bool | None, Doc("true for a window that closed before it could begin; `reason` says why")
+    ] = None
+    newly_unread: Annotated[
+        tuple[str, ...] | None,
+        Doc("sources of packages that this window could not fetch, and the window before could"),
+    ] = None
 
 
 def hosts_of(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -108,6 +117,11 @@ def job_name(op: str, command: str | None, window: str | None) -> str:
     return (command or op) + (f" (window {window})" if window else "")
 
 
+def left_out_text(left_out: Mapping[str, str]) -> str:
+    """Names the hosts that have no turn in a window, each with the reason; empty if there are none."""
+    return f"left out: {some_names(f'{name} ({why})' for name, why in left_out.items())}" if left_out else ""
+
+
 def _names(hosts: Iterable[Row]) -> list[str]:
     return [clean(host.get("node")) for host in hosts]
 
@@ -124,8 +138,11 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
     found = Trouble(name, None, None, rank, job.state, job.reason, job.age_ms, more=f"qd jobs show {job.id}")
     found = found._replace(words="overdue") if late else found
     found = found._replace(causes=(same_row("jobs", job.id, job.state),))
-    changed = [host for host in hosts if host.get("upgraded") or host.get("rebooted")]
-    if job.window and job.state == "done" and not job.failed and changed:
+    changed = [
+        host for host in hosts if host.get("upgraded") or host.get("rebooted") or host.get("restarted")
+    ]
+    has_news = bool(changed or job.newly_unread) or not job.done
+    if job.missed or (job.window and job.state == "done" and not job.failed and has_news):
         yield _report(job, changed, found)
         return
     failed = _names(host for host in hosts if host.get("stage") == "failed")
@@ -160,26 +177,34 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
 
 
 def _report(job: ListedJob, changed: list[Row], found: Trouble) -> Trouble:
-    """Returns the report of a window that has ended well, and has changed these hosts."""
+    """Returns the report of a window that was missed, or has ended well and has changed these hosts."""
     rebooted = sum(host.get("rebooted") is True for host in changed)
-    counts = f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
-    same = _names(host for host in job.hosts if host.get("stage") and host not in changed)
-    lines = [
-        f"{host.get('node')}{', rebooted' * bool(host.get('rebooted'))}: {host_outcome(host) or 'no upgrade'}"
-        for host in job.hosts
-        if host in changed or (host.get("stage") and host.get("status") != 0)
-    ]
+    counts = "missed" if job.missed else f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
+    same = [host for host in job.hosts if host.get("stage") and host not in changed]
+    same = [host for host in same if host.get("node") not in (job.left_out or ())]
+    lines = [_report_line(host) for host in (*changed, *same) if host.get("reason") != NOTHING_PENDING]
     if len(lines) > REPORT_LINES:
         lines[REPORT_LINES:] = [f"and {len(lines) - REPORT_LINES} more"]
-    parts = (f"{job.window}: {counts}", same and f"unchanged: {some_names(same)}", job.reason)
+    parts = (
+        f"{job.window}: {job.reason if job.missed else counts}",
+        job.newly_unread and f"not fetched: {some_names(job.newly_unread, 3)}",
+        same and f"unchanged: {some_names(_names(same))}",
+        left_out_text(job.left_out or {}) if job.missed else job.reason,
+    )
     return found._replace(
         subject=job.window or "",
-        title=f"{job.window}, {counts}",
+        title=f"{job.window}, {counts}{', a source failed' * bool(job.newly_unread)}",
         text="; ".join(part for part in parts if part),
         state=REPORT,
-        details=tuple(shorten(line, REPORT_CHARS) for line in lines),
+        details=tuple(lines),
         is_event=True,
     )
+
+
+def _report_line(host: Row) -> str:
+    """Returns a host's line in a report. Many packages are cut, so that its remarks have room."""
+    outcome = host_outcome({**host, "packages": shorten(clean(host.get("packages")), REPORT_CHARS)})
+    return f"{host.get('node')}{', rebooted' * bool(host.get('rebooted'))}: {outcome or 'no upgrade'}"
 
 
 JOBS = ListSpec(

@@ -26,7 +26,9 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     manager: Annotated[str | None, Doc("its package manager, such as `apt` or `dnf`", kind="word")] = None
     pending: Annotated[int | None, Doc("number of packages that have an upgrade; null: not known")] = None
-    security: Annotated[int | None, Doc("number of these upgrades that fix security faults")] = None
+    security: Annotated[
+        int | None, Doc("number of these upgrades that fix security faults; null: not known")
+    ] = None
     reboot_needed: Annotated[bool | None, Doc("true if the host needs a reboot; null: not known")] = None
     reboot_reason: Annotated[str | None, Doc("why it needs one")] = None
     lists_age_ms: Annotated[int | None, Doc("time since its lists of packages were fetched")] = None
@@ -37,6 +39,22 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
         list[Package], Doc("an array, security fixes first: `name`, `from`, `to`, `security`")
     ]
     kept_back: Annotated[list[str], Doc("packages with an upgrade that apt holds back; they don't count")]
+    marks_security: Annotated[bool | None, Doc("false if none of its sources marks security fixes")] = None
+    would_remove: Annotated[
+        tuple[str, ...] | None, Doc("packages that a full upgrade would remove, so that it fails")
+    ] = None
+    old_kernels: Annotated[
+        tuple[str, ...] | None, Doc("packages of old kernels that go before a new kernel comes")
+    ] = None
+    restart_needed: Annotated[
+        list[str] | None,
+        Doc(
+            "units that still run a replaced program or library; null if its agent may not read other processes"
+        ),
+    ] = None
+    would_restart: Annotated[tuple[str, ...] | None, Doc("those of these units that `qd patch` restarts")] = (
+        None
+    )
     busy: Annotated[bool, Doc("true while the host still fetches or reads its lists")] = False
     node_id: NodeId = None
 

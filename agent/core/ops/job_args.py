@@ -18,7 +18,8 @@ HOSTS_MAX = 500
 """Most hosts in one job. Its signed message has room for them and for the other nodes of the mesh."""
 HostId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 JobId = Annotated[str, Meta(pattern=r"^[0-7][0-9A-HJKMNP-TV-Z]{25}\Z")]
-ShortText = Annotated[str, Meta(max_length=128)]
+SHORT_CHARS = 128
+ShortText = Annotated[str, Meta(max_length=SHORT_CHARS)]
 Reboot = Literal["never", "needed", "always"]
 SETTLE_MS, SETTLE_MAX_MS = 20_000, 3_600_000
 """Time for which a service has to run after its start: the default, and the limit."""
@@ -38,6 +39,8 @@ class Window(msgspec.Struct, frozen=True):
     start_ms: Annotated[int, Meta(ge=0, lt=2**47)]
     left_out: Annotated[dict[ShortText, ShortText], Meta(max_length=HOSTS_MAX)] = {}
     """Names of the entry's hosts that have no turn, each with the reason."""
+    missed: ShortText | None = None
+    """Reason why it closed without having begun. For 0.4.0 its job is one whose time was over before any turn."""
 
 
 class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

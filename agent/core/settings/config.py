@@ -61,6 +61,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     max_role: str = "admin"
     ignore_services: tuple[str, ...] = ()
     refresh_patches: bool = True
+    never_restart: tuple[str, ...] = ()
     ignore_disks: tuple[str, ...] = ()
     ignore_hardware: tuple[str, ...] = ()
     ignore_unwatched: tuple[str, ...] = ()

@@ -247,6 +247,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="true|false",
     ),
     Option(
+        "never_restart",
+        parse.text,
+        "Unit of this host that `qd patch` and windows don't restart when it runs a replaced program or library, such as "
+        "vault or game-*.",
+        many=True,
+        metavar="NAME",
+    ),
+    Option(
         "ignore_disks",
         parse.text,
         "File system of this host that is neither watched nor listed, by its folder or device, such as /mnt/archive or "

@@ -96,6 +96,10 @@ class HostServices:
     def _adopted_names(self, kind: str) -> dict[str, str]:
         return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
 
+    def adopted_units(self) -> list[str]:
+        """Returns the units that are daemons of the spec."""
+        return list(self._adopted_names("unit"))
+
     async def services(self, every: bool, names: Sequence[str] | None = None) -> Report[Row]:
         """Lists services, trouble first: all of them, or the short list. `names`: as `Query.units`."""
         asking = self._units.rows(every) if names is None else self._units.named(names)

@@ -6,16 +6,20 @@ import pytest
 from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, described_by
 from agent.alerts.messages import make_notification
+from agent.chain.admin.admin_rules import JOBS_KEPT
 from agent.chain.admin.admin_state import Job
 from agent.chain.admin.windows import window_id
 from agent.chain.hlc import Position
+from agent.core.lists.trouble import Rank
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import HostStep, KnownJobs, Progress, next_hosts
 from agent.jobs.patch_round import packages_text
 from agent.jobs.window_plan import (
     KnownHost,
     holds_windows,
+    missed_start,
     open_since,
+    plan_missed,
     plan_window,
     sees_majority,
     why_not_wanted,
@@ -198,6 +202,78 @@ def test_failed_patch_by_hand_holds_windows_while_its_host_is_out_of_service():
     assert not holds_windows(Job(command, "ann", START, b""), failed, drained)
     upgraded = HostStep(job="j", host=id_text(B.id), stage="done", packages="web 1 → 2", began_ms=0, at_ms=0)
     assert holds_windows(by_hand, Progress({upgraded.host: upgraded}, failed.failed), HERE)
+    assert holds_windows(by_hand, Progress({upgraded.host: upgraded}, {upgraded.host: "check failing"}), HERE)
+
+
+def test_window_that_an_operator_resumed_may_have_another_time_but_no_other_work():
+    window, args = plan_window(entry(), START, HERE)
+
+    def why(is_resumed, **keys):
+        return why_not_wanted([entry(**keys)], window, args, A, {}, START, is_resumed=is_resumed)
+
+    moved = {"schedule": '"0 5 * * sat"', "window": '"1h"'}
+    assert "not the time" in why(False, **moved) and why(True, **moved) is None
+    assert "not what" in why(True, reboot='"never"')
+
+
+def test_window_is_missed_once_it_has_closed_without_a_job_unless_the_spec_is_younger():
+    window, args = plan_window(entry(), START, HERE)
+    closed = START + 3 * HOUR
+    assert missed_start(entry(), START - HOUR, [], closed) == START
+    assert missed_start(entry(), START - HOUR, [], closed - 1) is None
+    assert missed_start(entry(), START + 1, [], closed) is None
+    assert missed_start(entry(), 0, [Job(args, "ann", START, b"", window=window)], closed) is None
+    assert missed_start(entry(), 0, [Job(args, "ann", START + HOUR, b"")] * JOBS_KEPT, closed) is None
+
+
+def test_missed_window_is_a_report_with_its_cause_and_no_trouble():
+    nodes = [KnownHost(record("a", state=State.DRAINING), True), KnownHost(B, True)]
+    window, args = plan_missed(entry(), START, nodes, "job 7 runs", id_text(C.id))
+    job = Job(args, "ann", START + 4 * HOUR, b"", wanted="cancelled", window=window)
+    (data,) = job_rows({JOB: (job, Progress())}, MeshView("lab", NAMES, (), NAMES.get, START + 4 * HOUR))
+    assert [data[key] for key in ("state", "done", "total", "reason", "age_ms")] == [
+        "cancelled",
+        0,
+        2,
+        "missed: job 7 runs",
+        0,
+    ]
+    (report,) = JobRow(data, 0.0).troubles
+    assert (report.is_event, report.rank, report.title) == (True, Rank.WELL, "night, missed")
+    assert report.text == "night: missed: job 7 runs; left out: a (drained), b (the window had closed)"
+    assert (
+        next_hosts(msgspec.structs.replace(job, wanted="running"), Progress(), START) == []
+    )  # as 0.4.0 reads it
+
+
+def test_failing_source_is_reported_by_the_first_window_and_again_after_it_has_worked():
+    window, args = plan_window(entry(on='"node=a"'), START, HERE)
+    job, host, jobs = Job(args, "ann", START, b"", window=window), id_text(A.id), {}
+    for number, unread in enumerate((["sec"], ["sec"], ["sec", "pve"], [], ["sec"])):
+        step = HostStep(job="j", host=host, stage="done", status=0, unread=unread, began_ms=0, at_ms=0)
+        jobs[str(number)] = job, Progress({host: step})
+    rows = [
+        JobRow(row, 0.0) for row in reversed(job_rows(jobs, MeshView("lab", NAMES, (), NAMES.get, START)))
+    ]
+    assert [(row.state, row.is_report) for row in rows] == [
+        ("done", each) for each in (True, False, True, False, True)
+    ]
+    assert "not fetched: pve" in rows[2].troubles[0].text
+
+
+def test_report_names_restarts_units_that_are_left_and_a_host_without_a_manager():
+    restarted = {"stage": "done", "status": 0, "restarted": 1, "reason": "restarted: web.service"}
+    left = {"stage": "done", "status": 0, "reason": "nothing is pending; still to restart: dbus.service"}
+    other = {"stage": "done", "left_out": "no known package manager", "reason": "left out"}
+    _, row = run_window(START, (A, A, restarted), (B, B, left), (C, C, other))
+    assert row.troubles[0].details == (f"a: {restarted['reason']}", f"b: {left['reason']}")
+    assert row.troubles[0].text.endswith("unchanged: b; left out: c (no known package manager)")
+    assert not run_window(START, (A, A, left), (B, B, left), (C, C, other))[1].is_report
+
+
+def test_job_as_an_agent_of_0_4_lists_it_is_understood():
+    data = run_window(START + 3 * HOUR, UPGRADED)[1].data
+    assert JobRow({**data, "missed": None, "newly_unread": None}, 0.0).is_report
 
 
 def test_packages_of_the_service_that_fails_are_named_first():

@@ -4,7 +4,7 @@ import pytest
 
 from agent.core.lists.patches import Package
 from agent.patches import apt, dnf, reading
-from agent.patches.manager import Finished
+from agent.patches.manager import Finished, ManagerFailed, error_line
 from agent.patches.package_state import LISTS_GOOD_MS, PackageState, Plan
 
 SIMULATION = """\
@@ -150,3 +150,70 @@ def test_interrupted_dpkg_is_completed_by_the_upgrade_and_not_by_the_download(mo
     for download_only in (True, False):
         apt.Apt().upgrade(Plan(unfinished=["tool"]), False, download_only=download_only)
     assert programs == ["apt-get", "apt-get", "dpkg", "apt-get"]
+
+
+UPDATE = """\
+Hit:1 http://a.org/debian stable InRelease
+E: Repository 'http://a.org/debian stable-security InRelease' changed its 'Codename' value from 'a' to 'b'
+E: Failed to fetch https://ann:secret@b.org/pve?key=secret/dists/stable/InRelease  401  Unauthorized
+W: Failed to fetch https://c.org/deb/InRelease  Could not resolve 'c.org'
+E: Some index files failed to download. They have been ignored, or old ones used instead.
+"""
+
+
+def test_errors_of_an_update_name_their_sources_without_login_and_query():
+    sources = ("http://a.org/debian stable", "http://a.org/debian stable-security", "https://c.org/deb")
+    failed = apt.failed_sources(UPDATE, [*sources, "https://b.org/pve?key=secret stable"])
+    assert list(failed) == [*sources[1:], "https://b.org/pve stable"]
+    assert "401" in failed["https://b.org/pve stable"] and "secret" not in str(failed)
+
+
+def test_full_disk_is_named_before_the_script_that_failed_of_it():
+    output = (
+        "zstd: error 70 : Write error : No space left on device\nE: mkinitramfs failure zstd -q -9 -T0 70\n"
+    )
+    assert error_line(output, apt.ERRORS) == "; ".join(output.splitlines())
+
+
+def dnf_5(down):
+    """Returns a stand-in for `run` with the answers of dnf 5.4, whose status is 0 for a repository that it may skip."""
+
+    def run(words, show=False):
+        if "repolist" in words:
+            return Finished(0, "repo id   repo name\nfedora    Fedora 44\nupdates   Fedora 44 - Updates\n")
+        asked = {word.removeprefix("--repo=") for word in words if word.startswith("--repo=")}
+        if not (asked or down) & down:
+            return Finished(0, "Repositories loaded.\nMetadata cache created.\n")
+        error = "Updating and loading repositories:\n>>> Curl error (7): Could not connect to server\n"
+        return Finished(int(dnf.STRICT in words), error)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("down", "some"), [(set(), True), ({"updates"}, True), ({"fedora", "updates"}, False)]
+)
+def test_repository_of_dnf_5_that_is_down_is_an_error_with_its_name(monkeypatch, down, some):
+    monkeypatch.setattr(dnf, "run", dnf_5(down))
+    fetched = dnf.Dnf().refresh()
+    assert (set(fetched.failed), fetched.some, "Could not connect" in str(fetched.error)) == (
+        down,
+        some,
+        bool(down),
+    )
+
+
+def test_amazon_linux_is_locked_to_its_release_unless_it_follows_the_latest(tmp_path, monkeypatch):
+    monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": "amzn", "VERSION_ID": "2023"})
+    monkeypatch.setattr(dnf, "RELEASE_FILE", tmp_path / "releasever")
+    assert "locked to its release" in dnf.release_lock()
+    dnf.RELEASE_FILE.write_text("latest\n")
+    assert dnf.release_lock() is None
+
+
+def test_old_kernel_stays_if_apt_would_remove_something_else_with_it(monkeypatch):
+    monkeypatch.setattr(
+        apt, "run", lambda words: Finished(0, "Purg linux-image-6.1.0-9-amd64 [1]\nPurg driver [1]\n")
+    )
+    with pytest.raises(ManagerFailed, match="would also remove or install driver"):
+        apt.Apt().remove(["linux-image-6.1.0-9-amd64"])

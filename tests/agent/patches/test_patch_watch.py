@@ -10,7 +10,7 @@ from agent.core.lists.listing import Query
 from agent.core.lists.patches import Package
 from agent.core.settings.config import load
 from agent.patches import patch_watch
-from agent.patches.package_state import STATE_FILE, PackageState, store
+from agent.patches.package_state import STATE_FILE, FailedSource, PackageState, store
 from agent.patches.patch_watch import PatchWatch
 from agent.process.event_log import wall_ms
 
@@ -22,10 +22,10 @@ def make_watch(tmp_path, monkeypatch):
     """Returns a function that makes a watch with a stored reading. The machine's own packages don't change that."""
     monkeypatch.setattr(patch_watch, "stamp_files", lambda folder: "same")
 
-    def make(age_ms, config=""):
+    def make(age_ms, config="", **more):
         (tmp_path / "config.toml").write_text(config)
         packages = [Package("libssl", "1", "2", True), Package("web", "1", "2", False)]
-        facts = {"manager": "apt", "reboot_needed": False, "can_refresh": True}
+        facts = {"manager": "apt", "reboot_needed": False, "can_refresh": True, **more}
         store(
             tmp_path / STATE_FILE,
             PackageState(stamp="same", packages=packages, fetched_ms=wall_ms() - age_ms, **facts),
@@ -68,6 +68,30 @@ def test_lists_of_over_a_day_are_fetched_after_the_first_hour_unless_that_is_off
     watch = make_watch(age_ms, config)
     row_of(watch)
     assert watch._is_refresh_due() is is_fetched
+
+
+def test_lists_are_fetched_when_one_source_is_old_though_another_has_news(make_watch, monkeypatch):
+    monkeypatch.setattr(patch_watch, "FIRST_REFRESH_S", 0)
+    watch = make_watch(0, sources={"main": wall_ms(), "security": wall_ms() - 2 * DAY_MS})
+    row_of(watch)
+    assert watch._is_refresh_due()
+
+
+@pytest.mark.parametrize(
+    ("days", "was_fetched", "config", "lost"),
+    [
+        (4, True, "", [True]),
+        (2, True, "", [False]),
+        (4, False, "", [False]),
+        (4, True, "refresh_patches = false", []),
+    ],
+)
+def test_source_is_lost_after_three_days_if_it_has_worked(make_watch, days, was_fetched, config, lost):
+    watch = make_watch(
+        0, config, failed_sources=[FailedSource("sec", "401", wall_ms() - days * DAY_MS, was_fetched)]
+    )
+    row_of(watch)
+    assert [(each.source, not each.is_absent) for each in watch.unread()] == [("sec", each) for each in lost]
 
 
 def test_counts_stay_when_the_reader_gives_no_answer(make_watch, monkeypatch):
