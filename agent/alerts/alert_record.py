@@ -108,6 +108,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Time of the last further step. Receivers that were notified before it are notified again."""
     removed: bool = False
     """True if it is over because its thing or its rule has gone, and not by a cure."""
+    lapsed: bool = False
+    """True if it is over only because time has passed."""
     company: ShortText = ""
     not_to: ShortText = ""
     checks: Annotated[list[ShortText], Meta(max_length=LISTED_MAX)] = []
@@ -141,7 +143,7 @@ def with_news(alert: Alert, other: Alert) -> Alert:
         return alert
     news: dict[str, Any] = {}
     if alert.over_ms is None and other.over_ms is not None:
-        news |= {"over_ms": other.over_ms, "end": other.end, "removed": other.removed}
+        news |= {"over_ms": other.over_ms, "end": other.end, "removed": other.removed, "lapsed": other.lapsed}
     if other.steps is not None:
         news["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
         news["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None

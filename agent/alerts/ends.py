@@ -130,7 +130,10 @@ class Ends:
         elif row is None:
             is_removed = self._is_forgotten(alert.node_id or "") or not _ends_unlisted(matcher.view, alert)
         else:
-            is_removed = matcher.trouble_of(row, now.s).is_ignored
+            trouble = matcher.trouble_of(row, now.s)
+            if trouble.lapse and trouble.rank < Rank.FAILING:
+                return replace(alert, lapsed=True, end=trouble.lapse[:1024])
+            is_removed = trouble.is_ignored
         alert = replace(alert, removed=is_removed and alert.cause != CUT_OFF)
         return replace(alert, end=matcher.end_text(alert, row, now.s)[:1024])
 

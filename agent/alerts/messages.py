@@ -83,7 +83,9 @@ def make_notification(
         "since_ms": max(0, now_ms - since_ms),
         "daemons": alert.daemons if alert.cause == DEAD else None,
     }
-    return Notification(title, "\n".join([*lines, *foot]), kind, fields, over and alert.removed)
+    return Notification(
+        title, "\n".join([*lines, *foot]), kind, fields, over and (alert.removed or alert.lapsed)
+    )
 
 
 def _make_shared(alerts: Sequence[Alert], word: str, mesh: str, now_ms: int) -> Notification:
@@ -133,7 +135,7 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
     more = f", and {len(titles) - 1} more"
     title = _fitted(titles[0], TITLE_CHARS - len(more)) + more
     return Notification(
-        title, text, first.type, {**first.fields, "title": title, "text": text}, first.is_removal
+        title, text, first.type, {**first.fields, "title": title, "text": text}, first.is_no_cure
     )
 
 

@@ -85,7 +85,9 @@ def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by:
         return replace(alert, ended=ended, by=by, left=left[:LISTED_MAX], word=OVER if left else "")
     has_missed_step = notice.alert.worse_ms != alert.worse_ms
     if not notified and not has_missed_step:  # its causes may have changed since it began
-        alert = replace(notice.alert, over_ms=alert.over_ms, end=alert.end, removed=alert.removed)
+        alert = replace(
+            notice.alert, over_ms=alert.over_ms, end=alert.end, removed=alert.removed, lapsed=alert.lapsed
+        )
     worse_ms = alert.worse_ms or 0
     notified = {**notified, name: min(now_ms, worse_ms - 1) if has_missed_step else max(now_ms, worse_ms)}
     covered = [each for each in alert.covered if each != name]

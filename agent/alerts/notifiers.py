@@ -53,7 +53,7 @@ class Notification(msgspec.Struct, frozen=True):
     text: str
     type: str
     fields: Mapping[str, Any]
-    is_removal: bool = False
+    is_no_cure: bool = False
     """True for an end that is no cure. It closes an incident, but people don't see the sign of success."""
 
 
@@ -96,7 +96,7 @@ async def notify(receiver: Receiver, word: Notification, connected: Connected | 
     elif is_plain_json(receiver.url):
         await _post(receiver.url, word, connected)
     else:
-        kind = "info" if word.is_removal and not receiver.is_for_programs else word.type
+        kind = "info" if word.is_no_cure and not receiver.is_for_programs else word.type
         asked = SendRequest(receiver.url, word.title, word.text, kind, word.fields["id"], done=receiver.done)
         if connected is not None:
             await _by_apprise(msgspec.structs.replace(asked, action="connect"))

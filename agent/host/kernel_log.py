@@ -13,6 +13,7 @@ from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.host.disk_lines import MARKS, DiskLines
 from agent.host.memory_kills import KillLines, MemoryKill
 from agent.process.event_log import plain
 from agent.process.host_text import host_text
@@ -48,6 +49,8 @@ class KernelLog:
         """Newest errors, oldest first."""
         self.count = 0
         """Number of errors that were read."""
+        self._returned = 0
+        self._disk_lines = DiskLines()
         self._kill_lines = KillLines()
         self._kills: deque[MemoryKill] = deque(maxlen=LINES_KEPT)
 
@@ -63,9 +66,14 @@ class KernelLog:
 
     def read(self) -> list[KernelLine]:
         """Returns the new errors, from at most RECORDS_A_CALL records."""
-        before = self.count
         self._read_records()
-        return list(self.errors)[max(0, len(self.errors) - self.count + before) :]
+        new, self._returned = self.count - self._returned, self.count
+        return list(self.errors)[max(0, len(self.errors) - new) :]
+
+    def disk_lines(self) -> DiskLines:
+        """Returns what the log has said of disks up to now."""
+        self._read_records()
+        return self._disk_lines
 
     def _read_records(self) -> None:
         boot_ms = round((time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) * 1000)
@@ -90,6 +98,8 @@ class KernelLog:
                 whole = _whole_line(record, boot_ms)
                 if whole is not None and (kill := self._kill_lines.take(*whole[1])):
                     self._kills.append(kill)
+            elif any(mark in record for mark in MARKS) and (whole := _whole_line(record, boot_ms)):
+                self._disk_lines.take(int(record.split(b",")[1]), *whole[1])
 
     def close(self) -> None:
         if self._fd is not None:

@@ -115,8 +115,8 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         if _reports_host(swim, context.settings.kind):
             context.events.emit("host.problem", source="kernel", reason=text if gives_logs else None)
 
-    disks, folders = _make_disks(context, swim, engine, stack)
     kernel = KernelLog()
+    disks, folders = _make_disks(context, swim, engine, kernel, stack)
     host_reporter = HostReporter(
         host_services,
         kernel,
@@ -204,7 +204,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         patches,
         disks,
         folders,
-        _make_hardware(context, swim, engine, stack),
+        _make_hardware(context, swim, engine, kernel, stack),
         jobs,
         secrets,
         checks,
@@ -212,26 +212,35 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
 
 
 def _make_disks(
-    context: NodeContext, swim: Swim, engine: Engine, stack: PartStack
+    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: PartStack
 ) -> tuple[DiskWatch, FolderWalks]:
     """Returns the watch of the host's file systems, and what adds up their folders."""
     settings = context.settings
     ignored = settings.ignore_disks if swim.local.record.is_host else ("*",)
     mark = partial(engine.set_mark, Cause(CauseCode.FILE_SYSTEM))
-    disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark)
+    disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark, kernel.disk_lines)
     folders = FolderWalks(disks, context.name, settings.max_role)
     stack.add(disks)
     stack.add(folders)
     return disks, folders
 
 
-def _make_hardware(context: NodeContext, swim: Swim, engine: Engine, stack: PartStack) -> HardwareMonitor:
+def _make_hardware(
+    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: PartStack
+) -> HardwareMonitor:
     def mark(text: str) -> None:
         if swim.local.record.is_host:
             engine.set_mark(Cause(CauseCode.HARDWARE), text)
 
-    file = context.place.path / "hardware.json"
-    monitor = HardwareMonitor(file, context.settings.ignore_hardware, _Machine(swim).key, mark)
+    file, settings = context.place.path / "hardware.json", context.settings
+    monitor = HardwareMonitor(
+        file,
+        settings.ignore_hardware,
+        _Machine(swim).key,
+        mark,
+        drive_types=settings.drive_types,
+        kernel=kernel.disk_lines,
+    )
     stack.add(monitor)
     return monitor
 

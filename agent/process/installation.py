@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from agent.process.build_id import own_version
+from agent.process.system.os_info import user_home
 from agent.process.system.path_calls import ANSWER_LIMIT_S, call_on_path, visit, which
 from agent.process.systemd_unit import CODE
 
@@ -50,7 +51,7 @@ def _copies() -> list[Path]:
 def _environments() -> Iterator[Path]:
     """Yields the Python environments in which the program may be installed."""
     yield Path(CODE, "current")
-    yield Path.home() / USER_CODE / "current"
+    yield user_home() / USER_CODE / "current"
     if command := which("qd"):
         yield Path(os.path.realpath(command)).parents[1]
 

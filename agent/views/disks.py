@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core import formatting
-from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, OK, READ_ONLY, STATES
+from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES
 from agent.core.safe_text import shorten_reason
 from agent.views.du import folder_locator
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
@@ -13,7 +13,8 @@ from agent.views.locator import Locator
 from agent.views.table import Column
 
 SIGNS = States(
-    {HANGING: "dead", READ_ONLY: "dead", FULL: "dead", FILLING: "degraded", OK: "alive"}, counted=STATES[:-1]
+    {MISSING: "dead", HANGING: "dead", READ_ONLY: "dead", FULL: "dead", FILLING: "degraded", OK: "alive"},
+    counted=STATES[:-1],
 )
 
 
@@ -28,8 +29,8 @@ class DiskRow(ListRow):
 
     @property
     def is_mounted(self) -> bool:
-        """False for a pool of ZFS without a folder."""
-        return self.text("mount").startswith("/")
+        """False for a pool without a folder, and for what is missing."""
+        return self.text("mount").startswith("/") and self.state != MISSING
 
     @property
     def level(self) -> float:

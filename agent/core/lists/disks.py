@@ -10,14 +10,29 @@ from agent.core import formatting
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row
 
-STATES = HANGING, READ_ONLY, FULL, FILLING, OK = ("hanging", "read_only", "full", "filling", "ok")
+STATES = MISSING, HANGING, READ_ONLY, FULL, FILLING, OK = (
+    "missing",
+    "hanging",
+    "read_only",
+    "full",
+    "filling",
+    "ok",
+)
 """States of a file system, the worst first."""
-STATE_WORDS = {HANGING: "hangs", READ_ONLY: "has turned read-only", FULL: "is full", FILLING: "is filling up"}
+STATE_WORDS = {
+    MISSING: "is missing",
+    HANGING: "hangs",
+    READ_ONLY: "has turned read-only",
+    FULL: "is full",
+    FILLING: "is filling up",
+}
 """The words for each state that follow the name of a file system."""
 _WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
-_TITLES = {READ_ONLY: " is read-only", HANGING: " hangs"}
+_TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
 """Words for the states that the name of the built-in alert doesn't say."""
-_FAILING = (FULL, READ_ONLY, HANGING)
+_FAILING = (FULL, READ_ONLY, HANGING, MISSING)
+_ALWAYS_FULL = "If it is always this full: `qd ack` keeps it quiet until it gets worse"
+_ON_PURPOSE = "If you have unmounted it on purpose: add noauto to its line in /etc/fstab"
 NO_ROOM_BYTES = 1 << 30
 """With less than this and less than 1 % left, a full file system is worse. `agent.host.disks.space` says when it is full."""
 ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
@@ -32,7 +47,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     mount: Annotated[
         str,
-        Doc("the main folder at which it is mounted; of a pool without one, its name"),
+        Doc("the main folder at which it is mounted; of a pool or dataset without one, its name"),
     ]
     device: Annotated[str | None, Doc("its device, its pool, or its server and folder")] = None
     fstype: Annotated[str | None, Doc("its type, such as `ext4`", kind="word")] = None
@@ -40,7 +55,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     free_bytes: Annotated[int | None, Doc("space that is left, without what is kept for root")] = None
     used: Annotated[float | None, Doc("its space in use, as `df` counts", kind="share")] = None
     inodes_used: Annotated[
-        float | None, Doc("its inodes in use; null: their number has no limit", kind="share")
+        float | None, Doc("its inodes in use, or the metadata of a thin pool; null: no limit", kind="share")
     ] = None
     full_in_ms: Annotated[int | None, Doc("time until it is full; null unless it grows steadily")] = None
     state: Annotated[str, Doc("its state", words=STATES)]
@@ -50,10 +65,17 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     machine: Machine = None
     ago_ms: Ago = None
+    errors: Annotated[
+        int | None, Doc("errors of an ext4 since its last check, or of an XFS since it was mounted")
+    ] = None
+    dataset_id: Annotated[
+        str | None, Doc("of a dataset of ZFS with a row of its own: the same on its host and in a guest")
+    ] = None
 
 
 def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
-    """All hosts that have a network share, and all nodes of one machine, have one alert."""
+    """All hosts that have a network share, and all nodes of one machine, have one alert. A dataset that a host and its
+    guest both see is one message."""
     state, where = "" if disk.state == OK else disk.state, f"{disk.mount} on {disk.node}"
     group = f"{disk.machine or disk.node_id}/{disk.mount}"
     if disk.share:
@@ -64,23 +86,29 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
     verb = state and f" {STATE_WORDS.get(state, f'is {state}')}"
     left = NO_ROOM_BYTES if disk.free_bytes is None else disk.free_bytes
     has_nothing_left = state == FULL and left < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
-    looks_inside = state not in (READ_ONLY, HANGING) and disk.mount.startswith("/")
+    looks_inside = state not in _TITLES and disk.mount.startswith("/")
+    is_in_fstab = state == MISSING and "fstab" in (disk.reason or "")
+    cause = disk.dataset_id or group
+    if is_in_fstab and (disk.device or "").startswith("/dev/"):  # the subvolumes of one disk
+        cause = f"{disk.machine or disk.node_id} {disk.device}"
+    advice = _ON_PURPOSE if is_in_fstab else ignore_advice("ignore_disks", disk.mount, disk.node)
+    calm = Rank.NOTE if disk.errors else Rank.WELL
     yield Trouble(
         disk.mount,
         disk.node,
         disk.node_id,
-        Rank.FAILING if state in _FAILING else Rank.WARNING if state else Rank.WELL,
-        _WORDS.get(state, state),
+        Rank.FAILING if state in _FAILING else Rank.WARNING if state else calm,
+        _WORDS.get(state, state) or "damaged" * bool(disk.errors),
         disk.reason,
         disk.since_ms,
         title=where + _TITLES.get(state, ""),
         text=f"{where} ({what}){verb}: {disk.reason or f'{formatting.fill(disk.used)} used, {free}'}",
         more=f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}" if looks_inside else f"qd disks {disk.node}",
         state=state,
-        details=(ignore_advice("ignore_disks", disk.mount, disk.node),),
+        details=(*[_ALWAYS_FULL] * (state == FULL and not has_nothing_left), advice),
         group=group,
         is_current=state != HANGING,
-        causes=(same_row("disks", group, state),) if state else (),
+        causes=(same_row("disks", cause, state),) if state else (),
         worse=(state, "nothing left") if has_nothing_left else (state,) * (state in _FAILING),
     )
 
@@ -100,6 +128,7 @@ DISKS = ListSpec(
             FILLING: "{subject} on {node} is no longer filling up, {after}",
             READ_ONLY: "{subject} on {node} is no longer read-only, {after}",
             HANGING: "{subject} on {node} no longer hangs, {after}",
+            MISSING: "{subject} on {node} is back {after}",
         },
     ),
 )

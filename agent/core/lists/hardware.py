@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated
 
+from agent.core.lists.disks import READ_ONLY
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row, with_reason
 
@@ -26,21 +27,32 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
     temperature: Annotated[float | None, Doc("its temperature in °C")] = None
     age_ms: Annotated[int | None, Doc("time since it was read")] = None
     model: Annotated[str | None, Doc("model of a drive, or level of an array")] = None
-    serial: Annotated[str | None, Doc("serial number of a drive")] = None
+    serial: Annotated[str | None, Doc("serial number of a drive, or UUID of an array")] = None
     since_ms: Annotated[int | None, Doc("time since it was first seen in this state")] = None
     node_id: NodeId = None
     machine: Machine = None
     ago_ms: Ago = None
     faults: Annotated[tuple[str, ...], Doc("the ways in which it is bad, such as `2 members lost`")] = ()
+    lapse: Annotated[str | None, Doc("set if its errors count no longer, only because time has passed")] = (
+        None
+    )
+    first_name: Annotated[str | None, Doc("of an array that a boot has renamed: its name before")] = None
+    read_only_at: Annotated[str | None, Doc("of a btrfs that errors have made read-only: its folder")] = None
 
 
 def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
-    """All nodes of one machine have one alert. A drive goes by its serial number: a boot may give it another name."""
+    """All nodes of one machine have one alert. A boot may rename things, so a drive goes by its serial number, and an
+    array by the first name that its UUID had."""
     name, state = f"{'RAID array' if device.kind == 'raid' else device.kind} {device.name}", device.state
     verdict = {"warning": "has a warning", "unknown": "can't be judged"}.get(state, f"is {state}")
-    which = ", serial ".join(filter(None, (device.model, device.serial)))
-    identity = f"{device.serial} {device.model or ''}" if device.serial else name
+    serial = device.serial if device.kind == "drive" else None
+    which = ", serial ".join(filter(None, (device.model, serial)))
+    identity = f"{serial} {device.model or ''}" if serial else name
+    identity = f"RAID array {device.first_name}" if device.first_name else identity
     group = f"{device.machine or device.node_id}/{identity}"
+    cause = same_row("hardware", group, state)
+    if device.read_only_at:  # `qd disks` has that too
+        cause = same_row("disks", f"{device.machine or device.node_id}/{device.read_only_at}", READ_ONLY)
     yield Trouble(
         device.name,
         device.node,
@@ -54,10 +66,11 @@ def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
         more=f"qd hardware {device.node}",
         state=state,
         details=(ignore_advice("ignore_hardware", device.serial or device.name, device.node),),
+        lapse=f"{name} on {device.node}: {device.lapse}" if device.lapse else "",
         group=group,
         is_current=state != "unknown",
         worse=device.faults,
-        causes=(same_row("hardware", group, state),),
+        causes=(cause,),
     )
 
 

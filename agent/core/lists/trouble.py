@@ -64,7 +64,8 @@ class Trouble(NamedTuple):
     """Further lines. They may quote logs and name processes."""
     end: tuple[str, str] | None = None
     """If an alert ends while the row is like this: the words before and behind `after 5 min`."""
-
+    lapse: str = ""
+    """The sentence about such an end, if only time has brought it. That is no cure."""
     not_to: str = ""
     """A contact that gets no message about it."""
 
@@ -146,6 +147,7 @@ class Trouble(NamedTuple):
             state=clean(self.state),
             details=tuple(clean(line)[:LINE_CHARS] for line in self.details),
             end=self.end and (clean(self.end[0]), clean(self.end[1])),
+            lapse=clean(self.lapse),
             group=clean(self.group)[:KEY_CHARS],
         )
 

@@ -64,6 +64,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     never_restart: tuple[str, ...] = ()
     ignore_disks: tuple[str, ...] = ()
     ignore_hardware: tuple[str, ...] = ()
+    drive_types: tuple[str, ...] = ()
     ignore_unwatched: tuple[str, ...] = ()
     stdin_goodbye: bool
     home: Path | None

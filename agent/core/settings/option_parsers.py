@@ -79,6 +79,12 @@ def text(value: Any) -> str:
     return value
 
 
+def drive_type(value: Any) -> str:
+    if not re.fullmatch(r".+=\w[\w,+/]*", text(value)):
+        raise ValueError("not DISK=TYPE; use something like /dev/sdb=sat")
+    return str(value)
+
+
 def integer(least: int, most: int) -> Callable[[Any], int]:
     def read(value: Any) -> int:
         text = str(value)

@@ -271,6 +271,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="NAME",
     ),
     Option(
+        "drive_types",
+        parse.drive_type,
+        "Type for smartctl's -d, for a disk that it doesn't know how to ask, such as /dev/sdb=sat. The disk goes by its "
+        "name or its model in `qd hardware`. Give one for each drive behind a RAID controller: /dev/sda=cciss,0.",
+        many=True,
+        metavar="DISK=TYPE",
+    ),
+    Option(
         "ignore_unwatched",
         parse.text,
         "Something on this host that can't be watched, and needn't be, by its subject in `qd unwatched`, such as docker.",

@@ -9,11 +9,12 @@ import msgspec
 
 from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES, ListedDisk
 from agent.core.quantities import size_text
-from agent.host.disks.file_systems import FileSystem
+from agent.host.disks.block_devices import BlockState
+from agent.host.disks.file_systems import THIN_POOL, FileSystem
 from agent.host.disks.forecast import DAY_S, Trend
 from agent.host.disks.space import Shortage, Space, rounded_up, shortage
 from agent.process.host_text import host_text
-from discovery.wording import span_text
+from discovery.wording import counted, span_text
 
 
 class Look(NamedTuple):
@@ -25,6 +26,7 @@ class Look(NamedTuple):
     is_read_only: bool = False
     is_wanted_writable: bool = False
     """True if fstab wants it writable."""
+    block: BlockState = BlockState()
 
 
 class DiskMemory(msgspec.Struct, array_like=True):
@@ -36,6 +38,12 @@ class DiskMemory(msgspec.Struct, array_like=True):
     writable_in: str = ""
     """The boot in which it was last seen writable."""
     trend: Trend = msgspec.field(default_factory=Trend)
+    mounting: str = ""
+    """`BlockState.mounting`, with the boot."""
+    errors_before: int = 0
+    """`BlockState.errors` when the agent first saw it in this mounting."""
+    is_stopped: bool = False
+    """True if the kernel has stopped it in this mounting. Its log soon forgets that among the errors that follow."""
 
 
 class Disk(NamedTuple):
@@ -49,29 +57,33 @@ class Disk(NamedTuple):
 def judge(look: Look, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None:
     """Returns the verdict on a file system, and updates its memory. None for one that can't fill up."""
     file_system, space = look.file_system, look.space
-    is_stopped = look.is_read_only and not file_system.is_share
-    if not is_stopped:
+    is_stopped = _is_stopped(look, memory, boot)
+    is_read_only = is_stopped or (look.is_read_only and not file_system.is_share)
+    if not is_read_only:
         memory.writable_in = boot
-    has_turned = (
-        is_stopped and file_system.is_local and (memory.writable_in == boot or look.is_wanted_writable)
-    )
+    was_writable = memory.writable_in == boot or look.is_wanted_writable
+    has_turned = is_stopped or (is_read_only and file_system.is_local and was_writable)
     is_image = file_system.is_image_if_read_only or not file_system.is_local
-    if (is_stopped and not has_turned and is_image) or (space is not None and space.used is None):
+    if (is_read_only and not has_turned and is_image) or (space is not None and space.used is None):
         return None
     full_in_s = None
-    if space is not None and not is_stopped:
+    if space is not None and not is_read_only:
         memory.short = shortage(space, memory.short)
         memory.trend.add(now_ms // 1000, space.level)
         full_in_s = memory.trend.full_in_s(now_ms // 1000, space.level)
-    if space is None:
+    if is_stopped:
+        state, reason = READ_ONLY, "the kernel has stopped it after errors; see `dmesg`"
+    elif space is None:
         state, reason = HANGING, look.problem
     elif has_turned:
         why = "was writable before" if memory.writable_in == boot else "fstab wants it writable"
         state, reason = READ_ONLY, f"{why}; see `dmesg` for errors of its disk"
-    elif is_stopped:
+    elif is_read_only:
         state, reason = OK, "mounted read-only"
     else:
-        state, reason = _by_space(space, memory.short, full_in_s)
+        state, reason = _by_space(space, memory.short, full_in_s, file_system.kind)
+    if state == OK and look.block.errors:
+        reason = f"it has had {counted(look.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
     if state != memory.state or not 0 < memory.since_ms <= now_ms:
         memory.state, memory.since_ms = state, now_ms
     row = ListedDisk(
@@ -86,15 +98,26 @@ def judge(look: Look, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None
         state=state,
         reason=reason or None,
         share=file_system.is_share,
+        errors=look.block.errors or None,
+        dataset_id=f"{space.id:x}" if space and space.id and file_system.is_dataset else None,
     )
-    counts = file_system.is_local and (has_turned or not is_stopped)
+    counts = file_system.is_local and (has_turned or not is_read_only)
     return Disk(row, memory.since_ms, space.level if space and counts else None)
 
 
-def _by_space(space: Space, short: Shortage, full_in_s: float | None) -> tuple[str, str]:
+def _is_stopped(look: Look, memory: DiskMemory, boot: str) -> bool:
+    """Returns True if the kernel has stopped a file system, whatever its options say. Updates its memory."""
+    block = look.block
+    if (mounting := block.mounting and f"{boot} {block.mounting}") != memory.mounting or not mounting:
+        memory.mounting, memory.errors_before, memory.is_stopped = mounting, block.errors, False
+    memory.is_stopped |= block.is_stopped or (block.stops_at_errors and block.errors > memory.errors_before)
+    return memory.is_stopped or (look.space is not None and look.space.is_stopped)
+
+
+def _by_space(space: Space, short: Shortage, full_in_s: float | None, kind: str) -> tuple[str, str]:
     free = f"{size_text(space.free_bytes)} of {size_text(space.size_bytes)} free"
     used = f"{rounded_up(space.used or 0, 100)}% used, {free}"
-    inodes = f"{rounded_up(space.inodes_used or 0, 100)}% of its inodes used"
+    inodes = f"{rounded_up(space.inodes_used or 0, 100)}% of its {'metadata' if kind == THIN_POOL else 'inodes'} used"
     if short.inodes:
         return FULL, f"{used}, {inodes}" if short.space else f"{inodes}, {free}"
     if short.space:

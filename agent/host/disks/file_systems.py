@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.process.system.mounts import NETWORK_KINDS, Mount, visible_mounts
 
-ZFS = "zfs"
+ZFS, THIN_POOL = "zfs", "lvm-thin"
 _WITHOUT_SPACE = frozenset((
     "autofs", "binfmt_misc", "bpf", "cgroup", "cgroup2", "configfs", "cpuset", "debugfs", "devpts", "devtmpfs", "efivarfs",
     "fusectl", "fuse.lxcfs", "fuse.gvfsd-fuse", "fuse.portal", "hugetlbfs", "mqueue", "nfsd", "nsfs", "proc", "pstore",
@@ -28,16 +28,19 @@ _OF_CONTAINERS = re.compile(
     r"/(?P<below>.+)|.*/[0-9a-f]{64}(?:/.*)?",
     re.DOTALL,
 )
+_LAYER = re.compile(r"/[0-9a-f]{64}(?:-init)?$")
 _STORE = re.compile(r"(?:storage-pools/)?[^/]+")
 """Folders of a container engine at which people mount a disk for it."""
 
 
 class FileSystem(NamedTuple):
-    """One file system, or one pool of ZFS. It goes by the first of its `mounts`."""
+    """One file system, or one pool of ZFS or LVM. It goes by the first of its `mounts`."""
 
     mounts: tuple[Mount, ...]
     may_hang: bool
     """True if a server answers for it, or for a folder above it."""
+    is_dataset: bool = False
+    """True for a part of a pool of ZFS that has a row of its own."""
 
     @property
     def path(self) -> str:
@@ -50,7 +53,7 @@ class FileSystem(NamedTuple):
     @property
     def device(self) -> str:
         """Its device, the name of its pool, or its server and folder."""
-        return _device(self.mounts[0])
+        return self.mounts[0].source if self.is_dataset else _device(self.mounts[0])
 
     @property
     def is_share(self) -> bool:
@@ -70,9 +73,8 @@ class FileSystem(NamedTuple):
         """The folders to ask for its space. Each dataset of ZFS knows only its own share of the pool."""
         if self.kind != ZFS:
             return [self.path]
-        return list(
-            {each.source: each.path for each in reversed(self.mounts) if each.path != self.device}.values()
-        )
+        folders = {each.source: each.path for each in self.mounts[::-1] if each.path.startswith("/")}
+        return list(folders.values())
 
     @property
     def server(self) -> str:
@@ -86,7 +88,7 @@ def pool_of(mount: Mount) -> tuple[str, str]:
 
 
 def file_systems(
-    table: Sequence[Mount], ignored: Iterable[str] = (), zfs_pools: Iterable[str] = ()
+    table: Sequence[Mount], ignored: Sequence[str] = (), zfs_pools: Iterable[str] = ()
 ) -> list[FileSystem]:
     """Returns the file systems that can fill up. `ignored`: patterns for the folders or devices of those to leave out.
     One of `zfs_pools` that has no folder, as one with only volumes, goes by its name."""
@@ -95,7 +97,10 @@ def file_systems(
     pools: dict[tuple[str, str], list[Mount]] = {}
     shares: dict[str, tuple[str, str]] = {}
     of_system = {each.number for each in mounts if each.kind == "tmpfs" and _SYSTEM.match(each.path)}
-    for mount in sorted(filter(_counts, mounts), key=_main_first):
+    counted = list(filter(_counts, mounts))
+    numbers = {each.number for each in counted}
+    counted += [each for each in mounts if each.number not in numbers and _is_disk_of_volume(each)]
+    for mount in sorted(counted, key=_main_first):
         if mount.number in of_system and mount.root != "/":  # as a sandbox hides folders with parts of /run
             continue
         pool = shares.setdefault(mount.source, pool_of(mount)) if _is_share(mount) else pool_of(mount)
@@ -106,8 +111,13 @@ def file_systems(
         FileSystem(tuple(each), each[0].has_server or _is_below(each[0].path, served))
         for each in pools.values()
     )
-    patterns = [pattern.rstrip("/") or "/" for pattern in ignored]
-    return [each for each in found if not _matches((each.path, each.device), patterns)]
+    return [each for each in found if not is_ignored(ignored, each.path, each.device)]
+
+
+def is_ignored(ignored: Iterable[str], *names: str) -> bool:
+    """Returns True if a pattern of `ignore_disks` matches a folder or a device."""
+    patterns = (pattern.rstrip("/") or "/" for pattern in ignored)
+    return any(name == pattern or fnmatchcase(name, pattern) for pattern in patterns for name in names)
 
 
 def takes_no_writes(file_system: FileSystem, seen_by_init: Sequence[Mount]) -> bool:
@@ -126,6 +136,13 @@ def _counts(mount: Mount) -> bool:
     if (found := _OF_CONTAINERS.fullmatch(mount.path)) is not None:
         return mount.kind != "tmpfs" and _STORE.fullmatch(found["below"] or "") is not None
     return True
+
+
+def _is_disk_of_volume(mount: Mount) -> bool:
+    """Returns True for a block device below a container engine's folder, unless it is the layer of one container."""
+    found = _OF_CONTAINERS.fullmatch(mount.path)
+    is_volume = found is not None and not _LAYER.search(mount.path) and not _SYSTEM.match(mount.path)
+    return is_volume and mount.source.startswith("/dev/") and mount.kind not in _IMAGES
 
 
 def _main_first(mount: Mount) -> tuple[bool, bool, int, int, str]:
@@ -149,7 +166,3 @@ def _is_below(path: str, folders: set[str]) -> bool:
         if path in folders:
             return True
     return False
-
-
-def _matches(names: Iterable[str], patterns: Sequence[str]) -> bool:
-    return any(name == pattern or fnmatchcase(name, pattern) for name in names for pattern in patterns)

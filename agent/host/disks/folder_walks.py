@@ -47,7 +47,8 @@ class FolderWalks:
 
     def prepare_alerts(self) -> None:
         """Begins the walk of each local file system that has become full. Called only when somebody asks about them."""
-        full = {each.row.mount for each in self._disks.disks if each.row.state == FULL and not each.row.share}
+        rows = (each.row for each in self._disks.disks if each.row.mount.startswith("/"))
+        full = {row.mount for row in rows if row.state == FULL and not row.share}
         self._kept = {path: walk for path, walk in self._kept.items() if path in full or not walk[1].done()}
         self._known = {path: sizes for path, sizes in self._known.items() if path in self._kept}
         if role_suffices(self._max_role, DU.role):

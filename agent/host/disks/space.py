@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import NamedTuple
 
 GIB = 1 << 30
@@ -20,6 +19,10 @@ class Space(NamedTuple):
     free_bytes: int
     inodes: int = 0
     free_inodes: int = 0
+    is_stopped: bool = False
+    """True if it gives these figures, but takes no writes after errors."""
+    id: int = 0
+    """The same on a host and in its guest; 0 if it isn't known."""
 
     @classmethod
     def of(cls, unit: int, blocks: int, free: int, available: int, inodes: int, free_inodes: int) -> Space:
@@ -63,20 +66,3 @@ def shortage(now: Space, before: Shortage) -> Shortage:
 def rounded_up(share: float, parts: int) -> int:
     """Returns a share as a number of `parts`, rounded up as by `df`."""
     return math.ceil(round(share * parts, 6))
-
-
-def sum_of_datasets(datasets: Sequence[Space]) -> Space:
-    """Returns the space of a pool of ZFS as far as its mounted datasets show it: each has its own use, and all share what is
-    free. Snapshots and volumes are missing."""
-    used, free = sum(each.used_bytes for each in datasets), max(each.free_bytes for each in datasets)
-    return Space(used + free, used, free)
-
-
-def parse_pools(output: str) -> dict[str, Space]:
-    """Returns the space of each pool in the output of `zfs list -Hp -d 0 -o name,used,available`."""
-    found = {}
-    for line in output.splitlines():
-        match line.split("\t"):
-            case [name, used, free] if used.isdecimal() and free.isdecimal() and len(used + free) < 38:
-                found[name] = Space.of(1, int(used) + int(free), int(free), int(free), 0, 0)
-    return found

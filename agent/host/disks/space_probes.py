@@ -1,6 +1,6 @@
 """Asks file systems for their space, without ever waiting long for one.
 
-A thread asks those of this host's own disks. All that can hang is asked by `stat` or `zfs`: a thread that waits for a FUSE
+A thread asks those of this host's own disks. All that can hang is asked by a program: a thread that waits for a FUSE
 server can't even be killed, and would keep the agent from ending. A program that hangs is left to wait, and no second one is
 started, so nothing piles up, and its answer tells that the mount is back.
 """
@@ -12,24 +12,26 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from agent.host.disks.file_systems import ZFS, FileSystem
-from agent.host.disks.space import Space, parse_pools, sum_of_datasets
+from agent.host.disks.datasets import ZFS_LIST, names_to_list, parse_limits, parts_of
+from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
+from agent.host.disks.space import Space
+from agent.host.disks.thin_pools import DM_STATUS, parse_thin_pools
 from agent.process.run_program import START_ERRORS, Program, run_to_end
 from agent.process.system.path_calls import ANSWER_LIMIT_S, PathHangs, call_on_path, visit
 from agent.process.tasks import Tasks
 
 STAT = ("stat", "-f", "-c", "%S %b %f %a %c %d", "--")
 """Works with coreutils and BusyBox."""
-ZFS_LIST = ("zfs", "list", "-Hp", "-d", "0", "-o", "name,used,available")
 TOGETHER_LIMIT_S = 2.0
 """Time for one question about many mounts. After it each is asked by itself."""
 WAIT_MAX_S = 86_400.0
 WAITING_PER_SERVER = 4
 POOLS_EVERY_S, POOL_CHANGE = 300.0, 0.002
-"""`zfs` runs at this interval, and when the free space of a pool has changed by this share of its size."""
+"""`zfs` runs at this interval, and when the free space of a dataset has changed by this share of its size."""
+ZFS_LATE_S, DMSETUP_LIMIT_S = 60.0, 10.0
 NO_ANSWER = "does not answer"
 _NOT_OURS = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR)
 """Errors of a mount that the agent may not read, or that has just gone."""
@@ -39,6 +41,8 @@ class Unknown(NamedTuple):
     """The answer for a mount that could not be asked. That is no fault of the mount."""
 
     why: str
+    is_absent: bool = False
+    """As in `Unread`."""
 
 
 Answer = Space | Unknown | str
@@ -56,17 +60,18 @@ class SpaceProbes:
         self._stuck = set[str]()
         """Folders on this host's own disks at which a thread has hung."""
         self._servers: dict[str, asyncio.Semaphore] = {}
-        self._pools: dict[str, Space] = {}
-        self._pools_asked: tuple[float, dict[str, Space]] = (float("-inf"), {})
-        """The time when `zfs` was last started, and the sums of the datasets then."""
+        self._limits: dict[str, Space] | None = None
+        """The last answer of `zfs`."""
+        self._zfs_asked: tuple[float, dict[str, Space]] = (float("-inf"), {})
+        """The time when `zfs` was last started, and the space of the datasets then."""
         self._zfs: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def ask(self, file_systems: Sequence[FileSystem]) -> list[Answer]:
-        """Returns an answer for each file system, within a few seconds."""
-        places = {place: each for each in file_systems for place in each.places}
+    async def ask(self, file_systems: Sequence[FileSystem]) -> list[tuple[FileSystem, Answer]]:
+        """Returns an answer for each file system, and for each part of a pool of ZFS, within a few seconds."""
+        places = {place: each for each in file_systems if each.kind != THIN_POOL for place in each.places}
         for gone in self._open.keys() - places.keys():
             self._open.pop(gone).cancel()
         self._stuck &= places.keys()
@@ -74,15 +79,11 @@ class SpaceProbes:
         found = await self._ask_in_thread(near)
         if far := {place: each.server for place, each in places.items() if place not in found}:
             found |= await self._ask_by_program(far)
-        sums = {
-            each.device: _sum([found[p] for p in each.places]) for each in file_systems if each.kind == ZFS
-        }
-        if sums:
-            sums |= await self._whole_pools(
-                {name: each for name, each in sums.items() if isinstance(each, Space)},
-                {each.device for each in file_systems if not each.places},
-            )
-        return [sums[each.device] if each.kind == ZFS else found[each.path] for each in file_systems]
+        if pools := [each for each in file_systems if each.kind == ZFS]:
+            await self._ask_zfs(pools, found)
+        found |= await _ask_thin_pools([each for each in file_systems if each.kind == THIN_POOL])
+        others = ((each, found[each.path]) for each in file_systems if each.kind != ZFS)
+        return [*others, *(part for pool in pools for part in self._parts(pool, found))]
 
     async def _ask_in_thread(self, places: Sequence[str]) -> dict[str, Answer]:
         found: dict[str, Answer] = {}
@@ -125,25 +126,52 @@ class SpaceProbes:
         self._failed = {place for place, answer in found.items() if not isinstance(answer, Space)}
         return found
 
-    async def _whole_pools(self, sums: dict[str, Space], unmounted: set[str]) -> dict[str, Space]:
-        """Returns the space of pools with their snapshots and volumes, as far as `zfs` tells it. Only `zfs` knows
-        when one that is `unmounted` has changed."""
-        asked_at, before = self._pools_asked
-        has_changed = bool(unmounted) or any(
-            name not in before or abs(now.free_bytes - before[name].free_bytes) > POOL_CHANGE * now.size_bytes
-            for name, now in sums.items()
+    async def _ask_zfs(self, pools: Sequence[FileSystem], found: Mapping[str, Answer]) -> None:
+        """Has the pools listed if they may have changed. Only `zfs` knows that of one without a folder."""
+        asked_at, before = self._zfs_asked
+        spaces = {at: space for pool in pools for at in pool.places if isinstance(space := found[at], Space)}
+        has_changed = any(not pool.places for pool in pools) or any(
+            at not in before or abs(now.free_bytes - before[at].free_bytes) > POOL_CHANGE * now.size_bytes
+            for at, now in spaces.items()
         )
-        if (has_changed or time.monotonic() - asked_at >= POOLS_EVERY_S) and (
-            not self._zfs or self._zfs.done()
-        ):
-            self._pools_asked, self._zfs = (time.monotonic(), sums), self._tasks.spawn(self._list_pools())
+        is_due = has_changed or time.monotonic() - asked_at >= POOLS_EVERY_S
+        if is_due and (not self._zfs or self._zfs.done()):
+            self._zfs_asked, self._zfs = (time.monotonic(), spaces), self._tasks.spawn(self._list(pools))
             await asyncio.wait([self._zfs], timeout=TOGETHER_LIMIT_S)
-        return {name: self._pools[name] for name in (sums.keys() | unmounted) & self._pools.keys()}
 
-    async def _list_pools(self) -> None:
-        self._pools = {}
-        with contextlib.suppress(*START_ERRORS):  # a container sees datasets, and has no `zfs`
-            self._pools = parse_pools(await _output(ZFS_LIST, WAIT_MAX_S))
+    async def _list(self, pools: Sequence[FileSystem]) -> None:
+        try:
+            self._limits = parse_limits(await _output((*ZFS_LIST, *names_to_list(pools)), WAIT_MAX_S))
+        except START_ERRORS:  # a guest sees datasets, and has no `zfs`
+            self._limits = self._limits or {}
+
+    def _parts(self, pool: FileSystem, found: Mapping[str, Answer]) -> Iterator[tuple[FileSystem, Answer]]:
+        unanswered = Unknown("`zfs list` has not answered")
+        if self._limits is None:
+            yield pool, unanswered
+            return
+        is_running = self._zfs is not None and not self._zfs.done()
+        is_late = is_running and time.monotonic() - self._zfs_asked[0] > ZFS_LATE_S
+        for part in parts_of(pool, self._limits):
+            own = [found[place] for place in part.places]
+            listed = self._limits.get(part.device)
+            if problem := next((each for each in own if isinstance(each, str)), None):
+                yield part, problem
+            elif listed is None:
+                yield part, own[0] if own else Unknown("`zfs list` doesn't name it", is_absent=True)
+            else:
+                known_id = own[0].id if own and isinstance(own[0], Space) else 0
+                yield part, unanswered if is_late else listed._replace(id=known_id)
+
+
+async def _ask_thin_pools(pools: Sequence[FileSystem]) -> dict[str, Answer]:
+    try:
+        output = await _output((*DM_STATUS, "--target", "thin-pool"), DMSETUP_LIMIT_S) if pools else ""
+    except START_ERRORS as why:
+        output = str(why) or "no answer"
+    spaces = parse_thin_pools(output, pools)
+    unknown = Unknown(f"`dmsetup status`: {output.strip()[:80] or 'not listed'}", is_absent=os.geteuid() != 0)
+    return {pool.path: spaces.get(pool.path, unknown) for pool in pools}
 
 
 def _space_at(place: str) -> Answer:
@@ -151,12 +179,22 @@ def _space_at(place: str) -> Answer:
     try:
         folder = os.open(place, os.O_PATH | os.O_CLOEXEC)
         try:
-            disk = os.fstatvfs(folder)
+            disk, is_stopped = os.fstatvfs(folder), _gives_errors(folder)
         finally:
             os.close(folder)
     except OSError as why:
         return _of_error(str(why.strerror))
-    return Space.of(disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail, disk.f_files, disk.f_ffree)
+    space = Space.of(disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail, disk.f_files, disk.f_ffree)
+    return space._replace(is_stopped=is_stopped, id=disk.f_fsid)
+
+
+def _gives_errors(folder: int) -> bool:
+    """Returns True for the top folder of an XFS that has shut down. The kernel answers this from memory."""
+    try:
+        os.fstat(folder)
+    except OSError as why:
+        return why.errno == errno.EIO
+    return False
 
 
 async def _ask_one(place: str, turn: asyncio.Semaphore) -> Answer:
@@ -169,9 +207,8 @@ async def _ask_one(place: str, turn: asyncio.Semaphore) -> Answer:
 
 
 async def _output(words: Sequence[str], limit_s: float) -> str:
-    program = Program(
-        words, {"PATH": f"{os.environ.get('PATH', '')}:{os.defpath}".lstrip(":"), "LC_ALL": "C"}, "/"
-    )
+    path = f"{os.environ.get('PATH', '')}:{os.defpath}:/usr/sbin:/sbin".lstrip(":")
+    program = Program(words, {"PATH": path, "LC_ALL": "C"}, "/")
     return (await run_to_end(program, limit_s, keep_bytes=1 << 20))[1]
 
 
@@ -188,9 +225,3 @@ def _of_error(text: str) -> Answer:
     if text in map(os.strerror, _NOT_OURS):
         return Unknown("")
     return f"{NO_ANSWER}: {text[:80].lower()}" if text else Unknown("`stat` gave no answer")
-
-
-def _sum(datasets: Collection[Answer]) -> Answer:
-    spaces = [each for each in datasets if isinstance(each, Space)]
-    problem = next((each for each in datasets if isinstance(each, str)), None)
-    return problem or (sum_of_datasets(spaces) if spaces else Unknown(""))

@@ -13,12 +13,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agent.host.hardware.readings import Count, Device, Drive, Verdict
+from agent.host.hardware.readings import DAY_MS, Count, Device, Drive, Verdict
 from agent.host.temperature import PLAUSIBLE_C
 from agent.process.host_text import host_json
 from discovery.wording import span_text
 
-DAY_MS = 24 * 3_600_000
 TEXT_CHARS = 160
 VIRTUAL = re.compile(
     r"QEMU|VBOX|VMware|Virtual|VirtIO|Msft|Xen|BHYVE|Amazon E|Google|PersistentDisk|nvme_card|ORACLE +BlockVolume"
@@ -26,7 +25,9 @@ VIRTUAL = re.compile(
     re.IGNORECASE,
 )
 """Makers and models of disks that a hypervisor or a server makes up."""
-_ASLEEP = re.compile(r"Device is in .*(STANDBY|SLEEP|LOW POWER)", re.IGNORECASE)
+_ASLEEP = re.compile(r"Device is in .*(STANDBY|LOW POWER)", re.IGNORECASE)
+_UNANSWERED = "Device is in SLEEP"
+"""smartctl says this whenever its question for the power mode has failed."""
 _ATTRIBUTES = {
     5: ("Realloc|Retired", "replaced sectors"),
     187: ("Uncorrect", "uncorrectable errors"),
@@ -34,11 +35,16 @@ _ATTRIBUTES = {
     198: ("Uncorrect", "unreadable sectors"),
 }
 """Counted attributes of ATA by their id, with a part of their name: some makers use the id for something else."""
-_TOO_HOT = "its temperature is beyond its limit"
+_UNREADABLE = ("pending sectors", "unreadable sectors")
+"""Counts of sectors whose data is lost now. They fall when the sectors are written anew."""
+_LIFE_LEFT = re.compile("Wear_Leveling_Count|Media_Wearout_Indicator|SSD_Life_Left|Percent_Lifetime_Remain")
+"""Attributes of SSDs whose value falls from 100."""
+_TOO_HOT, _UNRELIABLE = "its temperature is beyond its limit", "it is no longer reliable"
+_OWN_VERDICT = "the drive itself reports a failure"
 _NVME_WARNINGS = (
     "its spare blocks are nearly used up",
     _TOO_HOT,
-    "it is no longer reliable",
+    _UNRELIABLE,
     "it has become read-only",
     "the backup of its cache has failed",
 )
@@ -75,6 +81,7 @@ class _Raw(Struct):
 class _Attribute(Struct):
     id: int
     name: str = ""
+    value: int = -1
     when_failed: str = ""
     raw: _Raw = msgspec.field(default_factory=_Raw)
 
@@ -129,7 +136,19 @@ class SmartReport(Struct):
 
     @property
     def error(self) -> str:
+        if any(_UNANSWERED in m.string for m in self.smartctl.messages):
+            return "it doesn't answer the question for its power mode"
         return next((m.string for m in self.smartctl.messages if m.severity == "error"), "")[:TEXT_CHARS]
+
+    @property
+    def wear(self) -> int | None:
+        """Percentage of its rated life that is used."""
+        table = self.ata_smart_attributes.table
+        of_sata = (
+            100 - each.value for each in table if _LIFE_LEFT.search(each.name) and 0 <= each.value <= 100
+        )
+        used = next(of_sata, self.nvme_smart_health_information_log.percentage_used)
+        return used if 0 <= (used or 0) <= 255 else None
 
 
 class Unreadable(Exception):
@@ -181,7 +200,7 @@ def drive_of(name: str, report: SmartReport, now_ms: int) -> Drive:
         (*complaints, *(f"{attribute} is below its limit" for attribute in failed))[:4],
         {word: Count(value) for word, value in _counts(report) if 0 <= value < 2**63},
         celsius if celsius and PLAUSIBLE_C[0] < celsius < PLAUSIBLE_C[1] else None,
-        log.percentage_used if 0 <= (log.percentage_used or 0) <= 255 else None,
+        report.wear,
         is_solid=report.rotation_rate == 0,
     )
 
@@ -197,17 +216,8 @@ def with_past(drive: Drive, earlier: Drive | None) -> Drive:
     """Returns a drive whose counts tell if they have grown. A count that is seen for the first time has not."""
     counts = dict(earlier.counts if earlier else {})
     for word, now in drive.counts.items():
-        last = counts.get(word, now)
-        if now.value > last.value:
-            before = last.before if _has_grown(last, drive.at_ms) else last.value
-            counts[word] = Count(now.value, before, drive.at_ms)
-        else:
-            counts[word] = replace(last, value=now.value)
+        counts[word] = counts.get(word, now).then(now.value, drive.at_ms, DAY_MS)
     return replace(drive, counts=counts)
-
-
-def _has_grown(count: Count, now_ms: int) -> bool:
-    return count.grew_at_ms > 0 and now_ms - count.grew_at_ms < DAY_MS and count.value > count.before
 
 
 class _Judgement(NamedTuple):
@@ -216,26 +226,28 @@ class _Judgement(NamedTuple):
 
 
 def _judge(drive: Drive, now_ms: int) -> _Judgement:
-    grown = {word: count for word, count in drive.counts.items() if _has_grown(count, now_ms)}
+    grown = {word: count for word, count in drive.counts.items() if count.growth(now_ms, DAY_MS)}
     growth = [
         f"{word} grew from {count.before:,} to {count.value:,} within {span_text(DAY_MS)}"
         for word, count in grown.items()
     ]
+    unreadable = [count for word, count in drive.counts.items() if word in _UNREADABLE and count.value]
     steady = [
         f"{count.value:,} {word.removesuffix('s') if count.value == 1 else word}"
         for word, count in drive.counts.items()
         if count.value and word not in grown
     ]
     steady += [f"{drive.wear} % of its rated life used"] if drive.wear else []
-    is_only_hot = drive.complaints == (_TOO_HOT,)  # smartctl calls that a failure, but it passes
-    if drive.passed is False and not is_only_hot:
-        return _Judgement(
-            "failing", ["the drive itself reports a failure", *growth, *steady, *drive.complaints]
-        )
-    if growth:
+    # smartctl calls both a failure. But heat passes, and a drive may work for years past its rated writes.
+    is_worn = _UNRELIABLE in drive.complaints and (drive.wear or 0) >= 100
+    mild = {_TOO_HOT: _TOO_HOT} | ({_UNRELIABLE: "it is past its rated writes"} if is_worn else {})
+    warnings = [mild[each] for each in drive.complaints if each in mild]
+    if drive.passed is False and not 0 < len(warnings) == len(drive.complaints):
+        return _Judgement("failing", [_OWN_VERDICT, *growth, *steady, *drive.complaints])
+    if growth or any(count.grew_at_ms for count in unreadable):
         return _Judgement("failing", [*growth, *steady])
-    if is_only_hot:
-        return _Judgement("warning", [_TOO_HOT, *steady])
+    if warnings or unreadable:
+        return _Judgement("warning", [*warnings, *steady])
     if drive.passed is None:
         why = "gives no verdict: SMART is off, or its controller or enclosure doesn't pass it on"
         return _Judgement("unknown", [why, *steady])
@@ -247,7 +259,18 @@ def device_of(drive: Drive, now_ms: int, remark: str = "") -> Device:
     state, reasons = _judge(drive, now_ms)
     reason = "; ".join(filter(None, (*reasons, remark))) or None
     celsius = None if remark else drive.temperature
-    faults = ("own verdict",) * (state == "failing" and drive.passed is False)
+    faults = ("own verdict",) * (_OWN_VERDICT in reasons)
+    has_lapsed = any(each.grew_at_ms and each.value > each.before for each in drive.counts.values())
+    lapse = "no new errors for a day" if has_lapsed and state != "failing" else None
     return Device(
-        "drive", drive.name, state, reason, celsius, drive.model, drive.serial, drive.at_ms, faults=faults
+        "drive",
+        drive.name,
+        state,
+        reason,
+        celsius,
+        drive.model,
+        drive.serial,
+        drive.at_ms,
+        faults=faults,
+        lapse=lapse,
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
@@ -17,24 +17,26 @@ from msgspec.structs import replace
 
 from agent.core.noisy_units import matches_any
 from agent.host.hardware import drive_reports as reports
+from agent.host.hardware.block_disks import BlockDisk, block_disk, block_disks
 from agent.host.hardware.drive_reports import VIRTUAL, Found, Unreadable
 from agent.host.hardware.programs import output_of
-from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest
+from agent.host.hardware.readings import DAY_MS, Device, Drive, Hardware, HardwareRequest
 from agent.host.hardware.signs import traffic_of
-from agent.host.temperature import entries, read_word
+from agent.host.temperature import read_word
 
 AT_ONCE = 16
 LEFT_ALONE_MS = 6 * 3_600_000
 """Time for which a disk without traffic isn't asked. The longest timer of ATA is five and a half hours."""
-MISSED_MS, REMEMBERED_MS = 7 * reports.DAY_MS, 30 * reports.DAY_MS
+MISSED_MS, REMEMBERED_MS = 7 * DAY_MS, 30 * DAY_MS
 """Time for which a drive that has gone keeps its row, unless a new one comes; and for which its counts outlast that."""
 GONE = "gone: smartctl no longer finds it"
 GONE_OR_RENAMED = "gone, or not yet asked under a new name"
 NOT_ASKED = "not asked since it has this name, so that it can sleep"
 NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
 NO_RIGHTS = "the agent's user may not ask it (permission denied); an agent that runs as root may"
+NOT_FOUND = "smartctl doesn't know how to ask it; `drive_types` in config.toml can say so"
+MEMORY_CARD = "a memory card says nothing of its health, so only errors in the kernel's log count"
 _DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
-_DISK = re.compile(r"([sh]d[a-z]+)|(nvme\d+)(?:c\d+)?n\d+")
 
 
 class _Answer(NamedTuple):
@@ -47,18 +49,19 @@ class _Answer(NamedTuple):
 
 def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware:
     """Returns the drives. Those that haven't answered at the monotonic time `until` are unknown."""
+    real = {each.name: each for each in block_disks(Path(request.root)) if each.is_real}
     try:
-        found = _scan()
+        found = _with_types(_scan(), real.values(), request.drive_types)
     except Unreadable as why:
         names = {
-            *_real_disks(Path(request.root)),
+            *real,
             *(
                 drive.name
                 for drive in request.known
                 if shutil.which("smartctl") and not drive.missed_until_ms
             ),
         }
-        unknown = [Device("drive", name, "unknown", str(why), at_ms=now_ms) for name in sorted(names)]
+        unknown = [_unaskable(name, str(why), now_ms) for name in sorted(names)]
         devices = [_still_failing(each, request.known) or each for each in unknown]
         return Hardware([*devices, *_gone(request.known, now_ms)], request.known)
     pool = ThreadPoolExecutor(AT_ONCE)
@@ -75,6 +78,8 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
         else _Answer(Device("drive", name, "unknown", "no answer in time", at_ms=now_ms))
         for name, future in asked.items()
     ]
+    skipped = sorted(real.keys() - {each.name for each in found})
+    answers += [_Answer(_unaskable(name, NOT_FOUND, now_ms, real[name].model)) for name in skipped]
     judged = [
         reports.earlier_of(a.drive, request.known) for a in answers if a.drive and a.drive.passed is not None
     ]
@@ -86,7 +91,7 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
         for answer in answers
     ]
     new = [answer.drive for answer in answers if answer.drive is not None]
-    kept = list(_not_read(request.known, new, {each.label for each in found}, now_ms))
+    kept = list(_not_read(request.known, new, {*skipped, *(each.label for each in found)}, now_ms))
     renamed = {drive.name for drive in request.known} - {drive.name for drive in kept}
     devices = [
         # A drive that wasn't asked must not get the verdict on the one that had its name before the boot.
@@ -145,32 +150,33 @@ def _scan() -> list[Found]:
     return reports.parse_report(output_of("smartctl", "--scan", "--json").text).devices
 
 
-def _real_disks(root: Path) -> Iterator[str]:
-    """Yields the devices that smartctl would be asked about. A container sees its host's disks only in /sys."""
-    for disk in entries(root / "sys/block", "*"):
-        found = _DISK.fullmatch(disk.name)
-        if found and (root / "dev" / disk.name).exists() and not _is_left_out(disk):
-            yield f"/dev/{found[1] or found[2]}"
+def _with_types(found: list[Found], disks: Iterable[BlockDisk], drive_types: Sequence[str]) -> list[Found]:
+    """Returns the drives of the scan, and those for which the setting has a type."""
+    given = [
+        Found(disk.name, type=kind)
+        for disk in disks
+        for pattern, _, kind in (each.rpartition("=") for each in drive_types)
+        if matches_any(disk.name, [pattern]) or matches_any(disk.model, [pattern])
+    ]
+    return [*given, *(each for each in found if each.name not in {own.name for own in given})]
 
 
-def _is_left_out(disk: Path) -> bool:
-    """Returns True for a virtual disk, a memory stick or a card reader: none of them has a health to tell."""
-    maker = f"{read_word(disk / 'device/vendor')} {read_word(disk / 'device/model')}"
-    is_stick = read_word(disk / "removable") == "1" and _is_usb(disk)
-    return is_stick or VIRTUAL.search(maker) is not None
-
-
-def _is_usb(disk: Path) -> bool:
-    return re.search(r"/usb\d+/", str(disk.resolve())) is not None
+def _unaskable(name: str, why: str, now_ms: int, model: str = "") -> Device:
+    return Device(
+        "drive", name, "unknown", MEMORY_CARD if "mmcblk" in name else why, model=model or None, at_ms=now_ms
+    )
 
 
 def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
     name, node = found.label, Path(found.name).name
-    disk = Path(request.root, "sys/block", f"{node}n1" if node.startswith("nvme") else node)
-    if name == found.name and _is_left_out(disk):
+    block = block_disk(Path(request.root), f"{node}n1" if node.startswith("nvme") else node)
+    disk, model = block.folder, block.model
+    if name == found.name and not block.is_real:
         return _Answer(None)
+    if read_word(disk / "device/state") in ("offline", "dead"):
+        return _Answer(_unaskable(name, "the kernel has taken it offline", now_ms, model))
     last = next((drive for drive in request.known if drive.name == name), None)
-    model, traffic = read_word(disk / "device/model"), traffic_of(disk) if name == found.name else ""
+    traffic = traffic_of(disk) if name == found.name else ""
 
     def unasked(remark: str) -> Device:
         if last is None:
@@ -180,7 +186,7 @@ def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
     if read_word(disk / "queue/rotational") == "1" and not (last and last.is_solid):
         if read_word(disk / "device/power/runtime_status") == "suspended":
             return _Answer(unasked("asleep, and not woken"))
-        if _is_usb(disk) and disk.name not in request.busy:
+        if block.is_usb and disk.name not in request.busy:
             return _Answer(
                 unasked("a USB disk is asked only while in use, so that it can sleep"), waits_for=disk.name
             )
@@ -188,6 +194,7 @@ def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
             request.drives == "used"
             and last
             and last.traffic == traffic
+            and not any(each.disk == disk.name for each in request.errors)
             and now_ms - last.at_ms < LEFT_ALONE_MS
         ):
             return _Answer(unasked("not in use, so it is left to fall asleep"))

@@ -8,9 +8,10 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -18,9 +19,19 @@ from msgspec.structs import replace
 from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
 from agent.core.lists.listing import Query, Report, Unread
 from agent.core.reading import NEVER, Reading, stuck
+from agent.host.disk_lines import DiskError, DiskLines
 from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_left_alone
-from agent.host.hardware.signs import has_disks, read_signs, sign_files, traffic_of
+from agent.host.hardware.signs import (
+    DISK,
+    disk_nodes,
+    has_disks,
+    mounted_devices,
+    read_signs,
+    sign_files,
+    traffic_of,
+)
 from agent.process.event_log import wall_ms
+from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
 from agent.process.system.path_calls import call_on_path, which
 from agent.process.system.small_files import write_file
@@ -34,6 +45,8 @@ FIND_EVERY_S = 300.0
 """Interval of the search for new arrays, pools and programs."""
 DRIVES_EVERY_S = 1800.0
 RETRY_S = 300.0
+FAILING_EVERY_S = 60.0
+"""Interval of the readings while a pool is failing, because ZFS gives no sign of a further member that fails."""
 STUCK_S = 180.0
 FRESH_S = 60.0
 """Age up to which a reading of arrays, pools and sensors is given to somebody who asks."""
@@ -41,7 +54,29 @@ ANSWER_S = 3.0
 """Time for which a question without `refresh` waits for a reading."""
 TROUBLE = ("failing", "warning")
 PLACE = "/sys or a folder of PATH"
+_SHOWN = (
+    "kind",
+    "name",
+    "state",
+    "reason",
+    "temperature",
+    "model",
+    "serial",
+    "faults",
+    "lapse",
+    "first_name",
+    "read_only_at",
+)
 Drives = Literal["none", "used", "all"]
+
+
+class _Signs(NamedTuple):
+    """What is cheap to read, and changes when there is something to be judged."""
+
+    states: Sequence[str] = ()
+    disks: Sequence[str] = ()
+    traffic: Mapping[str, str] = {}
+    """Of the disks that can only be asked right after they had some."""
 
 
 class HardwareMonitor:
@@ -55,14 +90,17 @@ class HardwareMonitor:
         machine: Callable[[], str],
         on_change: Callable[[str], None],
         root: Path = Path("/"),
+        drive_types: Sequence[str] = (),
+        kernel: Callable[[], DiskLines] = DiskLines,
     ) -> None:
+        self._drive_types, self._kernel = tuple(drive_types), kernel
         self._file = file
         self._ignored = tuple(ignored)
         self._machine = machine
         self._on_change = on_change
         self._root = root
         self._hardware = Reading[Hardware | None]("hardware", None)
-        self._signs = Reading[list[str]]("arrays and pools", [])
+        self._signs = Reading[None]("arrays and pools", None)
         self._tasks = Tasks("hardware")
         self._lock = asyncio.Lock()
         self._asked: asyncio.Task[None] | None = None
@@ -79,34 +117,54 @@ class HardwareMonitor:
         self._publish()
         await asyncio.sleep(FIRST_S)
         files, has_programs, find_at = list[Path](), False, 0.0
-        signs, traffic = list[str](), dict[str, str]()
+        last = _Signs()
         while True:
             with self._signs.attempt():
                 if time.monotonic() >= find_at:
                     files, has_programs = await call_on_path(PLACE, self._find)
                     find_at = time.monotonic() + FIND_EVERY_S
-                signs_before, traffic_before = self._signs.value, traffic
-                if files or signs or self._found.waiting:
-                    signs, traffic = await call_on_path(PLACE, lambda: self._look(files))  # noqa: B023
-                self._signs.succeed(signs)
-                busy = [disk for disk, now in traffic.items() if traffic_before.get(disk, now) != now]
-                is_due = time.monotonic() - self._drives_at >= DRIVES_EVERY_S
-                if busy or (
-                    is_due
-                    and (has_programs or files or any(each.state in TROUBLE for each in self._found.devices))
-                ):
+                is_watched = (
+                    has_programs or bool(files) or any(e.state in TROUBLE for e in self._found.devices)
+                )
+                before, last = (
+                    last,
+                    await call_on_path(PLACE, partial(self._look, files)) if is_watched else _Signs(),
+                )
+                self._signs.succeed(None)
+                busy = [disk for disk, now in last.traffic.items() if before.traffic.get(disk, now) != now]
+                is_due = is_watched and time.monotonic() - self._drives_at >= DRIVES_EVERY_S
+                if busy or is_due or last.disks != before.disks or self._has_news_in_log():
                     await self._read("used", busy)
-                elif signs != signs_before:
+                elif last.states != before.states or self._is_due_as_failing():
                     await self._read("none")
             await tick(SIGNS_EVERY_S)
 
     def _find(self) -> tuple[list[Path], bool]:
         return sign_files(self._root), bool(which("smartctl") or which("zpool") or has_disks(self._root))
 
-    def _look(self, files: list[Path]) -> tuple[list[str], dict[str, str]]:
-        return read_signs(files), {
-            disk: traffic_of(self._root / "sys/block" / disk) for disk in self._found.waiting
-        }
+    def _look(self, files: list[Path]) -> _Signs:
+        root, found = self._root, self._found
+        is_needed = any(drive.is_needed for drive in found.known)  # no longer, once it is unmounted
+        states = [*read_signs(files), *(mounted_devices(root) if is_needed else ())]
+        return _Signs(
+            states, disk_nodes(root), {disk: traffic_of(root / "sys/block" / disk) for disk in found.waiting}
+        )
+
+    def _new_errors(self) -> list[DiskError]:
+        boot, number = self._found.log_read
+        return self._kernel().errors_after(number if boot == boot_id() else -1)
+
+    def _has_news_in_log(self) -> bool:
+        """Returns True if a disk has given errors. Those of one that is failing already wait a while."""
+        failing = tuple(each.name for each in self._found.devices if each.state == "failing")
+        errors = [each for each in self._new_errors() if DISK.fullmatch(each.disk)]
+        is_due = time.monotonic() - self._hardware.tried_at >= RETRY_S
+        is_new = not self._hardware.reason and any(not f"/dev/{e.disk}".startswith(failing) for e in errors)
+        return is_new or (is_due and bool(errors))
+
+    def _is_due_as_failing(self) -> bool:
+        is_failing = any(each.model == "zfs" and each.state == "failing" for each in self._found.devices)
+        return is_failing and time.monotonic() - self._hardware.tried_at >= FAILING_EVERY_S
 
     async def rows(self, query: Query) -> Report[ListedHardware]:
         """Lists the hardware, trouble first. A brief list has only what is known to be failing or to have a warning."""
@@ -125,10 +183,7 @@ class HardwareMonitor:
         now_ms, machine = wall_ms(), self._machine()
         rows = [
             ListedHardware(
-                **{
-                    key: getattr(each, key)
-                    for key in ("kind", "name", "state", "reason", "temperature", "model", "serial", "faults")
-                },
+                **{key: getattr(each, key) for key in _SHOWN},
                 age_ms=max(0, now_ms - each.at_ms),
                 since_ms=max(0, now_ms - each.since_ms),
                 machine=machine,
@@ -142,10 +197,14 @@ class HardwareMonitor:
     def unread(self) -> list[Unread]:
         """Returns what can't be judged. A drive that only sleeps is left out."""
         now_ms, found = wall_ms(), [*self._hardware.unread(), *self._signs.unread()]
-        judged = {drive.name for drive in self._found.known if drive.passed is not None}
+        lost = {
+            drive.name or drive.serial
+            for drive in self._found.known
+            if (drive.is_needed if drive.missed_until_ms else drive.passed is not None)
+        }
         for each in self._found.devices:
             if each.state == "unknown" and each.reason and not is_left_alone(each.reason):
-                is_lost = each.kind != "drive" or (each.name in judged and not each.reason.startswith("gone"))
+                is_lost = each.kind != "drive" or each.name in lost
                 since_ms = max(0, now_ms - each.since_ms)
                 found.append(Unread(each.name, each.reason, since_ms, is_absent=not is_lost))
         return found + stuck("arrays and pools", self._signs.tried_at, STUCK_S)
@@ -175,7 +234,11 @@ class HardwareMonitor:
     async def _read(self, drives: Drives, busy: Sequence[str] = ()) -> None:
         async with self._lock:
             last = self._found
-            request = HardwareRequest(drives, last.known, list(busy), self._ignored, os.fspath(self._root))
+            errors = [] if drives == "none" else self._new_errors()
+            root = os.fspath(self._root)
+            request = HardwareRequest(
+                drives, last.known, list(busy), self._ignored, root, last.past, errors, self._drive_types
+            )
             try:
                 found = await READER.run(request, READ_LIMIT_S)
             except ReaderFailed as why:
@@ -193,9 +256,9 @@ class HardwareMonitor:
                 for each in last.devices
                 if each.kind in found.late and (each.kind, each.name) not in named
             ]
-            found = replace(
-                found, devices=with_since([*found.devices, *late], last.devices, wall_ms()), late=[]
-            )
+            log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
+            devices = with_since([*found.devices, *late], last.devices, wall_ms())
+            found = replace(found, devices=devices, late=[], log_read=log_read)
             self._hardware.succeed(found)
             self._publish()
             if _lasting(found) != _lasting(last):
@@ -229,6 +292,5 @@ def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int)
 def _lasting(found: Hardware) -> object:
     """Returns the part of a reading that is worth a write to the disk."""
     failing = [(each.kind, each.name) for each in found.devices if each.state == "failing"]
-    return failing, [
-        (each.name, each.serial, each.passed, each.counts, each.missed_until_ms) for each in found.known
-    ]
+    drives = [(e.name, e.serial, e.passed, e.counts, e.missed_until_ms, e.is_needed) for e in found.known]
+    return failing, drives, found.past

@@ -7,31 +7,37 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from agent.host.disks.block_devices import zfs_states
+from agent.host.hardware.block_disks import btrfs_mounts
 from agent.host.hardware.drive_reports import TEXT_CHARS, Unreadable
+from agent.host.hardware.members import Member, MemberCounts
 from agent.host.hardware.programs import output_of
 from agent.host.hardware.readings import STOPPED, Device, Verdict, lost_members
-from agent.host.hardware.signs import BTRFS, ZFS
+from agent.host.hardware.signs import BTRFS
 from agent.host.temperature import entries, read_word
 from agent.process.host_text import host_text
-from discovery.wording import counted, some_names
+from discovery.wording import some_names
 
 BAD_STATES = ("DEGRADED", "FAULTED", "OFFLINE", "UNAVAIL", "REMOVED", "SUSPENDED")
+UNPLUGGED = "is unplugged"
 _MEMBER = re.compile(r"^\s+(\S+) +([A-Z]{5,})\b(?: +(\d\S*) +(\d\S*) +(\d\S*))?", re.MULTILINE)
 _GROUP = re.compile(r"(mirror|raidz\d?|draid\S*|replacing|spare)(-\d+)?")
 _NO_ZFS = re.compile("no pools available|modules (are not|cannot be)|/dev/zfs and")
 
 
-def read_zfs_pools(root: Path) -> list[Device]:
+def read_zfs_pools(root: Path, counts: MemberCounts) -> list[Device]:
     """Returns the pools of ZFS. Where zpool tells nothing, the states that the kernel shows count."""
-    in_kernel = {host_text(file.parent.name): read_word(file) for file in entries(root / ZFS, "*/state")}
+    in_kernel = {host_text(name): state for name, state in zfs_states(root).items()}
     try:
         if shutil.which("zpool") is None:
             if not in_kernel or not (root / "dev/zfs").exists():  # a container sees the pools of its host
                 return []
             raise Unreadable("zpool is not on the agent's PATH")
-        output = output_of("zpool", "status")
+        output = output_of("zpool", "status", "-p")
         complaint = host_text(output.errors or output.text).strip()
-        if (pools := list(parse_zpool_status(host_text(output.text)))) or not (
+        if (pools := list(parse_zpool_status(host_text(output.text), counts, root))) or not (
             in_kernel or output.status or complaint
         ):
             return pools
@@ -51,63 +57,83 @@ def read_zfs_pools(root: Path) -> list[Device]:
         ]
 
 
-def parse_zpool_status(text: str) -> Iterator[Device]:
+def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[Device]:
     """Yields each pool with its verdict. A scrub is no trouble, and a pool can be online with a member that failed."""
     for block in re.split(r"^ *pool: *", text, flags=re.MULTILINE)[1:]:
         name = block.partition("\n")[0].strip()
-        state, reasons, faults = _judge_zfs(name, block)
+        lines = _MEMBER.findall(block.partition("config:")[2])
+        members, failed = [], []
+        for each, word, read, written, checksums in lines:
+            if each == name or _GROUP.fullmatch(each):
+                continue
+            is_unplugged = counts.is_unplugged(name, each, _has_device(root, each))
+            if word in BAD_STATES:
+                failed.append(f"{each} is {word.lower()}")
+            elif word == "ONLINE" and is_unplugged:  # an idle pool doesn't notice that
+                failed.append(f"{each} {UNPLUGGED}")
+            elif word == "ONLINE":
+                members.append(Member(each, _figure(read) + _figure(written), _figure(checksums)))
+        failed = list(dict.fromkeys(failed))
+        state, reasons, faults = _judge_zfs(block, failed)
         if work := re.search(r"\b(scrub|resilver)\b.* in progress", block):
             done = re.search(r"([\d.]+)% done", block)
             reasons.append(
                 ("scrubbing" if work[1] == "scrub" else "rebuilding") + (f", {done[1]} %" if done else "")
             )
-        yield Device("pool", name, state, "; ".join(reasons) or None, model="zfs", faults=faults)
+        pool = Device("pool", name, state, "; ".join(reasons) or None, model="zfs", faults=faults)
+        yield counts.judged(pool, members, len(failed), f"zpool clear {name}")
 
 
-def _judge_zfs(pool: str, block: str) -> tuple[Verdict, list[str], tuple[str, ...]]:
+def _has_device(root: Path, member: str) -> bool:
+    folders = (root / "dev", root / "dev/mapper", *entries(root / "dev/disk", "by-*"))
+    return "/" not in member and any((folder / member).exists() for folder in folders)
+
+
+def _figure(text: str) -> int:
+    """Returns a count of zpool, also one like `1.2K`."""
+    found = re.fullmatch(r"(\d{1,18}(?:\.\d+)?)([KMGT]?)", text)
+    return round(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
+
+
+def _judge_zfs(block: str, failed: list[str]) -> tuple[Verdict, list[str], tuple[str, ...]]:
     state = "".join(re.findall(r"^ *state: *(\S+)", block, re.MULTILINE)[:1])
-    members = [
-        each
-        for each in _MEMBER.findall(block.partition("config:")[2])
-        if each[0] != pool and not _GROUP.fullmatch(each[0])
-    ]
-    failed = list(
-        dict.fromkeys(f"{name} is {word.lower()}" for name, word, *_ in members if word in BAD_STATES)
-    )
-    erring = [name for name, word, *errors in members if word == "ONLINE" and set(errors) - {"0", ""}]
     lost = re.findall(r"^errors: *(\d+ data errors)", block, re.MULTILINE)
-    reasons = [
-        *([some_names(failed)] if failed else []),
-        *lost,
-        *([f"errors on {some_names(erring)}"] if erring else []),
-    ]
-    faults = lost_members(len(failed)) + ("data lost",) * bool(lost)
+    reasons, faults = [*([some_names(failed)] if failed else []), *lost], ("data lost",) * bool(lost)
     if state in BAD_STATES:
         return "failing", [state.lower(), *reasons], faults + (STOPPED,) * (state != "DEGRADED")
     if state != "ONLINE":
         return "unknown", ["zpool's output can't be read"], ()
-    return "warning" if failed or lost else "ok", reasons, faults
+    is_unplugged = any(each.endswith(UNPLUGGED) for each in failed)
+    return "failing" if lost or is_unplugged else "warning" if failed else "ok", reasons, faults
 
 
-def read_btrfs_pools(root: Path) -> Iterator[Device]:
-    """Yields the file systems of btrfs that have several devices, or errors. Linux tells them since 5.6."""
-    for members in entries(root / BTRFS, "*/devinfo"):
-        devices = entries(members, "*")
-        missing = [device.name for device in devices if read_word(device / "missing") == "1"]
-        errors = sum(
-            int(count)
-            for device in devices
-            for count in re.findall(r" (\d{1,18})", read_word(device / "error_stats"))
-        )
-        reasons = [f"degraded: device {some_names(missing)} of {len(devices)} is missing"] if missing else []
-        reasons += [f"{counted(errors, 'error')} in `btrfs device stats`"] if errors else []
-        if len(devices) > 1 or reasons:
-            name = read_word(members.parent / "label") or members.parent.name
-            yield Device(
-                "pool",
-                name,
-                "failing" if missing else "ok",
-                "; ".join(reasons) or None,
-                model="btrfs",
-                faults=lost_members(len(missing)),
+def read_btrfs_pools(root: Path, counts: MemberCounts) -> Iterator[Device]:
+    """Yields the file systems of btrfs that have several devices, or errors. Linux shows these since 5.14."""
+    for folder in (each.parent for each in entries(root / BTRFS, "*/devinfo")):
+        members = entries(folder / "devinfo", "*")
+        missing = [each for each in members if read_word(each / "missing") == "1"]
+        # A disk that is unplugged from a mounted file system doesn't count as missing, and only its link breaks.
+        unplugged = [each.name for each in entries(folder / "devices", "*") if not each.exists()]
+        if len(unplugged) == len(members):
+            continue  # `qd disks` has it as missing, unless it may be unplugged
+        lost = [*(f"device {each.name}" for each in missing), *unplugged]
+        reason = f"degraded: it lacks {some_names(lost)}, of {len(members)} devices" if lost else None
+        name = read_word(folder / "label") or folder.name
+        pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
+        present = [_btrfs_member(each) for each in members if each not in missing]
+        judged = counts.judged(pool, present, len(missing), "btrfs device stats -z")
+        if judged.state != "ok" and (mounts := btrfs_mounts(root, folder)):
+            at = host_text(mounts[0].path)
+            judged = replace(
+                judged,
+                reason=f"{judged.reason}; mounted at {at}",
+                read_only_at=at if mounts[0].is_all_read_only else None,
             )
+        if members[1:] or judged.reason or counts.had_errors(pool):
+            yield replace(judged, faults=max(judged.faults, lost_members(len(lost)), key=len))
+
+
+def _btrfs_member(folder: Path) -> Member:
+    counts = re.findall(r"^(\w+)_errs (\d{1,18})", read_word(folder / "error_stats"), re.MULTILINE)
+    errors = sum(int(count) for kind, count in counts if kind in ("write", "read", "flush"))
+    return Member(f"device {folder.name}", errors, sum(int(count) for _, count in counts) - errors)

@@ -12,10 +12,12 @@ from typing import Literal
 from msgspec.structs import replace
 
 from agent.host.hardware.arrays import read_arrays
+from agent.host.hardware.disk_use import with_use
 from agent.host.hardware.drives import read_drives
+from agent.host.hardware.members import MemberCounts
 from agent.host.hardware.pools import read_btrfs_pools, read_zfs_pools
-from agent.host.hardware.readings import Device, Hardware, HardwareRequest
-from agent.host.hardware.signs import MDSTAT
+from agent.host.hardware.readings import WEEK_MS, Device, Hardware, HardwareRequest
+from agent.host.hardware.volume_groups import read_volume_groups
 from agent.host.temperature import entries, read_celsius, read_word
 from agent.process.host_text import host_text
 
@@ -82,10 +84,12 @@ def _judged(name: str, celsius: float, limit_files: Iterable[Path]) -> Device:
 def read_host(request: HardwareRequest) -> Hardware:
     """Returns arrays, pools and sensors, and the drives if they are asked for."""
     root, now_ms, until = Path(request.root), time.time_ns() // 1_000_000, time.monotonic() + LIMIT_S
+    counts, arrays = MemberCounts(request.past.counts, now_ms), dict(request.past.arrays)
     parts: dict[tuple[Literal["raid", "pool", "sensor"], str], Callable[[], Iterable[Device]]] = {
-        ("raid", "md"): lambda: read_arrays(read_word(root / MDSTAT)),
-        ("pool", "zfs"): lambda: read_zfs_pools(root),
-        ("pool", "btrfs"): lambda: read_btrfs_pools(root),
+        ("raid", "md"): lambda: read_arrays(root, arrays, counts),
+        ("pool", "zfs"): lambda: read_zfs_pools(root, counts),
+        ("pool", "btrfs"): lambda: read_btrfs_pools(root, counts),
+        ("pool", "lvm"): lambda: read_volume_groups(root),
         ("sensor", "hwmon"): lambda: read_sensors(root / "sys/class"),
     }
     pool = ThreadPoolExecutor(len(parts))
@@ -105,7 +109,13 @@ def read_host(request: HardwareRequest) -> Hardware:
             future.result() if future in done else [Device(kind, name, "unknown", "no answer in time")]
         )
     ]
-    devices = _numbered([*found.devices, *others])
+    is_whole = all(each.state != "unknown" for each in others)
+    kept = {
+        key: each for key, each in request.past.counts.items() if not is_whole or each.growth(now_ms, WEEK_MS)
+    }
+    past = replace(request.past, counts=kept | counts.counts, arrays=arrays.copy())
+    found = with_use(replace(found, devices=[*found.devices, *others], past=past), request, now_ms)
+    devices = _numbered(found.devices)
     late = [kind for (kind, _), future in asked.items() if future not in done]
     return replace(found, devices=[each for each in devices if not each.is_among(request.ignored)], late=late)
 

@@ -5,26 +5,43 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from agent.host.disks.block_devices import ZFS_POOLS
 from agent.host.temperature import entries, read_word
 
-MDSTAT, ZFS, BTRFS = "proc/mdstat", "proc/spl/kstat/zfs", "sys/fs/btrfs"
+MDSTAT, BTRFS = "proc/mdstat", "sys/fs/btrfs"
+DISK = re.compile(r"(?:[shv]d|xvd)[a-z]+|mmcblk\d+|(?P<nvme>nvme\d+)n\d+")
 _ARRAY_STATE = re.compile(r"^md.*|\[[U_]+\]", re.MULTILINE)
 
 
 def has_disks(root: Path) -> bool:
-    """Returns True if this host has a disk of a kind that may know its health."""
-    disks = (*entries(root / "sys/block", "[sh]d*"), *entries(root / "sys/block", "nvme*"))
+    """Returns True if this host has a disk of a kind that may know its health, or volumes of LVM."""
+    disks = (
+        each for name in ("[sh]d*", "nvme*", "mmcblk*", "dm-*") for each in entries(root / "sys/block", name)
+    )
     return any((root / "dev" / disk.name).exists() for disk in disks)
+
+
+def disk_nodes(root: Path) -> list[str]:
+    """Returns the disks of /sys/block."""
+    return [each.name for each in entries(root / "sys/block", "*") if DISK.fullmatch(each.name)]
 
 
 def sign_files(root: Path) -> list[Path]:
     """Returns the files that tell the state of the present arrays and pools."""
-    members = [entries(folder, "*/missing") for folder in entries(root / BTRFS, "*/devinfo")]
     return [
         *([root / MDSTAT] if _ARRAY_STATE.search(read_word(root / MDSTAT)) else []),
-        *entries(root / ZFS, "*/state"),
-        *(file for files in members if len(files) > 1 for file in files),
+        *entries(root / "sys/block", "md*/md/dev-*/errors"),
+        *entries(root / ZFS_POOLS, "*/state"),
+        *(
+            file
+            for name in ("missing", "error_stats")
+            for file in entries(root / BTRFS, f"*/devinfo/*/{name}")
+        ),
     ]
+
+
+def mounted_devices(root: Path) -> list[str]:
+    return sorted(set(re.findall(r" - \S+ (/dev/\S+)", read_word(root / "proc/self/mountinfo"))))
 
 
 def read_signs(files: list[Path]) -> list[str]:

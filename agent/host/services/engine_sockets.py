@@ -13,6 +13,7 @@ from typing import NamedTuple
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.process.host_text import host_text
+from agent.process.system.os_info import user_home
 from discovery.wording import some_names
 
 FOLDERS = "a folder of the container engines"
@@ -118,7 +119,7 @@ def _podman_note(uid: int, other_engine: bool) -> str | None:
     """Returns how to switch Podman's socket on. Beside another engine, and for ordinary users, Podman counts only if it
     has had a container.
     """
-    home = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share")
+    home = Path(os.environ.get("XDG_DATA_HOME") or user_home() / ".local/share")
     data = PODMAN_DATA if uid == 0 else home / "containers/storage/libpod"
     if shutil.which("podman") is None or ((other_engine or uid != 0) and not data.exists()):
         return None

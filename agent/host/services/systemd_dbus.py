@@ -177,6 +177,11 @@ class SystemdConnection:
         (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
         return str(path)
 
+    async def jobs(self) -> dict[str, str]:
+        """Lists the units that are being started or stopped, each with `running` or `waiting`."""
+        (listed,) = await self.call(ROOT, MANAGER, "ListJobs")
+        return {unit: state for _, unit, _, state, *_ in listed}
+
     async def inhibitors(self) -> list[tuple[str, str, str, str]]:
         """Lists the inhibitor locks that logind knows: what each inhibits, who has it, why, and its mode."""
         (listed,) = await self._ask(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager", "ListInhibitors")

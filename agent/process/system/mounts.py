@@ -17,7 +17,7 @@ NETWORK_KINDS = frozenset(
 SERVED_KINDS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "lustre", "9p", "virtiofs", "fuse", "autofs")
 _ESCAPED = re.compile(rb"\\([0-3][0-7]{2})")
 _STOPPED = frozenset((b"ro", b"emergency_ro", b"shutdown"))
-"""Options of a file system that takes no writes. Since Linux 6.15 an ext4 that has met an error still says `rw`."""
+"""Options of a file system that takes no writes. One that the kernel has stopped may still say `rw`, and no more."""
 
 
 class Mount(NamedTuple):
@@ -65,8 +65,8 @@ def parse_mounts(text: bytes) -> list[Mount]:
             case [own, parent, number, root, path, *flags], [kind, source, *options]:
                 is_stopped = bool(options) and not _STOPPED.isdisjoint(options[0].split(b","))
                 is_read_only = is_stopped or (bool(flags) and flags[0].startswith(b"ro"))
-                names = _name(path), _name(kind), _name(source), _name(number), _name(root)
-                found.append(Mount(*names, _name(own), _name(parent), is_read_only, is_stopped))
+                names = map(field_name, (path, kind, source, number, root, own, parent))
+                found.append(Mount._make((*names, is_read_only, is_stopped)))
     return found
 
 
@@ -100,17 +100,8 @@ def on_local_disks(paths: list[Path]) -> list[Path]:
     ]
 
 
-def wanted_writable(fstab: bytes) -> set[str]:
-    """Returns the folders at which the text of fstab(5) wants a file system that takes writes."""
-    entries = (line.split() for line in fstab.split(b"\n") if not line.lstrip().startswith(b"#"))
-    return {
-        _name(fields[1]).rstrip("/") or "/"
-        for fields in entries
-        if len(fields) > 2 and b"ro" not in b"".join(fields[3:4]).split(b",")
-    }
-
-
-def _name(field: bytes) -> str:
+def field_name(field: bytes) -> str:
+    """Returns the name in a field of a table of mounts, or of fstab."""
     if b"\\" in field:
         field = _ESCAPED.sub(lambda found: bytes([int(found[1], 8)]), field)
     return os.fsdecode(field)

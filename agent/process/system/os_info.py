@@ -45,6 +45,11 @@ def timezone_name() -> str:
     return host_text(re.sub(r".*zoneinfo/(posix/|right/)?", "", name))[:64]
 
 
+def user_home() -> Path:
+    """Returns the home folder of this user. Unlike `Path.home` it doesn't fail when /etc/passwd gives only errors."""
+    return Path(os.path.expanduser("~"))  # noqa: PTH111
+
+
 def uptime_ms() -> int:
     """Returns the milliseconds since the boot; in a container, since its first process started."""
     up_s = time.clock_gettime(time.CLOCK_BOOTTIME)

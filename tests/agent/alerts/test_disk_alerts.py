@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from agent.alerts.alert_details import largest_lines
+from agent.chain.admin.admin_state import Acked, AdminState
 from agent.core.lists.disks import DU
 from tests.agent.alerts.one_sender import Mesh, about, rule
 
@@ -34,13 +35,36 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert mesh.titles(55) == []
     ((_, message),) = mesh.notifications()
     assert message.title == "disk full: /srv on n2"
-    assert message.text.splitlines()[:3] == [
+    assert message.text.splitlines()[:4] == [
         "/srv on n2 (ext4, /dev/sdb) is full: 97% used, 3.0G of 100.0G free",
+        "If it is always this full: `qd ack` keeps it quiet until it gets worse",
         'If it doesn\'t matter: ignore_disks = ["/srv"] in config.toml on n2',
         "More: qd du n2:/srv",
     ]
     mesh.disks = [disk(2, state="ok")]
     assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full, after 75 s")]
+
+
+def test_acknowledged_disk_still_rings_when_it_has_nothing_left_turns_read_only_or_goes_missing() -> None:
+    mesh, sizes = watched(), {"size_bytes": 1000 << 30, "free_bytes": 50 << 30}
+    mesh.disks = [disk(2, **sizes)]
+    ((_, first),) = mesh.notifications(80)
+    mesh.evaluator.set_admin_state(AdminState(acks={first.fields["id"]: Acked("ops", mesh.now.ms)}))
+    assert mesh.titles(2000) == []
+    for row, title in (
+        (disk(2, **sizes | {"free_bytes": 1 << 20}), "/srv on n2"),
+        (disk(2, state="read_only"), "/srv on n2 is read-only"),
+        (disk(2, state="missing"), "/srv on n2 is missing"),
+    ):
+        mesh.disks = [row]
+        assert mesh.titles(200) == [f"a: worse: disk full: {title}"]
+
+
+def test_subvolumes_of_a_missing_disk_are_one_message_that_names_noauto() -> None:
+    mesh = watched()
+    mesh.disks = [disk(2, mount, "missing", reason="fstab wants it mounted") for mount in ("/a", "/b")]
+    ((_, message),) = mesh.notifications(200)
+    assert message.title == "disk full: /a on n2 is missing" and "add noauto to its line" in message.text
 
 
 def test_end_names_the_state_once() -> None:

@@ -49,7 +49,7 @@ def test_unit_that_is_gone_or_ignored_ends_as_removed(after):
     assert len(mesh.titles(70)) == 1
     mesh.daemons = after
     ((_, end),) = mesh.notifications()
-    assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_removal
+    assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_no_cure
 
 
 def test_job_of_a_timer_that_only_begins_again_is_not_cured():
@@ -91,7 +91,7 @@ def test_daemon_that_runs_on_another_host_now_is_cured():
     mesh.run_daemons(2)
     mesh.run_daemons(3, "web")
     ((_, end),) = mesh.notifications()
-    assert end.text.startswith("web on n3 runs again") and not end.is_removal
+    assert end.text.startswith("web on n3 runs again") and not end.is_no_cure
 
 
 def test_alert_that_a_new_condition_no_longer_matches_is_removed():

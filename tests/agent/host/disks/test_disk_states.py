@@ -8,11 +8,14 @@ import msgspec
 import pytest
 
 from agent.core.formatting import fill, load_share
-from agent.core.lists.disks import ListedDisk
+from agent.core.lists.disks import ListedDisk, disk_troubles
+from agent.core.lists.trouble import Rank
+from agent.host.disks.block_devices import BlockState
+from agent.host.disks.datasets import parse_limits, parts_of
 from agent.host.disks.disk_states import DiskMemory, Look, judge, shortened, trouble_text
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
-from agent.host.disks.space import GIB, Space, parse_pools, sum_of_datasets
+from agent.host.disks.space import GIB, Space
 from agent.process.system.mounts import Mount
 
 BEGIN_S = 20_000 * DAY_S
@@ -93,10 +96,38 @@ def test_only_local_disks_that_can_fill_up_count_for_the_host() -> None:
     ]
 
 
-def test_dataset_in_a_full_pool_shows_the_use_of_the_pool() -> None:
-    small, large = Space(53 * GIB, 3 * GIB, 50 * GIB), Space(997 * GIB, 947 * GIB, 50 * GIB)
-    assert sum_of_datasets([small, large]).used == 0.95
-    assert parse_pools("tank\t950\t50\nno pools available\nodd\t-\t5\n") == {"tank": Space(1000, 950, 50)}
+def test_dataset_with_a_limit_has_a_row_beside_its_pool_and_in_a_guest_each_has_one() -> None:
+    names = "tank", "tank/a", "tank/a/below", "tank/b", "tank/c"
+    pool = FileSystem(tuple(Mount(f"/{name}", "zfs", name) for name in names[1:]), may_hang=False)
+    figures = "950 50 1 0 0", "95 5 1 100 0", "94 5 94 0 0", "30 2 8 500 10", "9 50 9 0 0"
+    listed = "".join(f"{name} {each}\n" for name, each in zip(names, figures, strict=True))
+    limits = parse_limits(f"{listed}odd - 5 1 0 0\n".replace(" ", "\t"))
+    assert limits == {"tank": Space(1000, 950, 50), "tank/a": Space(100, 95, 5), "tank/b": Space(10, 8, 2)}
+    parts = [(each.path, each.device) for each in parts_of(pool, limits)]
+    assert parts == [("/tank/c", "tank"), ("/tank/a", "tank/a"), ("/tank/b", "tank/b")]
+    assert [each.device for each in parts_of(pool, {})] == [*names[1:]]
+
+
+def test_dataset_has_one_cause_on_its_host_and_in_its_guest() -> None:
+    causes = []
+    for node, folder in (("host", "/rpool/subvol-7"), ("guest", "/")):
+        dataset = FileSystem((Mount(folder, "zfs", "rpool/subvol-7"),), may_hang=False, is_dataset=True)
+        (row,) = rows(Look(dataset, space(0.99)._replace(id=77)))
+        causes.append({*next(disk_troubles(msgspec.structs.replace(row, node_id=node))).causes})
+    assert len(causes[0] & causes[1]) == 1
+
+
+def test_errors_of_ext4_stop_it_only_if_they_grew_in_this_mounting_and_its_options_say_so() -> None:
+    def after(*blocks: BlockState) -> list[str]:
+        return [row.state for row in rows(*(Look(DATA, space(0.1), block=each) for each in blocks))]
+
+    old = BlockState(errors=3, mounting="a", stops_at_errors=True)
+    more = old._replace(errors=4)
+    assert after(old, more, more._replace(mounting="b")) == ["ok", "read_only", "ok"]
+    assert after(old, more._replace(stops_at_errors=False)) == ["ok", "ok"]
+    assert after(old._replace(is_stopped=True), old) == ["read_only"] * 2, "the log may forget it"
+    (row,) = rows(Look(DATA, space(0.1), block=old))
+    assert next(disk_troubles(row)).rank == Rank.NOTE and "3 errors" in row.reason
 
 
 def test_trouble_names_the_worst() -> None:

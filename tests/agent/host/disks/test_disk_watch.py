@@ -141,8 +141,10 @@ def test_mount_whose_server_is_silent_or_gone_hangs_and_keeps_one_process(
 
 
 def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mounts are folders, and `zfs` prints recorded output: this kernel has neither NFS nor ZFS."""
-    (zfs := tmp_path / "zfs").write_text("#!/bin/sh\nprintf 'tank\\t950\\t50\\nvms\\t7\\t3\\n'\n")
+    """The mounts are folders, and `zfs` is a script: this kernel has neither NFS nor ZFS."""
+    (zfs := tmp_path / "zfs").write_text(
+        "#!/bin/sh\nprintf '%s\\t%s\\t%s\\t1\\t0\\t0\\n' tank 950 50 vms 7 3\n"
+    )
     zfs.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     for limit in ("TOGETHER_LIMIT_S", "ANSWER_LIMIT_S"):
@@ -155,24 +157,29 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
 
     async def ask() -> list[list[space_probes.Answer]]:
         probes = space_probes.SpaceProbes()
-        return [await probes.ask([*shares, *pools]) for _ in range(2)]
+        return [[answer for _, answer in await probes.ask([*shares, *pools])] for _ in range(2)]
 
     for root, own, gone, tank, vms in asyncio.run(ask()):
         for answer, path in ((root, "/"), (own, tmp_path)):
             assert isinstance(answer, Space) and answer.size_bytes == psutil.disk_usage(str(path)).total
-        assert (gone, tank, vms) == (space_probes.Unknown(""), Space(1000, 950, 50), Space(10, 7, 3))
+        assert (gone, tank._replace(id=0), vms) == (
+            space_probes.Unknown(""),
+            Space(1000, 950, 50),
+            Space(10, 7, 3),
+        )
 
 
 def test_rows_stay_while_the_mounts_or_their_space_can_not_be_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (table := tmp_path / "mountinfo").write_text(f"30 1 0:99 / {tmp_path} rw - nfs4 nas:/data rw\n")
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (table := tmp_path / "proc/self/mountinfo").write_text(f"30 1 0:99 / {tmp_path} rw - nfs4 nas:/data rw\n")
     monkeypatch.setattr("agent.host.disks.file_systems._SYSTEM", re.compile("/proc"))
-    for name, value in {"MOUNTS": table, "FRESH_S": -1, "ANSWER_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
+    for name, value in {"FRESH_S": -1, "ANSWER_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
         monkeypatch.setattr(disk_watch, name, value)
 
     async def main() -> None:
-        disks = DiskWatch(cast(Any, Facts()), (), str, lambda text: None)
+        disks = DiskWatch(cast(Any, Facts()), (), str, lambda text: None, root=tmp_path)
         assert not (await disks.report(Query())).unread
         table.unlink()
         monkeypatch.setattr(space_probes, "STAT", (str(tmp_path / "no-stat"),))

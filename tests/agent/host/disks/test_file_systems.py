@@ -37,6 +37,8 @@ def paths(*mounts: str, ignored: tuple[str, ...] = ()) -> set[str]:
         "/var/lib/kubelet/pods/1/volumes/token tmpfs tmpfs 0:2",
         "/var/lib/incus/devlxd tmpfs tmpfs 0:2",
         "/a ext4 /dev/sda1 8:1 /srv/a",
+        "/var/lib/kubelet/pods/1/volumes/a ext4 /dev/sda1 8:1 /srv/a",
+        f"/var/lib/docker/devicemapper/mnt/{CONTAINER} xfs /dev/mapper/docker-1 253:7",
         "/tank/.zfs/snapshot/monday zfs tank@monday 0:2",
     ],
 )
@@ -52,6 +54,7 @@ def test_mount_that_cannot_fill_up_by_itself_is_left_out(mount: str) -> None:
         "/var/lib/docker xfs /dev/sdb1 8:17",
         "/var/lib/containers/storage xfs /dev/sdb1 8:17",
         "/var/lib/incus/storage-pools/default btrfs /dev/loop1 0:2",
+        "/var/lib/docker/volumes/db/_data ext4 /dev/sdb1 8:17",
         "/mnt/nas nfs4 nas:/export 0:2",
     ],
 )

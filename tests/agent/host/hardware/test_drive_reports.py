@@ -56,6 +56,18 @@ def attribute(number: int, name: str, value: int, text: str) -> dict[str, Any]:
             "failing",
             "the drive itself reports a failure; its temperature is beyond its limit; it is no longer reliable",
         ),
+        (
+            {"smart_status": {"passed": False}, NVME: {"critical_warning": 4, "percentage_used": 104}},
+            "warning",
+            "it is past its rated writes; 104 % of its rated life used",
+        ),
+        (attribute(197, "Current_Pending_Sector", 600, "600"), "warning", "600 pending sectors"),
+        (
+            PASSED
+            | {"ata_smart_attributes": {"table": [{"id": 177, "name": "Wear_Leveling_Count", "value": 88}]}},
+            "ok",
+            "12 % of its rated life used",
+        ),
         (PASSED | {"scsi_grown_defect_list": 9}, "ok", "9 grown defects"),
         (attribute(5, "Reallocated_Sector_Ct", 8_589_934_592_000, "0 (2000 0)"), "ok", None),
         (attribute(197, "Bogus_Current_Pend_Sect", 1, "1"), "ok", None),
@@ -77,6 +89,17 @@ def test_count_that_grew_is_failing_for_a_day_after_its_last_growth() -> None:
     same = drive(ata(9), DAY_MS, grown)
     assert device_of(same, DAY_MS + 2999).reason == "replaced sectors grew from 5 to 9 within 24 h"
     assert [device_of(same, DAY_MS + ms).state for ms in (2999, 3000)] == ["failing", "ok"]
+    assert device_of(same, 2 * DAY_MS).lapse == "no new errors for a day"
+
+
+def test_unreadable_sectors_that_grew_are_failing_until_they_are_gone() -> None:
+    found, states = None, []
+    for day, count in enumerate((0, 600, 600, 8, 0, 0)):
+        found = drive(
+            attribute(197, "Current_Pending_Sector", count, str(count)), 1 + 2 * day * DAY_MS, found
+        )
+        states.append(device_of(found, found.at_ms).state)
+    assert states == ["ok", "failing", "failing", "failing", "ok", "ok"]
 
 
 def test_count_that_falls_back_is_no_growth() -> None:

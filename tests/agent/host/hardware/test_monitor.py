@@ -53,6 +53,40 @@ def test_counts_and_verdicts_outlast_a_restart_and_a_calm_reading_writes_nothing
     asyncio.run(play())
 
 
+@pytest.mark.parametrize(
+    ("fstab", "mdstat", "is_lost"), [("", "2/2", True), ("a /srv xfs", "2/2", False), ("", "2/1", False)]
+)
+def test_drive_in_use_that_vanishes_is_lost_unless_something_else_reports_it(
+    host: FakeHost, fstab: str, mdstat: str, is_lost: bool
+) -> None:
+    async def play() -> None:
+        host.drives(sda=ata(), sdb=ata(serial="unused"))
+        host.write(
+            {
+                "dev/sda": "",
+                "sys/block/sda/dev": "8:0",
+                "dev/sdb": "",
+                "sys/block/sdb/dev": "8:16",
+                "etc/fstab": fstab,
+            }
+        )
+        host.write({"proc/self/mountinfo": "2 1 8:0 / /srv rw - xfs /dev/sda rw"})
+        watched = HardwareMonitor(host.root / "hardware.json", (), str, lambda phrase: None, host.root)
+        await watched.rows(Query(refresh=True))
+        host.drives()
+        for name in ("sda", "sdb"):
+            (host.root / "dev" / name).unlink()
+        for slots in (mdstat, "2/2"):
+            host.write({"proc/mdstat": MDSTAT.format(f"[{slots}] [UU]")})
+            await watched.rows(Query(refresh=True))
+            assert {e.source: not e.is_absent for e in watched.unread()} == {
+                "/dev/sda": is_lost,
+                "/dev/sdb": False,
+            }
+
+    asyncio.run(play())
+
+
 def test_array_that_loses_a_member_marks_the_node_until_it_is_whole(host: FakeHost) -> None:
     async def play() -> None:
         phrases = asyncio.Queue[str]()

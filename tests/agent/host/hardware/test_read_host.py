@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from agent.host.hardware import programs
-from agent.host.hardware.drives import GONE, GONE_OR_RENAMED, MISSED_MS, NO_RIGHTS, NO_SMARTCTL, read_drives
+from agent.host.disk_lines import DiskError
+from agent.host.hardware import logged_errors, programs
+from agent.host.hardware.drives import (
+    GONE,
+    GONE_OR_RENAMED,
+    MEMORY_CARD,
+    MISSED_MS,
+    NO_RIGHTS,
+    NO_SMARTCTL,
+    NOT_FOUND,
+    read_drives,
+)
 from agent.host.hardware.read_host import read_host
-from agent.host.hardware.readings import Hardware, HardwareRequest
+from agent.host.hardware.readings import DAY_MS, Device, Hardware, HardwareRequest
 from agent.process.event_log import wall_ms
 from tests.agent.host.hardware.fake_host import ASLEEP, FakeHost, ata
 
@@ -42,7 +53,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
 
 def read(host: FakeHost, before: Hardware | None = None, **more: Any) -> Hardware:
     asked = {"drives": "all", "known": before.known if before else [], "root": str(host.root), **more}
-    return read_host(HardwareRequest(**asked))
+    return read_host(HardwareRequest(**asked, past=(before or Hardware()).past))
 
 
 def verdicts(found: Hardware) -> dict[str, tuple[str, str | None]]:
@@ -76,6 +87,50 @@ def test_drive_that_tells_nothing_is_unknown_with_the_reason(host: FakeHost) -> 
         "/dev/sdc": ("unknown", "asleep, and not woken"),
     }
     assert [" -n standby " in words for words in host.asked()] == [True] * 4
+
+
+def test_each_real_disk_has_a_row_and_a_setting_says_how_to_ask_it(host: FakeHost) -> None:
+    host.drives(sda={"smartctl": {"messages": [{"string": "Device is in SLEEP mode, exit(2)"}]}})
+    host.write(
+        {
+            "sys/block/sdb/device/model": "My Bridge",
+            "sys/block/mmcblk0/stat": "",
+            "dev/sdb": "",
+            "dev/mmcblk0": "",
+        }
+    )
+    host.write({"bin/sdb.json": json.dumps(ata())})
+    assert verdicts(read(host)) == {
+        "/dev/sda": ("unknown", "it doesn't answer the question for its power mode"),
+        "/dev/sdb": ("unknown", NOT_FOUND),
+        "/dev/mmcblk0": ("unknown", MEMORY_CARD),
+    }
+    assert verdicts(read(host, drive_types=("My Bridge=sat",)))["/dev/sdb"] == ("ok", None)
+    assert any(words.endswith("-d sat /dev/sdb") for words in host.asked())
+
+
+def test_errors_in_the_log_count_only_for_a_disk_in_use(host: FakeHost) -> None:
+    host.write({"dev/vda": "", "sys/block/vda/vda1/partition": "1", "sys/block/vda/vda1/dev": "254:1"})
+    host.write({"dev/vdb": "", "sys/block/vdb/dev": "254:16", "dev/vdc": "", "sys/block/vdc/dev": "254:32"})
+    host.write(
+        {"proc/self/mountinfo": "2 1 254:1 / / rw - ext4 /dev/vda1 rw", "proc/swaps": "/dev/vdb partition"}
+    )
+    errors = [DiskError(disk, "I/O error", wall_ms() - 90_000, 1) for disk in ("vda", "vdb", "vdc")]
+    assert verdicts(read(host)) == {}
+    found = read(host, read(host, errors=errors), errors=[DiskError("vda", "I/O error", wall_ms(), 2)])
+    assert {each.name: each.state for each in found.devices} == {"/dev/vda": "failing", "/dev/vdb": "warning"}
+
+
+@pytest.mark.parametrize(
+    ("days", "states"),
+    [((1, 3), "warning warning ok"), ((1, 1.5, 6), "failing failing ok"), ((1, 1), "warning warning ok")],
+)
+def test_errors_in_the_log_count_for_a_week_after_the_last(days: tuple[float, ...], states: str) -> None:
+    errors = [DiskError("vda", "I/O error", round(day * DAY_MS), 1) for day in days]
+    known = logged_errors.with_errors(None, errors, errors[-1].at_ms)
+    drive = Device("drive", "/dev/vda", "unknown")
+    found = [logged_errors.judged(drive, known, known.at_ms + later * DAY_MS) for later in (0, 6, 7)]
+    assert [each.state for each in found] == states.split() and found[-1].lapse == "no new errors for a week"
 
 
 def test_program_that_hangs_gives_unknown(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,13 +222,26 @@ def test_pool_fails_when_degraded_and_a_scrub_is_no_trouble(host: FakeHost) -> N
     host.write({f"sys/fs/btrfs/{name}/missing": "0" for name in ("one/devinfo/1", "two/devinfo/1")})
     host.write({"sys/fs/btrfs/two/devinfo/2/missing": "1", "sys/fs/btrfs/two/label": "data"})
     assert verdicts(read(host)) == {
-        "calm": ("ok", "errors on sda; scrubbing, 12.50 %"),
+        "calm": (
+            "warning",
+            "scrubbing, 12.50 %; from before: 2 wrong checksums on sda (`zpool clear calm` forgets them)",
+        ),
         "hurt": ("failing", "degraded; sdb is faulted"),
         "bare": ("warning", "sdc is unavail"),
-        "data": ("failing", "degraded: device 2 of 2 is missing"),
+        "data": ("failing", "degraded: it lacks device 2, of 2 devices"),
     }
     host.write({"bin/status": "no pools available\n"})
     assert list(verdicts(read(host))) == ["data"]
+
+
+def test_idle_pool_fails_when_the_device_of_a_member_goes(host: FakeHost) -> None:
+    host.write(
+        {"bin/status": POOL.format("tank", "ONLINE", "none", "0", SOUND, "AVAIL"), "dev/disk/by-id/sdb": ""}
+    )
+    host.program("zpool", '#!/bin/sh\n/bin/cat "${0%/*}/status"')
+    assert verdicts(found := read(host)) == {"tank": ("ok", None)}
+    (host.root / "dev/disk/by-id/sdb").unlink()
+    assert verdicts(read(host, read(host, found))) == {"tank": ("failing", "sdb is unplugged")}
 
 
 def test_sensor_has_its_own_limit_and_phantoms_are_left_out(host: FakeHost) -> None:

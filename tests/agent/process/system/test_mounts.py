@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from agent.process.system import mounts
-from agent.process.system.mounts import Mount, on_local_disks, parse_mounts, visible_mounts, wanted_writable
+from agent.process.system.mounts import Mount, on_local_disks, parse_mounts, visible_mounts
 
 
 def test_paths_on_network_disks_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,9 +38,3 @@ def test_mount_under_another_one_is_not_visible() -> None:
 def test_mount_is_read_only_by_itself_or_by_its_file_system(own: str, of_all: str, read_only: object) -> None:
     (mount,) = parse_mounts(f"20 1 8:1 / / {own} shared:1 - ext4 /dev/sda1 {of_all}".encode())
     assert (mount.is_read_only, mount.is_all_read_only) == read_only
-
-
-def test_fstab_wants_writable_what_it_does_not_call_read_only() -> None:
-    fstab = b"# /dev/a /old ext4 rw\nUUID=1 / ext4 errors=remount-ro 0 1\n/dev/b /boot ext4 noatime,ro\n"
-    fstab += b"/dev/c /my\\040disk/ xfs\nx\n"
-    assert wanted_writable(fstab) == {"/", "/my disk"}

@@ -1,0 +1,54 @@
+"""Reads the thin pools of LVM from the kernel. LVM's own commands would scan the disks, and wake them."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Collection
+from pathlib import Path
+
+from agent.host.disks.file_systems import THIN_POOL, FileSystem
+from agent.host.disks.space import Space
+from agent.process.system.mounts import Mount
+
+DM_STATUS = ("dmsetup", "status", "--noflush")
+"""Without this option a thin pool writes its metadata for each question."""
+_DATA = "_tdata"
+_STATUS = re.compile(
+    r"^(?P<name>\S+?)(?:-tpool)?: \d+ (?P<sectors>\d{1,18}) thin-pool "
+    r"(?:\d+ (\d{1,18})/(\d{1,18}) (\d{1,18})/([1-9]\d{0,17}) \S+ (?P<mode>\w+)|Fail|Error)",
+    re.MULTILINE,
+)
+
+
+def group_and_volume(mapped: str) -> tuple[str, str]:
+    """Returns the names in that of a mapped device: `my--group-root` is the volume `root` of `my-group`."""
+    group, _, volume = mapped.replace("--", "\0").partition("-")
+    return group.replace("\0", "-"), volume.replace("\0", "-")
+
+
+def active_thin_pools(root: Path) -> list[FileSystem]:
+    """Returns the pools; none in a container, which has no mapped devices of its own."""
+    names = []
+    with contextlib.suppress(OSError):
+        data = (each.name for each in (root / "dev/mapper").iterdir() if each.name.endswith(_DATA))
+        names = sorted(name.removesuffix(_DATA) for name in data)
+    mounts = (Mount("/".join(group_and_volume(name)), THIN_POOL, f"/dev/mapper/{name}") for name in names)
+    return [FileSystem((mount,), may_hang=False) for mount in mounts]
+
+
+def parse_thin_pools(output: str, pools: Collection[FileSystem]) -> dict[str, Space]:
+    """Returns the space of these pools in the output of DM_STATUS, by their names. The metadata counts as inodes."""
+    paths, found = {Path(pool.device).name: pool.path for pool in pools}, {}
+    for status in _STATUS.finditer(output):
+        size = int(status["sectors"]) * 512
+        if status["mode"] is None:
+            space = Space(size, size, 0, is_stopped=True)
+        else:
+            used_metadata, metadata, used, blocks = map(int, status.groups()[2:6])
+            space = Space.of(
+                size // blocks, blocks, blocks - used, blocks - used, metadata, metadata - used_metadata
+            )
+        if status["name"] in paths:
+            found[paths[status["name"]]] = space._replace(is_stopped=status["mode"] in (None, "ro"))
+    return found

@@ -1,0 +1,61 @@
+"""Judges the volume groups of LVM by what the kernel has of them. LVM's own commands would wake the disks. Blocks."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.host.disks.thin_pools import DM_STATUS, group_and_volume
+from agent.host.hardware.drive_reports import Unreadable
+from agent.host.hardware.programs import output_of
+from agent.host.hardware.readings import Device, lost_members
+from agent.host.temperature import entries, read_word
+from agent.process.host_text import host_text
+from discovery.wording import counted, some_names
+
+_MIRRORED = re.compile(r"_[rm]image_\d+$")
+_HEALTH = re.compile(r"^(\S+): \d+ \d+ (?:raid \S+ \d+|mirror .* \d+/\d+ 1) ([AaDSRFU-]+) ", re.MULTILINE)
+"""A letter for each member of a mirrored volume. `A` and `a` work, and `-` was taken out."""
+
+
+def read_volume_groups(root: Path) -> Iterator[Device]:
+    """Yields each group that has an active volume. A container has no mapped devices of its own."""
+    groups: dict[str, dict[str, Path]] = {}
+    for folder in entries(root / "sys/block", "dm-*"):
+        if read_word(folder / "dm/uuid").startswith("LVM-") and (root / "dev" / folder.name).exists():
+            name = read_word(folder / "dm/name")
+            groups.setdefault(group_and_volume(name)[0], {})[name] = folder
+    is_mirrored = any(_MIRRORED.search(name) for volumes in groups.values() for name in volumes)
+    dead = _dead_members() if is_mirrored else {}
+    for group, volumes in groups.items():
+        gone = {each.name for at in volumes.values() for each in _slaves(at) if not each.exists()}
+        bare = [
+            name for name, at in volumes.items() if not _slaves(at)
+        ]  # it is mapped to a disk that isn't there
+        hurt = [name for name in volumes if dead.get(name)]
+        reasons = [f"it lacks {some_names(sorted(gone)) or 'a disk'}"] * bool(gone or bare)
+        reasons += [
+            f"{group_and_volume(name)[1]} has lost {counted(dead[name], 'member')}" for name in hurt[:3]
+        ]
+        lost = max(len(gone), bool(bare), *(dead[name] for name in hurt))
+        reason = "; ".join(reasons) or None
+        yield Device(
+            "pool", group, "failing" if lost else "ok", reason, model="lvm", faults=lost_members(lost)
+        )
+
+
+def _slaves(volume: Path) -> list[Path]:
+    """Returns the links to the devices below a volume, also those that lead nowhere."""
+    with contextlib.suppress(OSError):
+        return list((volume / "slaves").iterdir())
+    return []
+
+
+def _dead_members() -> dict[str, int]:
+    """Returns the number of failed members of each mirrored volume. Only root may ask for that."""
+    with contextlib.suppress(Unreadable):
+        found = _HEALTH.findall(host_text(output_of(*DM_STATUS).text))
+        return {name: len(re.findall("[^Aa-]", letters)) for name, letters in found}
+    return {}
