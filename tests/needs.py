@@ -52,6 +52,8 @@ HOSTS_PACKAGES = {
     "systemd-nspawn": "systemd-container",
 }
 """The Debian packages of the programs that only `make hosts` uses."""
+MACHINE_PACKAGES = {"qemu-system-x86_64": "qemu-system-x86", "qemu-img": "qemu-utils", "mke2fs": "e2fsprogs"}
+"""The Debian packages of the programs that only the test machine of `make drills` uses."""
 SOAK_PACKAGES = {"chromium": "chromium", "prometheus": "prometheus"}
 """The Debian packages of the programs that only `make soak` uses."""
 UNPACKAGED = {"micromamba": "install micromamba, from conda-forge"}
@@ -76,7 +78,7 @@ def need(*programs: str, root: bool = False) -> None:
         return
     reason = f"needs {', '.join(lacking)}"
     reason += "".join(f"; {UNPACKAGED[program]}" for program in missing if program in UNPACKAGED)
-    packages = PACKAGES | HOSTS_PACKAGES | SOAK_PACKAGES
+    packages = PACKAGES | HOSTS_PACKAGES | MACHINE_PACKAGES | SOAK_PACKAGES
     if names := {packages[program] for program in missing if program not in UNPACKAGED}:
         reason += f": apt install {' '.join(sorted(names))}"
     if missing and os.environ.get("CI"):

@@ -1,6 +1,6 @@
 """Runs the drills, and prints a table. Exits with 1 if one has failed.
 
-python -m tests.drills [--ci] [--only calm|slow] [--verbose] [NAME or GROUP …]
+python -m tests.drills [--ci | --machine [--record]] [--only HOSTS] [--verbose] [NAME or GROUP …]
 """
 
 from __future__ import annotations
@@ -20,16 +20,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.agent.host.recorded_host import store_records
+from tests.drills import machine_table, table
 from tests.drills.drill import Drill, Outcome, Run
 from tests.drills.lab import copied_lab, make_disks
-from tests.drills.table import GROUPS
 from tests.hosts.downloads import drill_programs
-from tests.needs import HOSTS_PACKAGES, need
+from tests.hosts.machine_template import SUITES
+from tests.needs import HOSTS_PACKAGES, MACHINE_PACKAGES, need
 
+GROUPS = table.GROUPS | machine_table.GROUPS
+ON_MACHINE = {drill.name for drills in machine_table.GROUPS.values() for drill in drills}
 DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
 PACES = ("calm", "slow")
-AT_ONCE = 12
-"""A drill mostly waits, and its four machines take about 500 MB."""
+AT_ONCE, MACHINES_AT_ONCE = 12, 6
+"""A drill mostly waits. Its four hosts take about 500 MB, and the test machine 1 GB more."""
 FORK = multiprocessing.get_context("fork")
 BOOTS = FORK.Semaphore(os.cpu_count() or 1)
 """Booting takes nearly all of a drill's processor time. More at once would make the calm hosts of other drills slow."""
@@ -42,11 +46,20 @@ def exit_once(*_: object) -> None:
     sys.exit(130)
 
 
-def run_drill(disks: Path, which: tuple[str, str]) -> tuple[tuple[str, str], Outcome]:
+def system_of(pace: str) -> str:
+    return pace if pace in SUITES else ""
+
+
+def paces_of(drill: Drill) -> tuple[str, ...]:
+    """Returns the kinds of hosts on which a drill runs."""
+    return (drill.systems or tuple(SUITES)) if drill.name in ON_MACHINE else PACES
+
+
+def run_drill(folder: Path, records: bool, which: tuple[str, str]) -> tuple[tuple[str, str], Outcome]:
     """Runs a drill at a pace, in a lab of its own. A step that fails is a fault of that drill."""
     name, pace = which
-    with copied_lab(disks, disks / f"{name}-{pace}") as lab:
-        run = Run(DRILLS[name], lab)
+    with copied_lab(folder / f"disks-{system_of(pace)}", folder / f"{name}-{pace}") as lab:
+        run = Run(DRILLS[name], lab, records)
         try:
             with BOOTS:
                 lab.start()
@@ -56,17 +69,22 @@ def run_drill(disks: Path, which: tuple[str, str]) -> tuple[tuple[str, str], Out
         except Exception as why:
             run.outcome.faults.append(f"a step has failed: {textwrap.shorten(str(why), 100)}")
             run.outcome.log.append((time.time(), traceback.format_exc()))
+        if run.outcome.records:
+            store_records(pace, name, run.outcome.records)
         return which, run.outcome
 
 
-def run_all(runs: list[tuple[str, str]], at_once: int, verbose: bool) -> dict[tuple[str, str], Outcome]:
+def run_all(
+    runs: list[tuple[str, str]], at_once: int, verbose: bool, records: bool
+) -> dict[tuple[str, str], Outcome]:
     outcomes: dict[tuple[str, str], Outcome] = {}
     drill_programs()
     with tempfile.TemporaryDirectory(prefix="qd-drills-") as folder:
-        make_disks(Path(folder))
+        for system in {system_of(pace) for _, pace in runs}:
+            make_disks(Path(folder, f"disks-{system}"), system)
         # Ctrl+C is for this process, which then ends the others and waits for them.
         with FORK.Pool(at_once, signal.signal, (signal.SIGINT, lambda *_: None)) as pool:
-            for which, outcome in pool.imap_unordered(partial(run_drill, Path(folder)), runs):
+            for which, outcome in pool.imap_unordered(partial(run_drill, Path(folder), records), runs):
                 outcomes[which] = outcome
                 if outcome.faults or verbose:
                     print_log(", ".join(which), outcome)
@@ -95,15 +113,15 @@ def table_row(drill: Drill, pace: str, outcome: Outcome) -> tuple[str, ...]:
 
 
 def print_table(chosen: list[Drill], outcomes: dict[tuple[str, str], Outcome]) -> None:
-    line = "{:32}{:7}{:12}{:>6}{:>7}  {}".format
+    line = "{:32}{:11}{:12}{:>6}{:>7}  {}".format
     print("\n" + line("DRILL", "HOSTS", "MESSAGES", "FIRST", "BOUND", "VERDICT"))
     for group, drills in GROUPS.items():
         if shown := [drill for drill in drills if drill in chosen]:
             print(f"{group}:")
         for drill in shown:
             if drill.not_yet:
-                print(" ", f"{drill.name:37}not yet: {drill.not_yet}")
-            for pace in PACES:
+                print(" ", f"{drill.name:41}not yet: {drill.not_yet}")
+            for pace in paces_of(drill):
                 if outcome := outcomes.get((drill.name, pace)):
                     name, *others = table_row(drill, pace, outcome)
                     print(line(f"  {name}", *others))
@@ -113,7 +131,13 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.drills")
     parser.add_argument("names", nargs="*", metavar="NAME", help="a drill or a group; default: all")
     parser.add_argument("--ci", action="store_true", help="only the drills of CI, on calm hosts")
-    parser.add_argument("--only", choices=PACES, help="only on such hosts")
+    parser.add_argument(
+        "--machine", action="store_true", help="the drills of the test machine, and no others"
+    )
+    parser.add_argument(
+        "--record", action="store_true", help="keep what its kernel shows, for the plain tests"
+    )
+    parser.add_argument("--only", choices=(*PACES, *SUITES), help="only on such hosts")
     parser.add_argument("--at-once", type=int, help=f"drills at the same time; default: {AT_ONCE}, in CI all")
     parser.add_argument("--verbose", action="store_true", help="show the messages of good drills, too")
     arguments = parser.parse_args()
@@ -122,25 +146,40 @@ def parse_arguments() -> argparse.Namespace:
     return arguments
 
 
+def is_chosen(group: str, drill: Drill, arguments: argparse.Namespace) -> bool:
+    if arguments.names:
+        return bool({group, drill.name} & {*arguments.names}) and drill.in_ci >= arguments.ci
+    return drill.in_ci if arguments.ci else (drill.name in ON_MACHINE) == arguments.machine
+
+
 def main() -> int:
     arguments, began_s = parse_arguments(), time.monotonic()
+    chosen = [
+        drill for group, drills in GROUPS.items() for drill in drills if is_chosen(group, drill, arguments)
+    ]
+    has_machine = any(drill.name in ON_MACHINE for drill in chosen)
     try:
-        need(*HOSTS_PACKAGES, "ssh", "ssh-keygen", "ip", "micromamba", root=True)
+        need(
+            *HOSTS_PACKAGES,
+            *(MACHINE_PACKAGES if has_machine else ()),
+            "ssh",
+            "ssh-keygen",
+            "ip",
+            "micromamba",
+            root=True,
+        )
     except pytest.skip.Exception as why:
         sys.exit(f"drills: {why}")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, exit_once)
-    chosen = [
-        drill
-        for group, drills in GROUPS.items()
-        for drill in drills
-        if (not arguments.names or {group, drill.name} & {*arguments.names}) and drill.in_ci >= arguments.ci
-    ]
-    paces = ("calm",) if arguments.ci else (arguments.only,) if arguments.only else PACES
+    only = "calm" if arguments.ci else arguments.only
     longest_first = sorted(chosen, key=lambda drill: -(drill.rings.bound_s if drill.rings else drill.quiet_s))
-    runs = [(drill.name, pace) for drill in longest_first if not drill.not_yet for pace in paces]
-    at_once = arguments.at_once or (len(runs) if arguments.ci else AT_ONCE)
-    outcomes = run_all(runs, min(at_once, len(runs)), arguments.verbose) if runs else {}
+    playable = (drill for drill in longest_first if not drill.not_yet)
+    runs = [(drill.name, pace) for drill in playable for pace in paces_of(drill) if only in (None, pace)]
+    at_once = arguments.at_once or (
+        len(runs) if arguments.ci else MACHINES_AT_ONCE if has_machine else AT_ONCE
+    )
+    outcomes = run_all(runs, min(at_once, len(runs)), arguments.verbose, arguments.record) if runs else {}
     print_table(chosen, outcomes)
     failed = sum(bool(outcome.faults) for outcome in outcomes.values())
     print(f"\n{len(runs) - failed} passed, {failed} failed in {(time.monotonic() - began_s) / 60:.1f} min")

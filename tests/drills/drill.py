@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
+from pathlib import Path
+from typing import Any
 
 from tests.drills.bounds import CRASH_S, bound_s
 from tests.drills.lab import TOPIC, Lab
@@ -18,7 +21,7 @@ Action = str | Callable[[Lab], object] | tuple["Action", ...]
 NOT_WATCHED_S = 20
 SHORT_WAIT = f'[[alert]]\nname = "not watched"\nfor = {NOT_WATCHED_S}\n'
 """The only `for` that is shortened, and only for the troubles that ring this alert."""
-EVENTS = ("unplanned reboot", "undo failed")
+EVENTS = ("unplanned reboot", "undo failed", "out of memory")
 LATE_S = 60
 """How long after its bound a message is still awaited, to tell a late one from none."""
 END_S = 150
@@ -63,6 +66,7 @@ class Drill:
     do: Action = ()
     rings: Rings | None = None
     cure: Action = ()
+    """Without one, no end is expected."""
     prepare: Action = ()
     """Comes first, before `spec` is applied and the hosts get slow."""
     spec: str = ""
@@ -79,6 +83,10 @@ class Drill:
     by_mail: bool = False
     """True if the mails are judged, and not the phone."""
     in_ci: bool = False
+    systems: tuple[str, ...] = ()
+    """For the test machine: the systems on which it runs, if not on all."""
+    is_recorded: bool = False
+    """True if `--record` keeps what the host shows of its storage after each step."""
     not_yet: str = ""
     """Why it isn't run."""
 
@@ -102,6 +110,7 @@ class Outcome:
     faults: list[str] = field(default_factory=list)
     log: list[tuple[float, str]] = field(default_factory=list)
     """Each step and each message, with its time."""
+    records: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
 
 
 def act(lab: Lab, action: Action) -> None:
@@ -121,8 +130,8 @@ def lacking(words: str, text: str) -> list[str]:
 class Run:
     """One run of a drill."""
 
-    def __init__(self, drill: Drill, lab: Lab) -> None:
-        self._drill, self._lab = drill, lab
+    def __init__(self, drill: Drill, lab: Lab, records: bool = False) -> None:
+        self._drill, self._lab, self._records = drill, lab, records and drill.is_recorded
         self.outcome = Outcome()
         self._seen: set[str] = set()
         self._expected: list[Message] = []
@@ -130,6 +139,7 @@ class Run:
     def prepare(self) -> None:
         drill, operator = self._drill, self._lab.operator
         self._step("prepare", drill.prepare)
+        self._record("before")
         shortened = drill.rings is not None and drill.rings.is_shortened
         if spec := drill.spec + SHORT_WAIT * shortened:
             operator.apply(spec)
@@ -143,15 +153,19 @@ class Run:
         if drill.rings is None:
             self._step("work", drill.do)
             self._listen(drill.quiet_s)
+            self._record("work")
         else:
             troubles = [(drill.do, drill.rings), *filter(None, [drill.then])]
             since_s = 0.0
             for action, rings in troubles:
                 since_s = self._step("trouble", action) if action else since_s
                 self._await_message(since_s, rings)
+                self._record("trouble")
             self._listen(drill.lasts_s)
             self._note_state()
-            self._await_ends(sum(rings.has_end for _, rings in troubles))
+            self._await_ends(sum(rings.has_end for _, rings in troubles) if drill.cure else 0)
+            if drill.cure:
+                self._record("cured")
         unexpected = (each for each in self.outcome.messages if each not in self._expected)
         for title, count in Counter(each.title for each in unexpected).items():
             self.outcome.faults.append(f"unexpected: {title}" + f" ({count} times)" * (count > 1))
@@ -166,11 +180,21 @@ class Run:
             self.outcome.log.append((time.time(), f"{name} is done"))
         return time.time()
 
+    def _record(self, step: str) -> None:
+        if self._records:
+            self._lab.host.write("srv/recorder.py", Path(__file__).with_name("recorder.py").read_text())
+            shown = self._lab.host.output(
+                f"python3 /srv/recorder.py {'smart' * self._drill.name.startswith('drive')}"
+            )
+            self.outcome.records.append((step, json.loads(shown)))
+
     def _note_state(self) -> None:
         """Writes into the log what Quarterdeck shows now, if the drill has failed."""
         if self.outcome.faults:
-            done = self._lab.operator.shell("export COLUMNS=200; qd status; qd alerts")
-            self.outcome.log.append((time.time(), f"qd status; qd alerts\n{done.stdout}{done.stderr}"))
+            done = self._lab.operator.shell(
+                "export COLUMNS=200; qd status; qd alerts; qd disks web-3; qd hardware web-3"
+            )
+            self.outcome.log.append((time.time(), f"what Quarterdeck shows\n{done.stdout}{done.stderr}"))
 
     def _await_message(self, since_s: float, rings: Rings) -> None:
         def found() -> Message | None:

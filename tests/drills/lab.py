@@ -15,12 +15,14 @@ from pathlib import Path
 
 from tests.fleet.harness import wait_for
 from tests.hosts.downloads import drill_programs, run
+from tests.hosts.machine_template import SUITES, machine_template
 from tests.hosts.nspawn_hosts import HostNetwork, NspawnHost
 from tests.hosts.operator_machine import Operator
+from tests.hosts.qemu_host import QemuHost, make_image
 from tests.hosts.receivers import Receivers
 
 HOSTS = ("web-1", "web-2", "web-3")
-TOPIC = "drills"
+TOPIC, IMAGE = "drills", "image"
 SLOW_PARTS = (
     "init.scope",
     *(f"system.slice/{name}.service" for name in ("dbus", "podman", "docker")),
@@ -29,11 +31,14 @@ STALL_S, PARTS_STALL_S, RUN_S = 0.3, 1.7, 0.5
 """A slow host stands still, then runs without systemd, D-Bus and the engines, then runs as a whole; again and again."""
 
 
-def make_disks(folder: Path) -> None:
-    """Deploys the mesh, adds the phone as a contact, and leaves the disks of all machines and their ssh key in a folder."""
+def make_disks(folder: Path, system: str = "") -> None:
+    """Deploys the mesh, adds the phone as a contact, and leaves the disks of all machines and their ssh key in a new folder.
+    With a `system`, web-3 is the test machine. It is deployed as a container too, which takes a tenth of the time."""
+    folder.mkdir()
+    templates = {HOSTS[-1]: machine_template(SUITES[system])} if system else {}
     with HostNetwork(folder) as network:
         operator = Operator(network, folder)
-        hosts = network.up(*HOSTS)
+        hosts = network.up(*HOSTS, templates=templates)
         Receivers(operator.machine, hosts).install().install_certificate()
         operator.make_mesh(*HOSTS)
         operator.output(f"qd contacts add phone ntfy://{operator.machine.addr}:8090/{TOPIC}")
@@ -42,9 +47,11 @@ def make_disks(folder: Path) -> None:
             "all hosts have the contact",
             60,
         )
-        for machine in reversed(network.machines):
+        for machine in (*hosts, operator.machine):  # web-3 last, so that no host has seen it leave
             machine.shut_down()
             run("cp", "-a", machine.upper, folder / machine.name)
+        for name in templates:
+            make_image(network[name], folder / IMAGE)
 
 
 class Lab:
@@ -52,9 +59,12 @@ class Lab:
 
     def __init__(self, network: HostNetwork, disks: Path) -> None:
         self.network, self.disks = network, disks
-        self.laptop, *self.hosts = (
-            network.add(name, disks / name, drill_programs()) for name in ("laptop", *HOSTS)
-        )
+        has_machine = (disks / IMAGE).exists()
+        containers = ("laptop", *HOSTS[: -1 if has_machine else None])
+        self.laptop, *self.hosts = (network.add(name, disks / name, drill_programs()) for name in containers)
+        if has_machine:
+            network.machines.append(QemuHost(network, len(network.machines) + 1, HOSTS[-1], disks / IMAGE))
+            self.hosts.append(network.machines[-1])
         self.host = self.hosts[-1]
         self.operator = Operator(network)
         self.receivers = Receivers(self.laptop, self.hosts)
@@ -69,7 +79,7 @@ class Lab:
         """Boots all machines, and waits until the hosts see each other."""
         self.boot(*self.network.machines)
         self.receivers.wait()
-        wait_for(lambda: self.operator.sees(*HOSTS), "all hosts are alive", 120)
+        wait_for(lambda: self.operator.sees(*HOSTS), "all hosts are alive", 300, 2)
 
     @contextlib.contextmanager
     def slowed(self) -> Iterator[None]:

@@ -359,6 +359,11 @@ def gone(lab: Lab) -> None:
     wait_for(lambda: lab.host.ssh("true").returncode, "web-3 has shut down", 120, 2)
 
 
+def job_is_done(lab: Lab) -> None:
+    wait_for(lambda: lab.operator.ask("jobs")[0]["state"] != "running", "the job has ended", 1500, 10)
+    assert (job := lab.operator.ask("jobs")[0])["state"] == "done", job
+
+
 def cancel_job(lab: Lab) -> None:
     lab.operator.output(f"qd jobs cancel {lab.operator.ask('jobs')[0]['id']}")
 

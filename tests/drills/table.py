@@ -1,4 +1,4 @@
-"""All drills, by group. A text is a shell command for root on web-3."""
+"""The drills in containers, by group. A text is a shell command for root on web-3."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from tests.drills import steps as s
 from tests.drills.bounds import (
     ASK_ENGINE_S,
     ASK_SYSTEMD_S,
+    BOOT_WAIT_S,
     CRASH_S,
     DEATH_S,
     DISK_S,
@@ -23,9 +24,8 @@ from tests.hosts.patch_lab import shop
 
 CHECK_S = check_notice_s(s.EVERY_S)
 # The issues that make the other drills pass.
-STORAGE_ISSUE, PATCHES_ISSUE = "Storage that really fails", "Patches that tell the truth"
+PATCHES_ISSUE = "Patches that tell the truth"
 CAUSE_ISSUE, CHECKS_ISSUE = "Every message names the real cause", "Moving in takes five minutes"
-OWN_KERNEL = f"needs a machine with its own kernel ({STORAGE_ISSUE})"
 
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
@@ -100,9 +100,6 @@ HOST = [
     Drill("snapshot-restored", prepare=(f"cp -a {s.STATE} /srv/snapshot", qd("run web-3 -- true"), pause(10)),
           do=unplug("web-3"), cure=(s.restore_snapshot, boot("web-3")), rings=host_down("no answer"),
           verify=(qd("run web-3 -- true"), shown("status", "all is well"), "! qd doctor | grep WRONG")),
-    Drill("panic", not_yet=OWN_KERNEL),
-    Drill("memory-hangs", not_yet=OWN_KERNEL),
-    Drill("killed-for-memory", not_yet=OWN_KERNEL),
 ]
 
 SERVICES = [
@@ -137,13 +134,8 @@ STORAGE = [
           then=((s.acknowledge, "fallocate -l 8M /mnt/logs/b"),
                 Rings("disk full", "worse:, /mnt, web-3", "free", DISK_S, is_worse=True))),
     Drill("share-hangs", prepare=s.SHARE, do=freeze("share"), cure=thaw("share"), rings=disk_full("answer")),
-    Drill("mount-gone", not_yet=f"a missing file system has no row ({STORAGE_ISSUE})"),
-    Drill("mount-gone-after-reboot", not_yet=OWN_KERNEL),
-    Drill("ext4-stopped", not_yet=OWN_KERNEL),
-    Drill("xfs-stopped", not_yet=OWN_KERNEL),
-    Drill("md-loses-members", not_yet=OWN_KERNEL),
-    Drill("btrfs-loses-disk", not_yet=OWN_KERNEL),
-    Drill("drive-gives-errors", not_yet=OWN_KERNEL),
+    Drill("mount-gone", prepare=("echo 'data /mnt tmpfs size=9m' >>/etc/fstab; mount /mnt", shown("disks web-3", "/mnt")),
+          do="umount /mnt", cure="mount /mnt", rings=Rings("disk full", "/mnt, missing", "fstab", BOOT_WAIT_S + DISK_S)),
 ]
 
 CHECKS = [
@@ -233,7 +225,6 @@ ORDINARY = [
     Drill("reboot", spec=NGINX, do=s.reboot, in_ci=True),
     Drill("empty-window", prepare=s.package_upgrade(None), do=s.open_window(), verify=shown("jobs", "done"), in_ci=True),
     Drill("quarterdeck-upgrade", spec=NGINX, do=s.upgrade_quarterdeck),
-    Drill("scrub", not_yet=OWN_KERNEL),
     Drill("nightly-backup", prepare=s.DATA_DISK, quiet_s=disk_full("").bound_s,
           do="for part in $(seq 19); do fallocate -l 5M /mnt/logs/$part; sleep 3; done; sleep 20; rm /mnt/logs/*"),
     Drill("full-cpu", prepare=s.agent_setting("Environment=QD_CPU_BUDGET=10"),

@@ -51,17 +51,17 @@ def run(*words: str | Path, cwd: Path | None = None) -> str:
     return done.stdout
 
 
-def _folder_for(name: str, recipe: str) -> Path:
+def folder_for(name: str, recipe: str) -> Path:
     return CACHE / f"{name}-{hashlib.sha256(recipe.encode()).hexdigest()[:8]}"
 
 
-def debian_template() -> Path:
+def debian_template(suite: str = SUITE) -> Path:
     """Returns the folder with the Debian system of all hosts. Like a fresh Debian, it has neither pip nor python3-venv."""
 
     def make(folder: Path) -> None:
-        run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, folder)
+        run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", suite, folder)
 
-    return made_once(_folder_for(SUITE, PACKAGES), make)
+    return made_once(folder_for(suite, PACKAGES), make)
 
 
 def _packages(name: str, wanted: tuple[str, ...]) -> Path:
@@ -85,7 +85,7 @@ def _packages(name: str, wanted: tuple[str, ...]) -> Path:
         run(*apt, "install", "--download-only", "--no-install-recommends", *wanted)
         shutil.rmtree(folder / "lists")
 
-    return made_once(_folder_for(name, f"{template.name} {wanted}"), make)
+    return made_once(folder_for(name, f"{template.name} {wanted}"), make)
 
 
 def dnf_packages() -> Path:
@@ -107,7 +107,7 @@ def drill_programs() -> Path:
                 run("cp", "-aT", folder / name, folder / "usr" / name)
                 shutil.rmtree(folder / name)
 
-    return made_once(_folder_for("drill-programs", packages.name), make)
+    return made_once(folder_for("drill-programs", packages.name), make)
 
 
 def agent_python() -> Path:
@@ -154,7 +154,7 @@ def dependency_wheels() -> Path:
         pip = (agent_python() / "python/bin/python3", "-m", "pip")
         run(*pip, "download", "--only-binary=:all:", "-c", "pins.txt", "pip", *wanted, cwd=folder)
 
-    return made_once(_folder_for("wheels", f"{PYTHON} {pins} {wanted}"), make)
+    return made_once(folder_for("wheels", f"{PYTHON} {pins} {wanted}"), make)
 
 
 if __name__ == "__main__":

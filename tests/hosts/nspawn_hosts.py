@@ -11,7 +11,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import psutil
@@ -29,15 +29,39 @@ ADD_SWITCH = "link add br0 address 02:00:00:00:00:01 type bridge"
 minute."""
 
 
-class NspawnHost:
-    """One Debian host. Its address is `10.98.0.1N`. `layers` lie on the template, the uppermost first."""
+class SshHost:
+    """A host of a network that the tests log in to. Its address is `10.98.0.1N`."""
+
+    def __init__(self, network: HostNetwork, number: int, name: str) -> None:
+        self.network, self.number, self.name = network, number, name
+        self.addr = f"10.98.0.1{number}"
+        self.folder = network.folder / f"host-{number}"
+
+    def ssh_command(self, command: str, user: str = "root", *options: str) -> list[str]:
+        """Returns the command line that runs a shell command on the host."""
+        return self.network.inside("ssh", *options, *self.network.ssh_words, f"{user}@{self.addr}", command)
+
+    def ssh(self, command: str, user: str = "root") -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            self.ssh_command(command, user), capture_output=True, text=True, stdin=subprocess.DEVNULL
+        )
+
+    def output(self, command: str, user: str = "root") -> str:
+        """Returns the output of a shell command that has to succeed."""
+        done = self.ssh(command, user)
+        assert done.returncode == 0, (
+            f"{self.name}: {command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+        )
+        return done.stdout
+
+
+class NspawnHost(SshHost):
+    """One Debian host. `layers` lie on the template, the uppermost first."""
 
     def __init__(
         self, network: HostNetwork, number: int, template: Path, name: str, layers: Sequence[Path] = ()
     ) -> None:
-        self.network, self.number, self.name = network, number, name
-        self.addr = f"10.98.0.1{number}"
-        self.folder = network.folder / f"host-{number}"
+        super().__init__(network, number, name)
         self.upper, self.root = self.folder / "upper", self.folder / "root"
         self.cgroup = network.cgroup / str(number)
         self._lower = ":".join(map(str, (*layers, template)))
@@ -120,11 +144,17 @@ class NspawnHost:
             assert time.monotonic() < end, (self.folder / "console.log").read_text(errors="replace")[-2000:]
             time.sleep(0.5)
         self._log_out()
-        self._login = subprocess.Popen(
-            self.ssh_command("cat", USER), stdin=subprocess.PIPE, stderr=subprocess.DEVNULL
-        )
-        wait_for(lambda: self.ssh(f"pgrep -xu {USER} cat").stdout, f"{USER} is logged in", BOOT_S)
+        wait_for(self._is_logged_in, f"{USER} is logged in", BOOT_S)
         return self
+
+    def _is_logged_in(self) -> bool:
+        """Logs the user in, and again if that has failed."""
+        if self._login is None or self._login.poll() is not None:
+            self._log_out()
+            self._login = subprocess.Popen(
+                self.ssh_command("cat", USER), stdin=subprocess.PIPE, stderr=subprocess.DEVNULL
+            )
+        return bool(self.ssh(f"pgrep -xu {USER} cat").stdout)
 
     def _log_out(self) -> None:
         if self._login is not None:
@@ -163,23 +193,6 @@ class NspawnHost:
             psutil.wait_procs(all_of_it, timeout=10)
             self._keeper.wait()
             self._keeper = None
-
-    def ssh_command(self, command: str, user: str = "root", *options: str) -> list[str]:
-        """Returns the command line that runs a shell command on the host."""
-        return self.network.inside("ssh", *self.network.ssh_words, *options, f"{user}@{self.addr}", command)
-
-    def ssh(self, command: str, user: str = "root") -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            self.ssh_command(command, user), capture_output=True, text=True, stdin=subprocess.DEVNULL
-        )
-
-    def output(self, command: str, user: str = "root") -> str:
-        """Returns the output of a shell command that has to succeed."""
-        done = self.ssh(command, user)
-        assert done.returncode == 0, (
-            f"{self.name}: {command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-        )
-        return done.stdout
 
     def close(self) -> None:
         self.unplug()
@@ -227,10 +240,14 @@ class HostNetwork:
         """Returns the command that runs `words` on this machine, in the hosts' network."""
         return ["nsenter", f"--net=/run/netns/{self.name}", *words]
 
-    def up(self, *names: str) -> list[NspawnHost]:
-        """Boots a host for each name, all at the same time. All hosts know each other by name."""
-        first = len(self.machines) + 1
-        new = [NspawnHost(self, number, debian_template(), name) for number, name in enumerate(names, first)]
+    def up(self, *names: str, templates: Mapping[str, Path] | None = None) -> list[NspawnHost]:
+        """Boots a host for each name, all at the same time. All hosts know each other by name. `templates`: the systems of
+        those that don't have the usual one."""
+        systems = dict.fromkeys(names, debian_template()) | dict(templates or {})
+        new = [
+            NspawnHost(self, number, systems[name], name)
+            for number, name in enumerate(names, len(self.machines) + 1)
+        ]
         self.machines += new
         known = "".join(f"{machine.addr} {machine.name}\n" for machine in self.machines)
         for machine in self.machines:
