@@ -49,7 +49,9 @@ def by_id(letters: str) -> str:
 
 
 def pool(words: str, letters: str) -> str:
-    return f"modprobe zfs; zpool create {words} {by_id(letters)}"
+    """Makes a pool of ZFS. On a busy machine zpool doesn't always wait long enough for the partitions that it makes."""
+    create = f"zpool create -f {words} {by_id(letters)}"
+    return f"modprobe zfs; {create} || {{ udevadm settle; {create}; }}"
 
 
 def mapped(target: str) -> str:
