@@ -1,0 +1,60 @@
+"""The verdicts on what Debian's kernels and programs showed while disks failed for real."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.host.disks.absences import cached_pools
+from tests.agent.host.recorded_host import RECORDS, RecordedHost, load_records
+
+AFTER_EACH_STEP = {
+    "mount-gone-after-reboot": ["", "/mnt missing", ""],
+    "disk-pulled": ["", "/mnt missing", ""],
+    "ext4-stopped": ["", "/mnt read_only", ""],
+    "xfs-stopped": ["", "/mnt read_only", ""],
+    "md-loses-members": ["", "md0 failing 1", "md127 failing 2", ""],
+    "btrfs-loses-disk": ["", "data failing 1", ""],
+    "drive-gives-errors": ["", "DRILL-A failing"],
+    "thin-pool-full": ["", "my-vg/pool full", "my-vg/pool full", ""],
+    "group-loses-disk": ["", "my-vg failing 1", ""],
+    "zfs-loses-members": ["", "tank failing 1", "tank failing 2", ""],
+    "zfs-loses-data": ["", "tank failing 2"],
+    "zfs-dataset-full": ["", "/tank/backup full", ""],
+    "zfs-gone-after-reboot": ["", "/tank missing", ""],
+    "scrub": ["", ""],
+    "zfs-scrub-and-export": ["", ""],
+    "backup-unplugged": ["", ""],
+}
+"""Each row that has trouble, with its state and the number of its `faults`."""
+
+
+@pytest.mark.parametrize(
+    "file", sorted(RECORDS.glob("*/*.json")), ids=lambda file: f"{file.parent.name} {file.stem}"
+)
+def test_verdicts(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def play() -> list[str]:
+        host, found = RecordedHost(tmp_path, monkeypatch), []
+        for record in load_records(file):
+            rows = await host.rows(record)
+            assert rows["/"].state == "ok"
+            ailing = ((name, row) for name, row in rows.items() if row.state not in ("ok", "unknown"))
+            words = (f"{name} {row.state} {len(getattr(row, 'faults', ())) or ''}" for name, row in ailing)
+            found.append(", ".join(map(str.strip, words)))
+        return found
+
+    assert asyncio.run(play()) == AFTER_EACH_STEP[file.stem]
+
+
+def test_cache_of_zfs_names_the_pools_that_are_imported() -> None:
+    records = load_records(RECORDS / "debian-13/zfs-scrub-and-export.json")
+    caches = (each["files"]["etc/zfs/zpool.cache"].encode("latin-1") for each in records)
+    assert list(map(cached_pools, caches)) == [{"tank", "backup"}, {"tank"}]
+
+
+def test_each_drill_has_its_records() -> None:
+    assert {file.stem for file in RECORDS.glob("debian-13/*.json")} == {*AFTER_EACH_STEP}
+    without_zfs = {name for name in AFTER_EACH_STEP if not name.startswith("zfs")}
+    assert {file.stem for file in RECORDS.glob("debian-12/*.json")} == without_zfs
