@@ -26,7 +26,7 @@ LINES_KEPT = 12
 LINE_MAX_CHARS = 240
 RECORD_MAX_BYTES = 8192
 """Maximum size of a record, by the kernel's own limit."""
-RECORDS_A_CALL = 2000
+RECORDS_A_CALL, RECORDS_IN_LOG = 2000, 100_000
 _ESCAPED = re.compile(rb"\\x([0-9a-f]{2})")
 """The kernel writes each byte that is not printable ASCII in this way, and the backslash, too."""
 
@@ -66,18 +66,18 @@ class KernelLog:
 
     def read(self) -> list[KernelLine]:
         """Returns the new errors, from at most RECORDS_A_CALL records."""
-        self._read_records()
+        self._read_records(RECORDS_A_CALL)
         new, self._returned = self.count - self._returned, self.count
         return list(self.errors)[max(0, len(self.errors) - new) :]
 
     def disk_lines(self) -> DiskLines:
-        """Returns what the log has said of disks up to now."""
-        self._read_records()
+        """Returns what the log has said of disks up to now. A part of it would miss that a file system was mounted anew."""
+        self._read_records(RECORDS_IN_LOG)
         return self._disk_lines
 
-    def _read_records(self) -> None:
+    def _read_records(self, most: int) -> None:
         boot_ms = round((time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) * 1000)
-        for _ in range(RECORDS_A_CALL):
+        for _ in range(most):
             if self._fd is None:
                 return
             try:

@@ -27,7 +27,7 @@ class BlockState(NamedTuple):
 
 def block_state(root: Path, mount: Mount, log: DiskLines) -> BlockState:
     name = ""
-    if mount.source.startswith("/dev/"):
+    if mount.kind.startswith(("ext", "xfs", "f2fs")):
         with contextlib.suppress(OSError):
             name = (root / "sys/dev/block" / mount.number).readlink().name
     if not name or not mount.kind.startswith("ext"):

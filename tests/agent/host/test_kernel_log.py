@@ -58,3 +58,16 @@ def test_log_keeps_the_newest_errors(tmp_path: Path) -> None:
     finally:
         os.close(writer)
         log.close()
+
+
+def test_file_system_that_was_mounted_anew_behind_a_flood_is_not_stopped(tmp_path: Path, monkeypatch) -> None:
+    lines = [b"EXT4-fs (sdb): Remounting filesystem read-only", b"Aborting journal on device sdc-8."]
+    lines += [b"Buffer I/O error on dev sdb"] * 5000 + [b"EXT4-fs (sdb): mounted filesystem"]
+    records = (b"3,%d,9,-;%s\n" % each for each in enumerate(lines))
+    (tmp_path / "kmsg").touch()
+    log = KernelLog(tmp_path / "kmsg")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "read", lambda *_: next(records, b""))
+        assert log.disk_lines().stopped == {"sdc"}
+    assert log.read(), "the errors are still new for the host's report"
+    log.close()
