@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import pytest
@@ -84,7 +83,7 @@ def test_failed_unit_marks_its_node_and_leaves_its_state(operator: Operator, hos
     )
     (row,) = [row for row in operator.ask("nodes") if row["name"] == "web-1"]
     assert row["state"] in ("alive", "degraded") and "echo.service failed" in row["reason"]
-    assert re.search(r"web-1: echo\.service .*failed.*SIGSEGV", operator.qd("doctor").stdout)
+    assert "echo.service on web-1 has failed: killed by SIGSEGV" in operator.qd("doctor").stdout
 
 
 def test_unit_that_systemd_restarts_at_once_is_listed_only_if_it_crashed(
