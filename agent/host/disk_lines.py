@@ -35,7 +35,7 @@ class DiskError(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DiskLines:
-    """What the log has said so far. Devices are named as in /sys/class/block."""
+    """The disk errors and stopped file systems in the kernel's log. Devices are named as in /sys/class/block."""
 
     def __init__(self) -> None:
         self.stopped = set[str]()

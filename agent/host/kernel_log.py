@@ -71,7 +71,7 @@ class KernelLog:
         return list(self.errors)[max(0, len(self.errors) - new) :]
 
     def disk_lines(self) -> DiskLines:
-        """Returns what the log has said of disks up to now. A part of it would miss that a file system was mounted anew."""
+        """Returns the disk errors and stopped file systems. Reads the whole log, since a later mount ends a stop."""
         self._read_records(RECORDS_IN_LOG)
         return self._disk_lines
 

@@ -38,7 +38,7 @@ class Seen(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(NamedTuple):
-    """What decides if something that isn't there is missing."""
+    """The state of the host, which decides if an absent file system counts as missing."""
 
     boot: str
     up_s: float
@@ -85,7 +85,7 @@ def judge_absence(seen: Seen, host: Host, now_ms: int) -> Seen | None:
     if seen.is_pool:
         has_left_cache = seen.is_cached and seen.device not in host.cached
         if seen.boot != host.boot:
-            # When a boot imports the other pools, it writes the cache anew without this one.
+            # When a boot imports the other pools, it rewrites the cache without this one.
             has_left_cache &= host.cache_age_s > host.up_s
             seen = replace(seen, boot=host.boot, was_imported=False, is_cached=seen.device in host.cached)
         if has_left_cache or seen.was_imported:

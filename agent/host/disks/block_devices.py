@@ -21,7 +21,7 @@ class BlockState(NamedTuple):
     errors: int = 0
     """Errors that ext4 has recorded since its last check, in whichever boot; of XFS, those in the kernel's log."""
     mounting: str = ""
-    """Changes whenever an ext4 is mounted anew."""
+    """Id of this mount of an ext4. It changes when that is unmounted and mounted again."""
     stops_at_errors: bool = False
 
 

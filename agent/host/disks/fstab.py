@@ -20,7 +20,7 @@ class Wanted(NamedTuple):
     named: frozenset[str] = frozenset()
     writable: frozenset[str] = frozenset()
     always: frozenset[str] = frozenset()
-    """Those that have to be mounted: not on demand, and no bind mounts."""
+    """Folders that have to be mounted: without noauto, automounts and bind mounts."""
 
 
 def read_fstab(root: Path, mounted: Container[str] = ()) -> Wanted:

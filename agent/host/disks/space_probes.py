@@ -42,7 +42,7 @@ class Unknown(NamedTuple):
 
     why: str
     is_absent: bool = False
-    """As in `Unread`."""
+    """True if this agent could never read it. That is only a note."""
 
 
 Answer = Space | Unknown | str

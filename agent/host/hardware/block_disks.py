@@ -16,7 +16,7 @@ from agent.process.system.mounts import Mount, read_mounts
 
 class BlockDisk(NamedTuple):
     name: str
-    """As smartctl has it: `/dev/sda`, `/dev/nvme0`."""
+    """Device name for smartctl: `/dev/sda`, `/dev/nvme0`."""
     folder: Path
     model: str
     serial: str

@@ -36,7 +36,7 @@ _ATTRIBUTES = {
 }
 """Counted attributes of ATA by their id, with a part of their name: some makers use the id for something else."""
 _UNREADABLE = ("pending sectors", "unreadable sectors")
-"""Counts of sectors whose data is lost now. They fall when the sectors are written anew."""
+"""Counts of sectors whose data is lost now. They fall when the sectors are overwritten."""
 _LIFE_LEFT = re.compile("Wear_Leveling_Count|Media_Wearout_Indicator|SSD_Life_Left|Percent_Lifetime_Remain")
 """Attributes of SSDs whose value falls from 100."""
 _TOO_HOT, _UNRELIABLE = "its temperature is beyond its limit", "it is no longer reliable"

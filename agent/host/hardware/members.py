@@ -20,7 +20,7 @@ class Member(NamedTuple):
     """Of reading and writing."""
     checksums: int = 0
     key: str = ""
-    """What it goes by, if a boot may change its name."""
+    """Its slot in an array, where a boot may change its name."""
 
 
 class MemberCounts:

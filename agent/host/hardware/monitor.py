@@ -71,7 +71,7 @@ Drives = Literal["none", "used", "all"]
 
 
 class _Signs(NamedTuple):
-    """What is cheap to read, and changes when there is something to be judged."""
+    """Values that are cheap to read. A change starts the reader of hardware."""
 
     states: Sequence[str] = ()
     disks: Sequence[str] = ()

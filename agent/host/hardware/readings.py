@@ -141,7 +141,7 @@ class HardwareRequest(msgspec.Struct, frozen=True):
     """The folder with /proc, /sys and /dev."""
     past: Past = msgspec.field(default_factory=Past)
     errors: list[DiskError] = []
-    """Those that the kernel has logged since the drives were last read."""
+    """Disk errors that the kernel has logged since the drives were last read."""
     drive_types: tuple[str, ...] = ()
 
 

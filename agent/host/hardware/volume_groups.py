@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,15 +32,18 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
     dead = _dead_members() if is_mirrored else {}
     for group, volumes in groups.items():
         gone = {each.name for at in volumes.values() for each in _slaves(at) if not each.exists()}
-        bare = [
-            name for name, at in volumes.items() if not _slaves(at)
-        ]  # it is mapped to a disk that isn't there
-        hurt = [name for name in volumes if dead.get(name)]
+        # A volume on a lost disk has no device below it. Neither has the empty origin of a sparse one.
+        bare = [name for name, at in volumes.items() if not _slaves(at) and not name.endswith("_vorigin")]
+        if dead is None and not (gone or bare):
+            yield Device("pool", group, "unknown", "`dmsetup status` gave no answer", model="lvm")
+            continue
+        dead_of = dead or {}
+        hurt = [name for name in volumes if dead_of.get(name)]
         reasons = [f"it lacks {some_names(sorted(gone)) or 'a disk'}"] * bool(gone or bare)
         reasons += [
-            f"{group_and_volume(name)[1]} has lost {counted(dead[name], 'member')}" for name in hurt[:3]
+            f"{group_and_volume(name)[1]} has lost {counted(dead_of[name], 'member')}" for name in hurt[:3]
         ]
-        lost = max(len(gone), bool(bare), *(dead[name] for name in hurt))
+        lost = max(len(gone), bool(bare), *(dead_of[name] for name in hurt))
         reason = "; ".join(reasons) or None
         yield Device(
             "pool", group, "failing" if lost else "ok", reason, model="lvm", faults=lost_members(lost)
@@ -53,9 +57,13 @@ def _slaves(volume: Path) -> list[Path]:
     return []
 
 
-def _dead_members() -> dict[str, int]:
-    """Returns the number of failed members of each mirrored volume. Only root may ask for that."""
-    with contextlib.suppress(Unreadable):
-        found = _HEALTH.findall(host_text(output_of(*DM_STATUS).text))
-        return {name: len(re.findall("[^Aa-]", letters)) for name, letters in found}
-    return {}
+def _dead_members() -> dict[str, int] | None:
+    """Returns the number of failed members of each mirrored volume; None without an answer. Only root may ask."""
+    if os.geteuid() != 0:
+        return {}
+    try:
+        output = output_of(*DM_STATUS)
+    except Unreadable:
+        return None
+    found = _HEALTH.findall(host_text(output.text))
+    return None if output.status else {name: len(re.findall("[^Aa-]", letters)) for name, letters in found}

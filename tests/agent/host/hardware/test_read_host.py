@@ -244,6 +244,26 @@ def test_idle_pool_fails_when_the_device_of_a_member_goes(host: FakeHost) -> Non
     assert verdicts(read(host, read(host, found))) == {"tank": ("failing", "sdb is unplugged")}
 
 
+@pytest.mark.parametrize(
+    ("script", "state"),
+    [
+        ("echo 'vg-a: 0 8 raid raid1 2 AA 8/8'", "ok"),
+        ("echo 'vg-a: 0 8 raid raid1 2 AD 8/8'", "failing"),
+        ("exit 1", "unknown"),
+    ],
+)
+def test_mirrored_volume_is_ok_only_if_dmsetup_says_so(
+    host: FakeHost, monkeypatch, script: str, state: str
+) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    host.program("dmsetup", f"#!/bin/sh\n{script}")
+    for number, name in enumerate(("vg-a", "vg-a_rimage_0", "vg-b_vorigin")):
+        at = f"sys/block/dm-{number}"
+        host.write({f"{at}/dm/name": name, f"{at}/dm/uuid": "LVM-1", f"dev/dm-{number}": ""})
+        host.write({f"{at}/slaves/sda": ""} if number < 2 else {})
+    assert verdicts(read(host))["vg"][0] == state
+
+
 def test_sensor_has_its_own_limit_and_phantoms_are_left_out(host: FakeHost) -> None:
     chips = {
         "hwmon0": {"name": "nic", "temp1_input": "91000", "temp1_crit": "110000"},
