@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,14 +12,10 @@ from discovery.wording import some_names
 from tui.cli.common import must_confirm, run, scoped
 from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.tag import typed_tags
-from tui.deploy.host_task import HostTask, add_running_hosts, host_tasks
+from tui.deploy.host_task import host_tasks, passed
 from tui.deploy.node_settings import KIND, choose_settings
-from tui.deploy.procedure import change_tags, copy_text, install, is_new, plan_text, preview, target_mesh
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
-
-if TYPE_CHECKING:
-    from tui.deploy.packages import Bundle
 
 
 @click.command()
@@ -141,80 +136,50 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
     from tui.cli.workstation_offer import offer_to_end
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
-    from tui.deploy.packages import bundle_for
-    from tui.deploy.python_choice import PythonChooser
+    from tui.deploy.procedure import install, preview, target_mesh
+    from tui.deploy.python_choice import Planner
 
-    works = host_tasks(hosts)
-    if given["name"] and len(works) > 1:
+    tasks = host_tasks(hosts)
+    if given["name"] and len(tasks) > 1:
         raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
     wheels = scope.more["wheels"]
     if wheels is not None and not wheels.is_dir():
         raise Fail(USAGE, f"--wheels {wheels}: not a folder; name one that has wheels (*.whl)")
     async with AsyncExitStack() as stack:
-        await inspect_hosts(scope, works, stack)
-        there = [work for work in works if work.host is not None]
+        there = await inspect_hosts(scope, tasks, stack)
         if not there:
-            return print_results(scope, works)
+            return print_results(scope, tasks)
         membership = MeshMembership(scope, target_mesh(scope, there))
         stack.push_async_callback(membership.close)
-        await add_running_hosts(there, membership)
-        await choose_settings(there, membership, given)
-        there = [work for work in there if not work.status]
-        pythons = PythonChooser(python, scope.home, say)
-        parcels: dict[str, asyncio.Task[Bundle]] = {}
-
-        async def pack(work: HostTask) -> None:
-            """Chooses the Python of a host, and makes the archive that all hosts of its kind get."""
-            host = work.host
-            assert host is not None
-            work.step = "pack"
-            host.python = await pythons.choose(host)
-            word = host.machine.word + host.python.name
-            if word not in parcels:
-                make = asyncio.to_thread(bundle_for, host.machine, scope.home, wheels, host.python.name)
-                parcels[word] = asyncio.create_task(make)
-            work.bundle = await asyncio.shield(parcels[word])
-
-        await asyncio.gather(*(work.guarded(pack(work)) for work in there))
-        there = [work for work in there if not work.status]
+        await membership.add_running_hosts(there)
+        named = await choose_settings(there, membership, given)
+        planner = Planner(python, wheels, scope.home, say)
+        plans = await passed(each.host.task.guarded(planner.plan(each)) for each in named)
         if scope.more["dry_run"]:
-            for work in there:
-                preview(work)
-            return print_results(scope, works)
+            for plan in plans:
+                preview(plan)
+            return print_results(scope, tasks)
         console_keys = ConsoleKeys(scope, membership)
-        await console_keys.find([work.host.ssh for work in there if work.host is not None])
-        asks = bool(there) and must_confirm(scope.more["yes"], scope.json)
-        for work in there:
-            host = work.host
-            if asks or (
-                is_new(work)
-                and host is not None
-                and (host.sudo_obstacle or host.other_nodes() or work.former)
-            ):
-                work.tell(f"{plan_text(work)}{copy_text(work)}")
+        await console_keys.find([plan.host.ssh for plan in plans])
+        asks = bool(plans) and must_confirm(scope.more["yes"], scope.json)
+        for plan in plans:
+            host = plan.host
+            if asks or (host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)):
+                host.task.tell(plan.plan_text())
         if asks:
             if not click.confirm("continue?", err=True):
                 raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
             console_keys.ask()
-        if there:
-            await install(scope, there, membership)
-        await asyncio.gather(
-            *(
-                work.guarded(change_tags(scope, work, membership))
-                for work in there
-                if work.agent and not work.status
-            )
-        )
-        for work in there:
-            if work.row["result"] in ("done", "unchanged") and work.host is not None:
-                for note in work.host.notes():
-                    work.tell(note)
+        running = await install(scope, plans, membership) if plans else []
+        for each in running:
+            for note in each.plan.notes():
+                each.task.tell(note)
         if behind := await membership.behind_nat():
             say(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
-        status = print_results(scope, works)
-        if up := [work for work in there if not work.status]:
-            place = f"-p {up[0].port} operator@{up[0].row['host']}"
-            await console_keys.grant(place, new_hosts=any(map(is_new, up)))
+        status = print_results(scope, tasks)
+        if running:
+            place = f"-p {running[0].port} operator@{running[0].plan.host.name}"
+            await console_keys.grant(place, new_hosts=any(each.plan.host.is_new for each in running))
             await membership.introduce_meshes()
             await offer_to_end(scope, membership.mesh, asks)
             if not membership.is_apart:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.cli.common import document, out
-from tui.deploy.host_task import HostTask
+from tui.deploy.host_task import HostTask, passed
 from tui.exit_codes import OK, error_line
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
-    from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.inspected_host import InspectedHost
 
 DETOUR_S = 45
 """Time for `qd connect`, which may need an ssh login of its own."""
@@ -23,12 +23,13 @@ hosts_argument = click.argument("hosts", nargs=-1, required=True, metavar="[USER
 
 
 async def inspect_hosts(
-    scope: Scope, works: Sequence[HostTask], stack: AsyncExitStack, *, removes: bool = False
-) -> None:
-    """Logs in at all hosts at the same time, gets sudo's password for those that need it, and inspects them. A host that
-    has failed has no `host`."""
+    scope: Scope, tasks: Sequence[HostTask], stack: AsyncExitStack, *, removes: bool = False
+) -> list[InspectedHost]:
+    """Logs in at all hosts at the same time, gets sudo's password for those that need it, and inspects them. Returns those
+    that haven't failed."""
     from tui.cli.sudo_password import SudoPasswords
-    from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.inspected_host import InspectedHost
+    from tui.deploy.met_host import MetHost, meet
     from tui.deploy.service_choice import Request
     from tui.deploy.ssh_login import login
 
@@ -37,26 +38,18 @@ async def inspect_hosts(
     request = Request(meshes, removes, bool(scope.more.get("user_service")), passwords.available)
     turn = asyncio.Lock()
 
-    async def meet(work: HostTask) -> None:
-        detour = () if removes else _detour(scope, work.row["host"])  # it would end with the agent
+    async def log_in(task: HostTask) -> MetHost:
+        detour = () if removes else _detour(scope, task.row["host"])  # it would end with the agent
         ssh = await stack.enter_async_context(
-            login(work.to, scope.more["ssh_option"], work.tell, turn, detour)
+            login(task.to, scope.more["ssh_option"], task.tell, turn, detour)
         )
-        work.step = "look"
-        work.host = await DeployHost.met(work.row["host"], ssh, request)
+        return await meet(task, ssh, request)
 
-    async def inspect(work: HostTask, host: DeployHost) -> None:
-        await host.inspect()
-        work.row |= {"version": host.number, "node": (host.record or {}).get("name")}
-
-    await asyncio.gather(*(work.guarded(meet(work)) for work in works))
-    await passwords.unlock([work for work in works if work.host and work.host.needs_password])
-    await asyncio.gather(
-        *(work.guarded(inspect(work, work.host)) for work in works if work.host and not work.status)
+    met = await passed(task.guarded(log_in(task)) for task in tasks)
+    await passwords.unlock([host for host in met if host.needs_password])
+    return await passed(
+        host.task.guarded(InspectedHost.inspect(host)) for host in met if not host.task.status
     )
-    for work in works:
-        if work.status:
-            work.host = None
 
 
 def _detour(scope: Scope, typed: str) -> tuple[str, ...]:
@@ -72,18 +65,18 @@ def _detour(scope: Scope, typed: str) -> tuple[str, ...]:
     return (*proxy, f"ConnectTimeout={DETOUR_S}")
 
 
-def print_results(scope: Scope, works: Sequence[HostTask]) -> int:
+def print_results(scope: Scope, tasks: Sequence[HostTask]) -> int:
     if scope.json:
-        document([work.row for work in works])
+        document([task.row for task in tasks])
     else:
-        for work in works:
-            if work.status:
-                text = f"{work.row['host']}: {work.row['step']}: {work.row['reason']}"
-                click.echo(error_line(text, work.status, "deploy"), err=True)
-            elif work.row["result"]:
-                row = work.row
+        for task in tasks:
+            if task.status:
+                text = f"{task.row['host']}: {task.row['step']}: {task.row['reason']}"
+                click.echo(error_line(text, task.status, "deploy"), err=True)
+            elif task.row["result"]:
+                row = task.row
                 took_s = row["took_ms"] / 1000
                 out(
                     f"{row['host']}  {row['node'] or '–'}  {row['result']}  {row['version'] or '–'}  {took_s:.1f} s"
                 )
-    return max((work.status for work in works), default=OK)
+    return max((task.status for task in tasks), default=OK)

@@ -20,7 +20,7 @@ from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail
 from tui.ops.scope import say
 
 if TYPE_CHECKING:
-    from tui.deploy.host_task import HostTask
+    from tui.deploy.met_host import MetHost
 
 FILE_MAX_BYTES = 4096
 TRIES = 3
@@ -38,34 +38,34 @@ class SudoPasswords:
         self._given = None if file is None or typed else read_password(file)
         self.available = self._can_ask or self._given is not None
 
-    async def unlock(self, works: Sequence[HostTask]) -> None:
+    async def unlock(self, hosts: Sequence[MetHost]) -> None:
         """Finds the password of each host: the same one for all, then a host's own. Hosts without one have failed."""
-        if not works:
+        if not hosts:
             return
-        names = some_names([_login(work) for work in works], NAMED)
+        names = some_names([_login(host) for host in hosts], NAMED)
         common = self._given or _ask(f"sudo's password for {names}")
         refused: dict[tuple[str, str], set[bytes]] = {}
 
-        async def attempt(some: Sequence[HostTask], password: bytes) -> None:
-            for work in some:
-                await work.guarded(_try(work, password, refused.setdefault(_account(work), set())))
+        async def attempt(some: Sequence[MetHost], password: bytes) -> None:
+            for host in some:
+                await host.task.guarded(_try(host, password, refused.setdefault(_account(host), set())))
 
         accounts = {
-            _account(work): [each for each in works if _account(each) == _account(work)] for work in works
+            _account(host): [each for each in hosts if _account(each) == _account(host)] for host in hosts
         }
         await asyncio.gather(*(attempt(some, common) for some in accounts.values()))
-        for work in works:
+        for host in hosts:
             password = common
             for _ in range(TRIES - 1):
-                if not (password and self._can_ask and _is_locked(work)):
+                if not (password and self._can_ask and _is_locked(host)):
                     break
-                work.tell("sudo refused the password")
-                password = _ask(f"sudo's password for {_login(work)} (nothing skips this host)")
-                await attempt([work], password)
-            if _is_locked(work):
-                why = "refused the password of" if refused[_account(work)] else "got no password for"
-                user = work.host and work.host.facts["user"]
-                work.fail(
+                host.task.tell("sudo refused the password")
+                password = _ask(f"sudo's password for {_login(host)} (nothing skips this host)")
+                await attempt([host], password)
+            if _is_locked(host):
+                why = "refused the password of" if refused[_account(host)] else "got no password for"
+                user = host.facts["user"]
+                host.task.fail(
                     f"sudo {why} {user}; run the command again for this host, with its own", NOT_AUTHORISED
                 )
 
@@ -81,24 +81,22 @@ def read_password(file: str) -> bytes:
     return line.encode("utf-8", "surrogateescape")
 
 
-async def _try(work: HostTask, password: bytes, refused: set[bytes]) -> None:
+async def _try(host: MetHost, password: bytes, refused: set[bytes]) -> None:
     """Tries a password, unless this account has refused it: a host may lock an account after a few failures."""
-    assert work.host is not None
-    if password and password not in refused and not await work.host.unlock(password):
+    if password and password not in refused and not await host.unlock(password):
         refused.add(password)
 
 
-def _is_locked(work: HostTask) -> bool:
-    return not work.status and work.host is not None and work.host.needs_password
+def _is_locked(host: MetHost) -> bool:
+    return not host.task.status and host.needs_password
 
 
-def _account(work: HostTask) -> tuple[str, str]:
-    assert work.host is not None
-    return work.host.facts["id"], work.host.facts["user"]
+def _account(host: MetHost) -> tuple[str, str]:
+    return host.facts["id"], host.facts["user"]
 
 
-def _login(work: HostTask) -> str:
-    return f"{_account(work)[1]}@{work.row['host']}"
+def _login(host: MetHost) -> str:
+    return f"{_account(host)[1]}@{host.name}"
 
 
 def _ask(question: str) -> bytes:

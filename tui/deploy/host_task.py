@@ -1,22 +1,18 @@
-"""One host of a `qd deploy` or `qd undeploy`: how far it has come, and its result."""
+"""The result of one host in `qd deploy` or `qd undeploy`, and the step that it has come to."""
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 from discovery.errors import LocalError, QuarterdeckError
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, status_of
 from tui.ops.scope import say
 
-if TYPE_CHECKING:
-    from tui.deploy.deploy_host import DeployHost, Settings
-    from tui.deploy.membership import MeshMembership
-    from tui.deploy.node_names import KnownNode
-    from tui.deploy.packages import Bundle
-
+T = TypeVar("T")
 KEYS = ("host", "node", "result", "step", "reason", "version", "took_ms")
 
 
@@ -26,27 +22,10 @@ class HostTask:
 
     to: str
     """The destination as it was typed."""
-    host: DeployHost | None = None
-    settings: Settings | None = None
-    bundle: Bundle | None = None
-    """The version that the host shall run."""
     row: dict[str, Any] = field(default_factory=lambda: dict.fromkeys(KEYS))
     step: str = "connect"
     status: int = OK
     began: float = field(default_factory=time.monotonic)
-    port: int = 0
-    """The port of the host's agent, once it runs."""
-    agent: Mapping[str, Any] = field(default_factory=dict)
-    """The row of the host's node, once it runs."""
-    add: Mapping[str, str] = field(default_factory=dict)
-    remove: Collection[str] = ()
-    """Tags that were typed with --tag, and keys with --untag."""
-    former: Sequence[KnownNode] = ()
-    """The nodes that had this host's name, and are away or have lost their state."""
-
-    def tags(self, before: Mapping[str, str]) -> dict[str, str]:
-        """Returns the tags that a node with these tags shall have."""
-        return {key: value for key, value in {**before, **self.add}.items() if key not in self.remove}
 
     def __post_init__(self) -> None:
         self.row["host"] = self.to.rpartition("@")[2]
@@ -63,17 +42,18 @@ class HostTask:
         self.end("failed", step=self.step, reason=why)
         self.tell(f"failed at {self.step}")
 
-    async def guarded(self, work: Awaitable[None]) -> None:
-        """Runs a step. An error fails this host only."""
+    async def guarded(self, work: Awaitable[T]) -> T | None:
+        """Returns the result of a step. An error fails this host only, and gives None."""
         from tui.deploy.ssh_login import HostError
 
         try:
-            await work
+            return await work
         except HostError as why:
             login, silent = (NOT_AUTHORISED, why.login), (UNREACHABLE, why.unreachable)
             self.fail(str(why), next((status for status, so in (login, silent) if so), FAILED))
         except QuarterdeckError as why:
             self.fail(str(why), FAILED if isinstance(why, LocalError) else status_of(why))
+        return None
 
 
 def host_tasks(hosts: Sequence[str]) -> list[HostTask]:
@@ -82,9 +62,6 @@ def host_tasks(hosts: Sequence[str]) -> list[HostTask]:
     return [HostTask(destination(host)) for host in dict.fromkeys(hosts)]
 
 
-async def add_running_hosts(works: Sequence[HostTask], membership: MeshMembership) -> None:
-    """Lets the command ask those of its hosts whose agent runs in the mesh, even if this machine doesn't know them yet."""
-    for work in works:
-        host, record = work.host, work.host and work.host.record
-        if host and record and record["mesh"] == membership.mesh and (row := host.stand["row"]):
-            await membership.add_running(work.to, host, record["name"], record["kind"], row)
+async def passed(steps: Iterable[Awaitable[T | None]]) -> list[T]:
+    """Runs guarded steps at the same time, and returns the next stage of each host that has reached it."""
+    return [host for host in await asyncio.gather(*steps) if host is not None]

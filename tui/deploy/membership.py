@@ -29,8 +29,8 @@ from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
 from tui.client.openssh import with_absolute_path
-from tui.deploy.deploy_host import DeployHost
 from tui.deploy.host_facts import NodeRow
+from tui.deploy.inspected_host import InspectedHost
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up, with_settings
 from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
@@ -378,11 +378,17 @@ class MeshMembership:
 
     # --- which hosts this machine knows
 
-    async def add_running(self, to: str, host: DeployHost, name: str, kind: str, row: NodeRow) -> KnownHost:
+    async def add_running_hosts(self, hosts: Iterable[InspectedHost]) -> None:
+        """Lets the command ask its hosts whose agent runs in the mesh, also those that are new to this machine."""
+        for host in hosts:
+            if (record := host.record) and record["mesh"] == self.mesh and (row := host.stand["row"]):
+                await self.add_running(host, record["name"], record["kind"], row)
+
+    async def add_running(self, host: InspectedHost, name: str, kind: str, row: NodeRow) -> KnownHost:
         """Lets this command reach the running agent of a host, whose address and key came over ssh."""
         pub, local = row.get("pub"), row.get("local")
         login = SshLogin(
-            to=to,
+            to=host.task.to,
             user=host.facts["user"],
             options=tuple(map(with_absolute_path, self._scope.more["ssh_option"])),
             python=f"{host.place.code}/current/bin/python3",

@@ -1,88 +1,129 @@
-"""The name and the settings that `qd deploy` gives each node, and the nodes that it replaces."""
+"""The third stage of a host in `qd deploy`: the name and the settings of its node, and the nodes that it replaces."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from tui.deploy.host_task import HostTask
-
 if TYPE_CHECKING:
-    from tui.deploy.deploy_host import DeployHost
+    from tui.deploy.inspected_host import InspectedHost
     from tui.deploy.membership import MeshMembership
     from tui.deploy.node_names import KnownNode
 
 KIND = "compute"
 
 
+@dataclass(frozen=True)
+class Settings:
+    """The settings of the agent on a host."""
+
+    mesh: str
+    name: str
+    kind: str
+    tags: Mapping[str, str] = field(default_factory=dict)
+    max_role: str | None = None
+    """None keeps what the host has. It goes into the host's config.toml, where the host's own admin would look for it."""
+    bind: str | None = None
+    """Like `max_role`."""
+    metrics: str | None = None
+    """Like `max_role`; an empty text removes the setting."""
+
+    def arguments(self) -> list[str]:
+        tags = [word for key, value in self.tags.items() for word in ("--tag", f"{key}={value}")]
+        return ["--mesh", self.mesh, "--kind", self.kind, "--name", self.name, *tags]
+
+
+@dataclass(frozen=True)
+class TagChange:
+    """The tags that were typed with --tag, and the keys with --untag."""
+
+    add: Mapping[str, str]
+    remove: Collection[str]
+
+    def applied(self, before: Mapping[str, str]) -> dict[str, str]:
+        return {key: value for key, value in {**before, **self.add}.items() if key not in self.remove}
+
+
+@dataclass(frozen=True)
+class NamedHost:
+    """A host that can get a node of the mesh, with the settings of that node."""
+
+    host: InspectedHost
+    settings: Settings
+    tags: TagChange
+    former: Sequence[KnownNode]
+    """The nodes that had this host's name, and are away or have lost their state."""
+
+
 async def choose_settings(
-    there: Sequence[HostTask], membership: MeshMembership, given: dict[str, Any]
-) -> None:
-    """Decides the settings of each node. A host keeps its earlier settings unless new ones were typed."""
+    there: Sequence[InspectedHost], membership: MeshMembership, given: dict[str, Any]
+) -> list[NamedHost]:
+    """Returns the hosts that get a node, with its settings. A host keeps its earlier settings unless new ones were typed."""
     from tui.deploy.node_names import former_name, known_nodes, node_name, remembered_nodes
 
     nodes = known_nodes(await membership.rows())
     hosts = _able_hosts(there, membership.mesh, given["name"])
-    met = {host.name: (host.facts["hostname"], host.facts["address"]) for _, host in hosts}
+    met = {host.name: (host.facts["hostname"], host.facts["address"]) for host in hosts}
     nodes += remembered_nodes(membership.stored_hosts(), nodes, met)
     away = {node.name for node in nodes if node.away}
     taken = {node.name for node in nodes if not node.away}
     # also while its agent is stopped, a name belongs to the host that has it on record
-    records = [record for _, host in hosts for record in (host.record, *host.other_records()) if record]
+    records = [record for host in hosts for record in (host.record, *host.other_records()) if record]
     taken |= {record["name"] for record in records if record["mesh"] == membership.mesh}
     names: dict[str, str] = {}
-    for work, host in hosts:
+    named = []
+    for host in hosts:
         name = given["name"] or former_name(nodes, host.facts["hostname"], host.facts["address"])
         if host.record:
-            names[work.to] = host.record["name"]
+            names[host.task.to] = host.record["name"]
         elif name and name not in taken:
-            names[work.to] = name
+            names[host.task.to] = name
             taken.add(name)
-    for work, host in hosts:
-        name = names.get(work.to) or given["name"] or node_name(host.hostname, taken, away)
+    for host in hosts:
+        name = names.get(host.task.to) or given["name"] or node_name(host.hostname, taken, away)
         namesakes = [node for node in nodes if node.name == name]
-        if work.to not in names and name in taken:
-            work.fail(
+        if host.task.to not in names and name in taken:
+            host.task.fail(
                 f"{name}: another node of {membership.mesh} has that name; choose another one with --name"
             )
         elif host.stand["blank"] and any(not node.away and node.id != host.node for node in namesakes):
-            work.fail(
-                f"was node {name}, which runs on another host now; remove what is left with `qd undeploy {work.to}`, "
+            host.task.fail(
+                f"was node {name}, which runs on another host now; remove what is left with `qd undeploy {host.task.to}`, "
                 "and deploy it again"
             )
         else:
             taken.add(name)
-            work.former = [
+            former = [
                 node for node in namesakes if node.away or (host.stand["blank"] and node.id == host.node)
             ]
-            _settle(work, host, membership.mesh, name, given)
+            named.append(_named(host, membership.mesh, name, former, given))
+    return named
 
 
-def _able_hosts(there: Sequence[HostTask], mesh: str, name: str | None) -> list[tuple[HostTask, DeployHost]]:
+def _able_hosts(there: Sequence[InspectedHost], mesh: str, name: str | None) -> list[InspectedHost]:
     """Returns the hosts that can get a node of the mesh. The others have failed."""
-    places: dict[tuple[str, str], HostTask] = {}
+    places: dict[tuple[str, str], InspectedHost] = {}
     able = []
-    for work in there:
-        host = work.host
-        assert host is not None
-        first = places.setdefault((host.facts["id"], host.place.code), work)
-        if first is not work:
-            work.fail(f"is the same host as {first.to}; name only one of them")
-        elif why := obstacle(work, mesh):
-            work.fail(why)
+    for host in there:
+        first = places.setdefault((host.facts["id"], host.place.code), host)
+        if first is not host:
+            host.task.fail(f"is the same host as {first.task.to}; name only one of them")
+        elif why := obstacle(host, mesh):
+            host.task.fail(why)
         elif name and host.record and host.record["name"] != name:
-            work.fail(
+            host.task.fail(
                 f"is node {host.record['name']} already, and a node can't be renamed; remove it first with "
-                f"`qd undeploy {work.to}`"
+                f"`qd undeploy {host.task.to}`"
             )
         elif host.ends_with_login and host.is_new:
-            work.fail(_would_end(host))
+            host.task.fail(_would_end(host))
         else:
-            able.append((work, host))
+            able.append(host)
     return able
 
 
-def _would_end(host: DeployHost) -> str:
+def _would_end(host: InspectedHost) -> str:
     user = host.facts["user"]
     ends = f"an agent of user {user} would end with the login"
     linger = f"`loginctl enable-linger {user}` there as root"
@@ -91,46 +132,47 @@ def _would_end(host: DeployHost) -> str:
     return f"{ends}; run {linger}, or leave out --user-service"
 
 
-def _settle(work: HostTask, host: DeployHost, mesh: str, name: str, given: dict[str, Any]) -> None:
-    """Sets the host's settings: the typed ones, else its own, else those of the node that it replaces."""
-    from tui.deploy.deploy_host import Settings
-
+def _named(
+    host: InspectedHost, mesh: str, name: str, replaced: Sequence[KnownNode], given: dict[str, Any]
+) -> NamedHost:
+    """Gives a host its settings: the typed ones, else its own, else those of the node that it replaces."""
     record = host.record or {}
-    former: KnownNode | None = work.former[0] if work.former and host.stand["blank"] else None
+    former = replaced[0] if replaced and host.stand["blank"] else None
     inherited: Mapping[str, str] = former.tags if former else {}
-    work.add, work.remove = {**inherited, **given["tag"]}, given["untag"]
+    change = TagChange({**inherited, **given["tag"]}, given["untag"])
     tags = record.get("tags") or {}
     if host.is_new:  # of a running node they change without a restart, by `qd tag`
-        tags = work.tags({} if former else tags)
+        tags = change.applied({} if former else tags)
     kind = given["kind"] or record.get("kind") or (former and former.kind) or KIND
     max_role = given["max_role"] or (former.max_role if former and former.max_role != "admin" else None)
-    work.settings = Settings(mesh, name, kind, tags, max_role, given["bind"], given["metrics"])
-    work.row["node"] = name
+    settings = Settings(mesh, name, kind, tags, max_role, given["bind"], given["metrics"])
+    host.task.row["node"] = name
+    return NamedHost(host, settings, change, replaced)
 
 
-def obstacle(work: HostTask, mesh: str) -> str:
+def obstacle(host: InspectedHost, mesh: str) -> str:
     """Returns why the host can't join the mesh because of what is installed there; else an empty string."""
-    assert work.host is not None
-    if work.host.stand["foreign"]:
+    if host.stand["foreign"]:
         return "its quarterdeck.service was not written by qd deploy; remove it there first"
-    others = [other for other in work.host.stand["meshes"] if other != mesh]
+    others = [other for other in host.stand["meshes"] if other != mesh]
     if others:
-        return f"is in mesh {', '.join(others)} already; remove it first with `qd undeploy {work.to}`"
+        return f"is in mesh {', '.join(others)} already; remove it first with `qd undeploy {host.task.to}`"
     return ""
 
 
-async def forget_former(work: HostTask, membership: MeshMembership, node: str) -> None:
+async def forget_former(named: NamedHost, membership: MeshMembership, node: str) -> None:
     """Has the mesh forget the nodes whose name the running `node` has taken."""
-    for former in work.former:
+    task = named.host.task
+    for former in named.former:
         if former.id == node:
             continue
         if former.is_remembered:  # the others drop a node when they meet a newer one of its name and hostname
-            work.tell(
+            task.tell(
                 f"has taken the place of the former {former.name}, with the kind and tags that this machine last saw"
             )
         elif why := await membership.forget(former.id):
-            work.tell(
+            task.tell(
                 f"the former {former.name} is still listed as away: {why}; run `qd forget {former.id}` later"
             )
         else:
-            work.tell(f"has taken the place of the former {former.name}, which is forgotten")
+            task.tell(f"has taken the place of the former {former.name}, which is forgotten")

@@ -1,24 +1,26 @@
-"""Chooses the Python that the agent of a host runs on: one that is brought, or the host's own."""
+"""Plans what a host runs: the Python of its agent, brought or the host's own, and the packages that fit it."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any, TypeVar
 
 from agent.process.home import Home
 from discovery.errors import LocalError
+from tui.deploy.host_scripts import Facts
+from tui.deploy.inspected_host import InspectedHost
+from tui.deploy.node_settings import NamedHost
+from tui.deploy.packages import bundle_for
+from tui.deploy.planned_host import PlannedHost
 from tui.deploy.python_archive import HostPython, PythonArchive, bundled_python, python_from
 from tui.deploy.ssh_login import HostError
-
-if TYPE_CHECKING:
-    from tui.deploy.deploy_host import DeployHost
-    from tui.deploy.host_scripts import Facts
 
 BUNDLED, SYSTEM = "bundled", "system"
 OLDEST_GLIBC = (2, 28)
 """The C library that the packages of an agent need."""
+T = TypeVar("T")
 
 
 def own_python(facts: Facts) -> HostPython | None:
@@ -27,18 +29,35 @@ def own_python(facts: Facts) -> HostPython | None:
     return HostPython(found["number"], found["path"], False) if found else None
 
 
-class PythonChooser:
-    """Chooses the Python of each host of one command. Fetches and packs each archive once."""
+class Planner:
+    """Chooses the Python and the packages of each host of one command. Fetches and packs each archive once."""
 
-    def __init__(self, given: str | None, home: Home, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, given: str | None, wheels: Path | None, home: Home, say: Callable[[str], None]
+    ) -> None:
         """`given`: BUNDLED, SYSTEM, or the path of a Python."""
         self._given = given
         self._path = None if given in (None, BUNDLED, SYSTEM) else Path(given).expanduser().absolute()
+        self._wheels = wheels
         self._home = home
         self._say = say
-        self._archives: dict[tuple[str, str], asyncio.Task[PythonArchive]] = {}
+        self._made: dict[tuple[object, ...], asyncio.Task[Any]] = {}
 
-    async def choose(self, host: DeployHost) -> HostPython:
+    async def plan(self, named: NamedHost) -> PlannedHost:
+        named.host.task.step = "pack"
+        python = await self.choose(named.host)
+        platform = named.host.platform(python.version)
+        bundle = await self._once(bundle_for, platform, self._home, self._wheels, python.name)
+        return PlannedHost(named.host, named.settings, named.tags, named.former, python, bundle)
+
+    async def _once(self, make: Callable[..., T], *arguments: object) -> T:
+        """Returns the result of a blocking function, which all hosts with these arguments share."""
+        if (key := (make, *arguments)) not in self._made:
+            self._made[key] = asyncio.create_task(asyncio.to_thread(make, *arguments))
+        result: T = await asyncio.shield(self._made[key])
+        return result
+
+    async def choose(self, host: InspectedHost) -> HostPython:
         """Returns the Python for a host. HostError if there is none."""
         own = own_python(host.facts)
         if self._given == SYSTEM or (self._given is None and own is not None and host.runs_on_own_python):
@@ -58,20 +77,15 @@ class PythonChooser:
             archive.number, f"{host.place.code}/python/{archive.name}/bin/python3", True, archive
         )
 
-    async def _archive(self, host: DeployHost) -> PythonArchive:
+    async def _archive(self, host: InspectedHost) -> PythonArchive:
         arch, (libc, version) = host.facts["machine"], host.facts["libc"]
         if libc == "glibc" and tuple(version) < OLDEST_GLIBC:
             found, least = (".".join(map(str, each)) for each in (version, OLDEST_GLIBC))
             raise HostError(f"{host.facts['os']}: has glibc {found}, and {least} or newer is needed")
-        key = (arch, libc)
-        if key not in self._archives:
-            if self._path is not None:
-                work = asyncio.to_thread(python_from, self._path, self._home)
-            else:
-                work = asyncio.to_thread(bundled_python, arch, libc, self._home, self._say)
-            self._archives[key] = asyncio.create_task(work)
-        archive = await asyncio.shield(self._archives[key])
-        if (archive.arch, archive.libc) != key:
+        if self._path is None:
+            return await self._once(bundled_python, arch, libc, self._home, self._say)
+        archive = await self._once(python_from, self._path, self._home)
+        if (archive.arch, archive.libc) != (arch, libc):
             raise HostError(
                 f"{self._path}: has Python for {archive.arch} with {archive.libc}, and the host is {arch} with {libc}"
             )

@@ -33,17 +33,20 @@ from tests.tui.deploy.python_mirror import archive_of
 from tui.cli.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, ran
-from tui.deploy.deploy_host import DeployHost, Settings
 from tui.deploy.host_config import setting, with_setting, with_ssh_port
 from tui.deploy.host_scripts import ssh_port
 from tui.deploy.host_task import HostTask
+from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.installation import this_host
 from tui.deploy.membership import handed_on, lost
+from tui.deploy.met_host import MetHost
 from tui.deploy.node_names import node_name
+from tui.deploy.node_settings import Settings, TagChange
 from tui.deploy.packages import bundle_for, gathered, this_machine
+from tui.deploy.planned_host import PlannedHost
 from tui.deploy.platform import Platform
-from tui.deploy.procedure import _prepare, _run, plan_text
-from tui.deploy.python_choice import own_python
+from tui.deploy.procedure import _prepare, _run
+from tui.deploy.python_archive import HostPython
 from tui.deploy.service_choice import Request
 from tui.deploy.ssh_login import destination
 from tui.deploy.version_files import first_lines
@@ -265,24 +268,24 @@ def test_host_may_go_once_as_many_have_its_copies_as_the_mesh_has_room_for() -> 
 
 def test_undeploy_of_nothing_names_the_agent_of_another_user(capsys: pytest.CaptureFixture[str]) -> None:
     agent = {"user": "ops1", "mesh": "lab", "node": "web-4", "deployed": True}
-    facts, place = {"user": "root"}, UnitPaths()
-    host: Any = SimpleNamespace(facts=facts, place=place, stand={"others": [agent]})
     scope: Any = SimpleNamespace(mesh=None)
-    work = HostTask("root@db", host)
-    _report_nothing(scope, work, {(None, None)})
-    assert work.status and "web-4 of lab runs there as ops1" in work.row["reason"]
-    assert "`qd undeploy ops1@db`" in work.row["reason"]
+    host = inspected("root@db", {"user": "root", "root": True}, others=[agent])
+    _report_nothing(scope, host, {(None, None)})
+    assert host.task.status and "web-4 of lab runs there as ops1" in host.task.row["reason"]
+    assert "`qd undeploy ops1@db`" in host.task.row["reason"]
     for meant, others in (({("web-4", "lab")}, [agent]), (set(), [])):
-        host.stand = {"others": others}
-        work = HostTask("root@db", host)
-        _report_nothing(scope, work, meant)
-        assert (work.status, work.row["result"]) == (0, "unchanged")
+        host = inspected("root@db", {"user": "root", "root": True}, others=others)
+        _report_nothing(scope, host, meant)
+        assert (host.task.status, host.task.row["result"]) == (0, "unchanged")
     assert "Quarterdeck is not installed there" in capsys.readouterr().err
 
 
 FACTS = {
     "user": "ops1",
     "folder": "/home/ops1",
+    "os": "Debian 12",
+    "machine": "x86_64",
+    "libc": ["glibc", [2, 36]],
     "hostname": "web",
     "systemd": True,
     "manager": True,
@@ -304,6 +307,28 @@ FACTS = {
 RECORD = {"mesh": "lab", "name": "web", "version": "1-a", "unit": ""}
 
 
+def inspected(to: str, facts: dict[str, Any], **stand: Any) -> InspectedHost:
+    """Returns a host without a login, on which nothing is installed but `stand`."""
+    met: Any = (HostTask(to), None, {**FACTS, **facts}, Request())
+    nothing: Any = {
+        "record": None,
+        "version": None,
+        "foreign": False,
+        "meshes": [],
+        "others": [],
+        "damaged": "",
+    }
+    return InspectedHost(MetHost(*met), nothing | stand)
+
+
+def planned(host: InspectedHost) -> PlannedHost:
+    python, bundle = (
+        HostPython("3.11.2", "/usr/bin/python3", False),
+        packages.Bundle("1", "1-a", Path(__file__)),
+    )
+    return PlannedHost(host, Settings("lab", "web", "compute"), TagChange({}, ()), (), python, bundle)
+
+
 @pytest.mark.parametrize(
     ("typed", "hostname", "name"),
     [
@@ -314,10 +339,7 @@ RECORD = {"mesh": "lab", "name": "web", "version": "1-a", "unit": ""}
     ],
 )
 def test_host_without_a_name_gets_the_typed_one(typed: str, hostname: str, name: str) -> None:
-    ssh: Any = None
-    assert (
-        node_name(DeployHost(typed, ssh, {**FACTS, "hostname": hostname}, Request()).hostname, set()) == name
-    )
+    assert node_name(inspected(typed, {"hostname": hostname}).hostname, set()) == name
 
 
 @pytest.mark.parametrize(
@@ -340,42 +362,36 @@ def test_host_without_a_name_gets_the_typed_one(typed: str, hostname: str, name:
 def test_plan_names_the_nodes_that_the_host_has_already(
     facts: dict[str, Any], others: list[dict[str, Any]], beside: str
 ) -> None:
-    ssh: Any = None
-    about = {
-        "os": "Debian 12",
-        "machine": "x86_64",
-        "libc": ["glibc", [2, 36]],
-    }
-    host = DeployHost("web", ssh, {**FACTS, **about, **facts}, Request())
-    host.python = own_python(host.facts)
-    host.stand = {"record": None, "version": None, "others": others}
-    work = HostTask("ops1@web", host)
-    work.settings = Settings("lab", "web-2", "compute")
-    _, _, found = plan_text(work).partition(". It will be one more node beside ")
-    assert found == beside
+    plan = planned(inspected("ops1@web", facts, others=others)).plan_text()
+    assert (
+        plan.removesuffix("; gets Quarterdeck 1 (0 MB)").partition(". It will be one more node beside ")[2]
+        == beside
+    )
 
 
 def test_host_that_is_up_to_date_fails_if_no_node_reaches_it() -> None:
-    row = {"id": "1", "addr": "127.0.0.1:7420", "build": "a"}
-    host: Any = AsyncMock(has=lambda *_: True, stand={"row": row, "bind": None})
-    host.damaged_keys.return_value, host.ssh.hostname.return_value = [], "127.0.0.1"
+    row = {"id": "1", "addr": "127.0.0.1:7420", "build": "a", "state": "alive"}
+    host: Any = inspected(
+        "web", {}, version="1-a", row=row, trial=False, configured=True, bind=None, metrics=None
+    )
+    plan = planned(host)
+    host.stand["record"] = {"unit": unit_text(plan.settings.arguments(), host.place)}
+    host.order = AsyncMock(return_value=[])
     membership: Any = AsyncMock(mesh="lab", failure=None)
     membership.sees.return_value = False
-    work = HostTask("web", host, Settings("lab", "web", "compute"), packages.Bundle("1", "1-a", Path()))
-    asyncio.run(_prepare(work, membership))
-    assert work.status and work.row["reason"].endswith("can reach it; open port 7420, TCP and UDP")
+    assert asyncio.run(host.task.guarded(_prepare(plan, membership))) is None
+    assert host.task.status and host.task.row["reason"].endswith("can reach it; open port 7420, TCP and UDP")
 
 
 @pytest.mark.parametrize(("state", "starts"), [("alive", False), ("dead", True)])
 def test_refused_copy_is_started_only_if_no_other_runs_with_its_key(state: str, starts: bool) -> None:
-    host: Any = AsyncMock(node=None, original="1", is_new=False)
-    host.run.return_value = {"id": "1", "addr": "127.0.0.1:7420", "build": "a"}
+    host: Any = inspected("clone", {}, version="1-a", record={"row": {"id": "1"}}, blank=False, copy=True)
+    host.order = AsyncMock(return_value={"id": "1", "addr": "127.0.0.1:7420", "build": "a"})
     membership: Any = AsyncMock(mesh="lab")
     membership.row.return_value = {"name": "web", "addr": "127.0.0.2:7420", "state": state}
-    work = HostTask("clone", host, Settings("lab", "web", "compute"), packages.Bundle("1", "1-a", Path()))
-    asyncio.run(_run(work, membership))
-    assert host.run.called is starts
-    assert starts or "is a copy of web, which runs at 127.0.0.2:7420" in work.row["reason"]
+    asyncio.run(host.task.guarded(_run(planned(host), membership)))
+    assert host.order.called is starts
+    assert starts or "is a copy of web, which runs at 127.0.0.2:7420" in host.task.row["reason"]
 
 
 def test_host_tells_that_its_agent_was_refused_as_a_copy(tmp_path: Path) -> None:
@@ -387,8 +403,8 @@ def test_host_tells_that_its_agent_was_refused_as_a_copy(tmp_path: Path) -> None
 
 
 def test_typed_tags_add_to_those_of_a_node() -> None:
-    work = HostTask("web", add={"zone": "b", "rack": "3"}, remove=["old"])
-    assert work.tags({"zone": "a", "role": "db", "old": "1"}) == {"zone": "b", "role": "db", "rack": "3"}
+    change = TagChange(add={"zone": "b", "rack": "3"}, remove=["old"])
+    assert change.applied({"zone": "a", "role": "db", "old": "1"}) == {"zone": "b", "role": "db", "rack": "3"}
 
 
 @pytest.mark.parametrize(

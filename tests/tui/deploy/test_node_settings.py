@@ -9,11 +9,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from tests.tui.deploy.test_deploy import FACTS
-from tui.deploy.deploy_host import DeployHost, Settings
-from tui.deploy.host_task import HostTask
-from tui.deploy.node_settings import choose_settings
-from tui.deploy.service_choice import Request
+from tests.tui.deploy.test_deploy import inspected
+from tui.deploy.inspected_host import InspectedHost
+from tui.deploy.node_settings import NamedHost, Settings, choose_settings
 from tui.keys.known_hosts import KnownHost, SshLogin, updated
 
 
@@ -35,17 +33,14 @@ def node(name: str, address: int, state: str = "dead", **more: object) -> dict[s
     }
 
 
-def host(address: int, record: Any = None, blank: bool = True) -> HostTask:
-    ssh: Any = None
-    facts: Any = {**FACTS, "root": True, "hostname": "pi", "id": str(address), "address": f"10.0.0.{address}"}
-    found = DeployHost(facts["address"], ssh, facts, Request())
-    found.stand = {"record": record, "version": None, "foreign": False, "meshes": [], "blank": blank}
-    return HostTask(facts["address"], found)
+def host(address: int, record: Any = None, blank: bool = True) -> InspectedHost:
+    facts = {"root": True, "hostname": "pi", "id": str(address), "address": f"10.0.0.{address}"}
+    return inspected(f"10.0.0.{address}", facts, record=record, blank=blank)
 
 
-def chosen(
-    nodes: list[dict[str, object]], *works: HostTask, stored: Sequence[KnownHost] = (), **typed: object
-) -> list[str | None]:
+def named(
+    nodes: list[dict[str, object]], *hosts: InspectedHost, stored: Sequence[KnownHost] = (), **typed: object
+) -> list[NamedHost]:
     membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda: stored)
     membership.rows.return_value = nodes
     given = {
@@ -58,8 +53,13 @@ def chosen(
         "untag": (),
         **typed,
     }
-    asyncio.run(choose_settings(works, membership, given))
-    return [work.settings and work.settings.name for work in works]
+    return asyncio.run(choose_settings(hosts, membership, given))
+
+
+def chosen(nodes: list[dict[str, object]], *hosts: InspectedHost, **typed: Any) -> list[str | None]:
+    """Returns the name of each host; None for one that has failed."""
+    names = {each.host: each.settings.name for each in named(nodes, *hosts, **typed)}
+    return [None if each.task.status else names[each] for each in hosts]
 
 
 @pytest.mark.parametrize(
@@ -81,10 +81,10 @@ def test_new_host_takes_the_name_of_its_node_that_is_away(
 
 def test_typed_name_is_free_if_its_node_is_away_and_brings_the_settings_of_that() -> None:
     assert chosen([node("db", 9, "alive")], host(1), name="db") == [None]
-    work, former = host(1), node("db", 9, kind="gateway", tags={"zone": "a", "rack": "1"}, max_role="observe")
-    assert chosen([former], work, name="db", tag={"rack": "2"}) == ["db"]
-    assert work.settings and (work.settings.kind, work.settings.max_role) == ("gateway", "observe")
-    assert work.settings.tags == {"zone": "a", "rack": "2"} and [each.id for each in work.former] == ["id-9"]
+    former = node("db", 9, kind="gateway", tags={"zone": "a", "rack": "1"}, max_role="observe")
+    (db,) = named([former], host(1), name="db", tag={"rack": "2"})
+    assert (db.settings.name, db.settings.kind, db.settings.max_role) == ("db", "gateway", "observe")
+    assert db.settings.tags == {"zone": "a", "rack": "2"} and [each.id for each in db.former] == ["id-9"]
 
 
 def test_name_on_record_stays_with_its_host_unless_another_one_runs_under_it() -> None:
@@ -102,6 +102,6 @@ def test_host_gets_its_settings_from_this_machine_while_no_host_that_knew_it_ans
         mesh="lab", name="db", id="id-1", login=SshLogin(to="ops@10.0.0.1", user="ops", python="")
     )
     last_seen = node("db", 1, "alive", kind="gateway", tags={"zone": "home"}, max_role="observe")
-    work = host(1)
-    assert chosen(answering, work, host(2), stored=updated([deployed], deployed, [last_seen])) == ["db", "pi"]
-    assert work.settings == Settings("lab", "db", "gateway", {"zone": "home"}, "observe")
+    db, other = named(answering, host(1), host(2), stored=updated([deployed], deployed, [last_seen]))
+    assert other.settings.name == "pi"
+    assert db.settings == Settings("lab", "db", "gateway", {"zone": "home"}, "observe")

@@ -23,7 +23,7 @@ from tests.tui.deploy.python_mirror import PythonMirror, archive_of, build_list,
 from tui.deploy.host_scripts import read_facts, read_libc, unpack_script
 from tui.deploy.python_archive import HostPython, bundled_python, python_from
 from tui.deploy.python_builds import LIST, choose_build, read_builds, shown
-from tui.deploy.python_choice import PythonChooser
+from tui.deploy.python_choice import Planner
 from tui.deploy.ssh_login import HostError
 
 
@@ -193,7 +193,7 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
         monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", mirror.url)
 
         def chosen(given: Any, **more: Any) -> HostPython:
-            chooser = PythonChooser(given, Home.open(tmp_path / "home"), print)
+            chooser = Planner(given, None, Home.open(tmp_path / "home"), print)
             return asyncio.run(chooser.choose(host(**more)))
 
         for given, more, bundled in (
@@ -224,7 +224,7 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
 
 def test_host_keeps_a_python_that_fits_when_none_can_be_fetched(tmp_path: Path) -> None:
     printed = list[str]()
-    chooser = PythonChooser(None, Home.open(tmp_path / "home"), printed.append)
+    chooser = Planner(None, None, Home.open(tmp_path / "home"), printed.append)
     brought = HostPython("3.13.1", "/opt/q/python/3.13.1-0a/bin/python3", True)
     assert asyncio.run(chooser.choose(host(python=OWN))).path == OWN["path"]
     assert asyncio.run(chooser.choose(host(python=OWN, brought_python=lambda: brought))) is brought

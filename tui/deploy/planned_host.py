@@ -1,0 +1,122 @@
+"""The fourth stage of a host in `qd deploy`: its Python and its version are packed, and can be installed."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from agent.process.systemd_unit import unit_text
+from tui.deploy.host_facts import NodeRow
+from tui.deploy.node_settings import NamedHost
+from tui.deploy.packages import Bundle
+from tui.deploy.python_archive import HostPython
+
+PROGRAMS = {"qd": "tui.cli", "quarterdeck": "tui.cli", "qd-agent": "agent.cli"}
+
+
+@dataclass(frozen=True)
+class PlannedHost(NamedHost):
+    """A host with all that it shall run after this command."""
+
+    python: HostPython
+    bundle: Bundle
+
+    # --- the plan
+
+    def unchanged_row(self) -> NodeRow | None:
+        """Returns the node's row if exactly this version runs there, undamaged, with these settings."""
+        stand, settings = self.host.stand, self.settings
+        row = stand["row"]
+        is_same = (
+            not self._missing()
+            and not stand["trial"]
+            and row is not None
+            and row["state"] in ("alive", "degraded", "draining")
+            and stand["configured"]
+            and settings.max_role in (None, row.get("max_role") or "admin")
+            and settings.bind in (None, stand["bind"] or "::")
+            and settings.metrics in (None, stand["metrics"] or "")
+            and (self.host.record or {}).get("unit") == self._unit()
+        )
+        return row if is_same else None
+
+    def plan_text(self) -> str:
+        """Returns what will happen to the host, and what it gets."""
+        return "; ".join(filter(None, (self._change_text(), self.copy_text())))
+
+    def _change_text(self) -> str:
+        host, settings = self.host, self.settings
+        what = f"{host.facts['os']}, {host.platform(self.python.version)}"
+        if not host.is_new:
+            same = host.stand["version"] == self.bundle.version
+            verb = "repaired" if same and (self._missing() or not host.stand["row"]) else "upgraded"
+            return f"{what}: node {settings.name} has version {host.number} and will be {verb}"
+        whose = f"a service of user {host.facts['user']}" if host.place.user else "a system service"
+        if host.sudo_obstacle:
+            whose += f", because {host.sudo_obstacle}"
+        kind = "" if settings.kind == "compute" else f", of kind {settings.kind}"
+        plan = f"{what}: will become node {settings.name} of {settings.mesh}{kind}, as {whose}"
+        if self.former and host.stand["blank"]:
+            plan += f". It takes the place of the former {settings.name}, with its kind and tags"
+        others = ", and ".join(host.other_nodes())
+        return f"{plan}. It will be one more node beside {others}" if others else plan
+
+    def copy_text(self) -> str:
+        """Returns what is copied to the host, and how much that is; an empty string if it has everything."""
+        missing = self._missing()
+        size = sum(path.stat().st_size for path in missing.values())
+        return f"gets {' and '.join(missing)} ({size / 1e6:.0f} MB)" if missing else ""
+
+    def _missing(self) -> dict[str, Path]:
+        """Returns the archives that the host has to get, by their names for people."""
+        found = {}
+        if self.python.archive is not None and not self.host.has_python(self.python):
+            found[f"Python {self.python.number}"] = self.python.archive.path
+        if self.host.stand["version"] != self.bundle.version or self.host.stand["damaged"]:
+            found[f"Quarterdeck {self.bundle.number}"] = self.bundle.archive
+        return found
+
+    def notes(self) -> list[str]:
+        """Returns warnings for the host's admin."""
+        own = (
+            f"the agent runs on the Python of {self.host.facts['os']}, which an upgrade of the system may replace; "
+            f"`qd deploy --python bundled {self.host.name}` gives it its own"
+        )
+        return ([] if self.python.bundled else [own]) + self.host.notes()
+
+    # --- steps
+
+    async def put(self) -> None:
+        """Copies the version to the host, beside the running one."""
+        await self._order("put", self.bundle.archive, programs=PROGRAMS)
+
+    async def check_bind(self) -> None:
+        """Raises HostError if the host has no address for the `bind` that was typed."""
+        if self.settings.bind is not None:
+            await self._order("check_bind", bind=self.settings.bind)
+
+    async def damaged_keys(self) -> list[str]:
+        """Returns the paths of the mesh's keys that are missing or damaged there."""
+        return list(await self._order("damaged_keys", mesh=self.settings.mesh))
+
+    async def join(self, admission: bytes, damaged: Sequence[str] = ()) -> None:
+        """Joins the mesh; with `damaged` again, to replace these key files."""
+        await self._order("join", admission + b"\n", mesh=self.settings.mesh, damaged=damaged)
+
+    async def run(self) -> NodeRow:
+        """Starts the version and returns its node's row. HostError if the node isn't alive in time, or an upgrade
+        fails its self-test; the version before runs again then."""
+        settings = vars(self.settings)
+        row: NodeRow = await self._order("run", attempt=secrets.token_hex(8), unit=self._unit(), **settings)
+        return row
+
+    def _unit(self) -> str:
+        return unit_text(self.settings.arguments(), self.host.place)
+
+    async def _order(self, do: str, payload: bytes | Path = b"", **more: Any) -> Any:
+        return await self.host.order(
+            do, payload, python=self.python.record(), version=self.bundle.version, **more
+        )
