@@ -38,6 +38,7 @@ LEAST = Version("0.2.0.dev0")
 """The first release that tells systemd when it is ready."""
 HOST_EXTRAS = ("nats",)
 """Extras that an agent uses. `fido2` serves only the keys of operators."""
+STORE = ".packages"
 FETCH_LIMIT_S = 600.0
 ARCHIVES_KEPT = 12
 COMPRESSION = 4
@@ -83,8 +84,8 @@ def this_machine() -> Platform:
 def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str = "") -> Bundle:
     """Returns the archive for a platform, and builds it unless it exists. LocalError names what is missing and how to
     get it. `python`: the name of the Python that is brought, so that another one makes another version."""
-    store = home.state / ".packages"
-    found = gathered(machine, store / machine.word, wheels)
+    store = home.state / STORE
+    found = packages_for(machine, home, wheels)
     number = found[DISTRIBUTION].version
     if Version(number) < LEAST:
         raise LocalError(
@@ -109,6 +110,11 @@ def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str =
         for old in sorted(store.glob("*.tar.gz"), key=lambda path: path.stat().st_mtime)[:-ARCHIVES_KEPT]:
             old.unlink(missing_ok=True)
     return Bundle(number, version, archive)
+
+
+def packages_for(machine: Platform, home: Home, wheels: Path | None) -> dict[str, Package]:
+    """Returns the packages for a platform, with the home's earlier downloads. LocalError if one can't be had."""
+    return gathered(machine, home.state / STORE / machine.word, wheels)
 
 
 def gathered(machine: Platform, cache: Path, wheels: Path | None) -> dict[str, Package]:
@@ -288,7 +294,7 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
             "--quiet",
             "--upgrade",
         ]
-        command += [*only, *platforms]
+        command += [*only, *platforms, "--retries=1"]  # without internet, five take up to 90 s
     elif uv is not None:
         command = [uv, "pip", "install", "--quiet", *only, "--python-platform", _uv_platform(machine)]
     else:

@@ -9,7 +9,6 @@ import hashlib
 import io
 import os
 import re
-import sys
 import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ from agent.process.home import Home
 from agent.process.system.interpreter import BROUGHT_MARK
 from discovery.errors import LocalError
 from tui.deploy.host_facts import LEAST
-from tui.deploy.python_builds import choose_build, download, list_builds, uv_setting
+from tui.deploy.python_builds import Build, download, uv_setting
 
 if TYPE_CHECKING:
     from tui.deploy.host_facts import PythonRecord
@@ -62,16 +61,12 @@ class PythonArchive:
         return int(major), int(minor)
 
 
-def bundled_python(arch: str, libc: str, home: Home, say: Callable[[str], None]) -> PythonArchive:
-    """Returns the newest build for such hosts, downloaded once. It is of the version that runs here if there is one: then
-    the packages of this machine fit, too."""
-    build = choose_build(list_builds(), arch, libc, sys.version_info[1])
-    if build is None:
-        raise LocalError(f"there is no build of Python for {arch} with {libc}")
+def bundled_python(build: Build, home: Home, say: Callable[[str], None]) -> PythonArchive:
+    """Returns a build packed for hosts, downloaded once."""
     store = _store(home)
     if build.sha256 and (found := _packed(store, build.sha256[:8])):
         return found
-    say(f"fetching Python {build.number} for {arch}, once")
+    say(f"fetching Python {build.number} for {build.arch}, once")
     cache = uv_setting("python_cache_dir")
     archive = download(build, Path(cache).expanduser() if cache else store)
     try:

@@ -9,24 +9,28 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import ssl
 import sys
 import tomllib
 import urllib.request
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
 from typing import IO
 from urllib.error import HTTPError
 from urllib.parse import unquote, urlsplit, urlunsplit
 
+from agent.process.system.root_certificates import roots_of_curl, trust
 from discovery.errors import LocalError
 from tui.deploy.host_facts import LEAST
 
 LIST = Path(__file__).with_name("pythons.json")
 SOURCE = "https://github.com/astral-sh/python-build-standalone/releases/download"
 """The part of a build's address that UV_PYTHON_INSTALL_MIRROR replaces."""
+AGENT_PYTHON = (3, 13)
+"""The Python that agents get, and that the tests on hosts use. An agent takes 9 MB more on 3.14."""
 LIBCS = {"gnu": "glibc", "musl": "musl"}
 ARCHES = ("x86_64", "aarch64")
 SILENCE_S = 20.0
@@ -43,7 +47,7 @@ class Build:
     libc: str
     url: str
     sha256: str | None
-    entry: Mapping[str, object]
+    entry: Mapping[str, object] = field(compare=False)
     """Its entry in uv's format."""
 
     @property
@@ -160,7 +164,10 @@ def open_url(url: str) -> IO[bytes]:
     proxies = urllib.request.getproxies()
     if every := proxies.get("all"):
         proxies = {"http": every, "https": every, **proxies}
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
+    trust(context := ssl.create_default_context(), roots_of_curl())
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler(proxies), urllib.request.HTTPSHandler(context=context)
+    )
     try:
         found: IO[bytes] = opener.open(request, timeout=SILENCE_S)
         return found

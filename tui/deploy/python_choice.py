@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,9 +13,10 @@ from discovery.errors import LocalError
 from tui.deploy.host_scripts import Facts
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.node_settings import NamedHost
-from tui.deploy.packages import bundle_for
+from tui.deploy.packages import bundle_for, packages_for
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.python_archive import HostPython, PythonArchive, bundled_python, python_from
+from tui.deploy.python_builds import AGENT_PYTHON, Build, choose_build, list_builds
 from tui.deploy.ssh_login import HostError
 
 BUNDLED, SYSTEM = "bundled", "system"
@@ -83,10 +85,37 @@ class Planner:
             found, least = (".".join(map(str, each)) for each in (version, OLDEST_GLIBC))
             raise HostError(f"{host.facts['os']}: has glibc {found}, and {least} or newer is needed")
         if self._path is None:
-            return await self._once(bundled_python, arch, libc, self._home, self._say)
+            return await self._bundled(host)
         archive = await self._once(python_from, self._path, self._home)
         if (archive.arch, archive.libc) != (arch, libc):
             raise HostError(
                 f"{self._path}: has Python for {archive.arch} with {archive.libc}, and the host is {arch} with {libc}"
             )
         return archive
+
+    async def _bundled(self, host: InspectedHost) -> PythonArchive:
+        """Returns AGENT_PYTHON. Where that or its packages can't be had, the version that runs here, which the packages of
+        this machine fit."""
+        arch, (libc, _) = host.facts["machine"], host.facts["libc"]
+        builds = await self._once(list_builds)
+        wanted = choose_build(builds, arch, libc, AGENT_PYTHON[1])
+        other = choose_build(builds, arch, libc, sys.version_info[1])
+        if wanted is None or other is None:
+            raise LocalError(f"there is no build of Python for {arch} with {libc}")
+        why = "the list of builds lacks it"
+        if wanted.version[:2] == AGENT_PYTHON:
+            if wanted == other:
+                return await self._fetch(wanted)
+            try:
+                await self._once(packages_for, host.platform(AGENT_PYTHON), self._home, self._wheels)
+                return await self._fetch(wanted)
+            except LocalError as error:
+                why = str(error)
+        archive = await self._fetch(other)
+        self._say(
+            f"{host.name}: uses Python {archive.number}, because 3.{AGENT_PYTHON[1]} can't be had: {why}"
+        )
+        return archive
+
+    async def _fetch(self, build: Build) -> PythonArchive:
+        return await self._once(bundled_python, build, self._home, self._say)

@@ -20,9 +20,10 @@ from agent.process.home import Home
 from discovery.errors import LocalError
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import PythonMirror, archive_of, build_list, elf, python_files, use_list
+from tests.tui.deploy.test_deploy import inspected, wheel
 from tui.deploy.host_scripts import read_facts, read_libc, unpack_script
 from tui.deploy.python_archive import HostPython, bundled_python, python_from
-from tui.deploy.python_builds import LIST, choose_build, read_builds, shown
+from tui.deploy.python_builds import AGENT_PYTHON, LIST, choose_build, list_builds, read_builds, shown
 from tui.deploy.python_choice import Planner
 from tui.deploy.ssh_login import HostError
 
@@ -80,8 +81,8 @@ def test_build_is_fetched_once_from_a_mirror_with_a_login(
     monkeypatch.setenv("UV_PYTHON_CACHE_DIR", str(tmp_path / "cache"))
     with PythonMirror(data) as mirror:
         monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", mirror.url)
-        found = bundled_python("x86_64", "glibc", home, printed.append)
-        assert bundled_python("x86_64", "glibc", home, printed.append) == found
+        found = bundled_python(list_builds()[0], home, printed.append)
+        assert bundled_python(list_builds()[0], home, printed.append) == found
     assert (found.number, found.version, found.arch, found.libc) == ("3.11.9", (3, 11), "x86_64", "glibc")
     assert printed == ["fetching Python 3.11.9 for x86_64, once"]
     name = "cpython-3.11.9%2B20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
@@ -102,12 +103,12 @@ def test_failed_download_leaves_nothing_and_names_no_password(
         for url, why in ((mirror.url, "its hash is wrong"), (mirror.url.replace("ops1", "ops2"), "401 ")):
             monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", url)
             with pytest.raises(LocalError, match=why) as caught:
-                bundled_python("x86_64", "glibc", home, print)
+                bundled_python(list_builds()[0], home, print)
             assert f"http://127.0.0.1:{mirror.port}/builds/" in str(caught.value) and "p%3A" not in str(
                 caught.value
             )
     with pytest.raises(LocalError, match="Connection refused"):
-        bundled_python("x86_64", "glibc", home, print)
+        bundled_python(list_builds()[0], home, print)
     assert [*(home.state / ".packages" / "python").iterdir()] == []
     assert shown("https://a:b@host/x?token=1#y") == "https://host/x"
 
@@ -124,9 +125,9 @@ def test_settings_of_uv_toml_count_unless_a_variable_is_set(
             f'python-install-mirror = "{mirror.url}"\npython-downloads-json-url = "{builds}"\n'
         )
         with pytest.raises(LocalError, match=r"missing\.json"):
-            bundled_python("x86_64", "glibc", Home.open(tmp_path / "home"), print)
+            bundled_python(list_builds()[0], Home.open(tmp_path / "home"), print)
         monkeypatch.delenv("UV_PYTHON_DOWNLOADS_JSON_URL")
-        assert bundled_python("x86_64", "glibc", Home.open(tmp_path / "home"), print).number == "3.11.9"
+        assert bundled_python(list_builds()[0], Home.open(tmp_path / "home"), print).number == "3.11.9"
 
 
 @pytest.mark.parametrize("kind", ["archive", "folder", "python folder"])
@@ -220,6 +221,40 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
         (tmp_path / "it.tar.gz").write_bytes(data)
         with pytest.raises((HostError, LocalError), match=why):
             chosen(given, **more)
+
+
+@pytest.mark.skipif(
+    sys.version_info[:2] == AGENT_PYTHON, reason="the packages of this machine fit the agent's Python"
+)
+@pytest.mark.parametrize(
+    ("lacking", "why"),
+    [
+        ("", ""),
+        ("wheel", "no wheel for Python 3.13"),
+        ("download", "No such file"),
+        ("build", "the list of builds lacks it"),
+    ],
+)
+def test_host_gets_python_3_13_or_else_that_of_this_machine_with_the_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str, why: str
+) -> None:
+    here, builds, printed = f"3.{sys.version_info[1]}.1", {}, list[str]()
+    for number in (here, "3.13.2", "3.30.0"):
+        (file := tmp_path / f"{number}.tar.gz").write_bytes(archive_of(python_files(number)))
+        if (lacking, number) != ("build", "3.13.2"):
+            builds |= build_list(file.read_bytes(), number, url=file.as_uri())
+    monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", use_list(tmp_path, builds))
+    if lacking == "download":
+        (tmp_path / "3.13.2.tar.gz").unlink()
+    wheel(tmp_path, "quarterdeck-0.9.0", "py3-none-any", "one")
+    for minor in (sys.version_info[1], *[13] * (lacking != "wheel")):
+        wheel(tmp_path, "one-1.0", f"cp3{minor}-cp3{minor}-manylinux_2_17_x86_64")
+    planner = Planner(None, tmp_path, Home.open(tmp_path / "home"), printed.append)
+    assert asyncio.run(planner.choose(inspected("web", {}))).number == (here if lacking else "3.13.2")
+    said = [line for line in printed if not line.startswith("fetching")]
+    assert [line.startswith(f"web: uses Python {here}, ") and why in line for line in said] == [True] * bool(
+        lacking
+    )
 
 
 def test_host_keeps_a_python_that_fits_when_none_can_be_fetched(tmp_path: Path) -> None:
