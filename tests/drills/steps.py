@@ -12,12 +12,12 @@ from tests.certificates import self_signed
 from tests.drills.drill import Action
 from tests.drills.lab import HOSTS, Lab
 from tests.fleet.harness import wait_for
-from tests.hosts.downloads import run
+from tests.hosts.downloads import debian_template, run
+from tests.hosts.engines import DOCKER_SETTINGS, IMAGE, PODMAN_SETTINGS, PODMAN_STORAGE
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.patch_lab import WINDOW, shop
 from tests.hosts.receivers import MAIL_LOGIN
 from tests.hosts.repositories import AptRepository
-from tests.hosts.test_containers import SETTINGS, STORAGE
 from tests.hosts.test_deploy import build_release
 
 STATE = "/var/lib/quarterdeck"
@@ -164,24 +164,10 @@ TIMER = (
     write("/etc/systemd/system/dump.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1\n"),
 )
 
-IMAGE = """\
-mkdir /tmp/image; cd /tmp/image
-for file in /bin/sh /bin/sleep $(ldd /bin/sh /bin/sleep | grep -o '/[^ :]*'); do
-  mkdir -p ".$(dirname "$file")"; cp -L "$file" ".$file"
-done
-tar c . | {engine} import - box
-"""
-DOCKER_SETTINGS = {
-    "storage-driver": "vfs",
-    "iptables": False,
-    "bridge": "none",
-    "ip-forward": False,
-    "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 1024, "Soft": 1024}},
-}
 ENGINES: Mapping[str, Action] = {
     "podman": (
-        write("/etc/containers/containers.conf", f"{SETTINGS}service_timeout = 0\n"),
-        write("/etc/containers/storage.conf", STORAGE),
+        write("/etc/containers/containers.conf", f"{PODMAN_SETTINGS}service_timeout = 0\n"),
+        write("/etc/containers/storage.conf", PODMAN_STORAGE),
         "systemctl start podman.socket podman.service",
     ),
     "docker": (
@@ -215,6 +201,13 @@ def container(name: str, options: str, script: str = APP) -> Action:
         f"{name} run -d --name app --network none -v /srv/app:/srv/app {options} box /bin/sh -c '{script}'"
     )
     return engine(name), start, shown("services app", "running")
+
+
+def add_debian_13(lab: Lab) -> None:
+    """Deploys web-4, on which the further steps of the drill take place."""
+    (lab.host,) = lab.network.up("web-4", templates={"web-4": debian_template("trixie")})
+    lab.hosts.append(lab.host)
+    lab.operator.make_mesh("web-4")
 
 
 COMPOSE_PROJECT = (

@@ -119,7 +119,6 @@ SERVICES = [
           rings=service_failed("dump", "No such file")),
     *container_drills("podman"),
     *container_drills("docker"),
-    Drill("podman-5", not_yet=f"the hosts have Podman 4 ({PATCHES_ISSUE})"),
     Drill("dbus-hangs", do=freeze("dbus"), cure=thaw("dbus"),
           rings=not_watched("systemd, web-3", "answer", ASK_SYSTEMD_S + UNWATCHED_S)),
 ]
@@ -221,6 +220,8 @@ ORDINARY = [
           do=f"{s.COMPOSE} run --rm app /bin/sh -c 'sleep 8; exit 3' || test $? = 3", in_ci=True),
     Drill("podman-stop", prepare=s.container("podman", f"--restart always {s.OF_COMPOSE}"),
           do="podman stop -t 2 app", in_ci=True),
+    Drill("podman-5", prepare=(s.add_debian_13, s.container("podman", f"--restart always {s.OF_COMPOSE}", "sleep 9999")),
+          do="podman stop -t 2 app", verify=("podman --version | grep ' 5'", shown("services app", "stopped by somebody"))),
     Drill("docker-stopped", prepare=s.COMPOSE_PROJECT, do="systemctl stop docker", in_ci=True),
     Drill("reboot", spec=NGINX, do=s.reboot, in_ci=True),
     Drill("empty-window", prepare=s.package_upgrade(None), do=s.open_window(), verify=shown("jobs", "done"), in_ci=True),

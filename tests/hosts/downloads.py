@@ -15,13 +15,16 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from tomllib import loads
 
 ROOT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("QD_TEST_HOSTS", "/var/tmp/quarterdeck-hosts"))
-SUITE, PYTHON = "bookworm", "3.11"
-"""The release of Debian and the version of its Python, which the agent's own Python has too."""
+SUITE, SUITE_PYTHON = "bookworm", "3.11"
+"""The usual release of Debian and the version of its Python, which the operator's machine has."""
+PYTHON = "3.13"
+"""The agent's own Python. Not imported from `tui.deploy`, so that this module runs without any package."""
 PACKAGES = (
     "systemd,systemd-sysv,libpam-systemd,dbus,openssh-server,iproute2,procps,python3,sudo,nginx-light,nftables,"
     "podman,runc,containernetworking-plugins"
@@ -64,9 +67,9 @@ def debian_template(suite: str = SUITE) -> Path:
     return made_once(folder_for(suite, PACKAGES), make)
 
 
-def _packages(name: str, wanted: tuple[str, ...]) -> Path:
+def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE) -> Path:
     """Returns a folder with the .deb files that a host lacks to run these packages."""
-    template = debian_template()
+    template = debian_template(suite)
 
     def make(folder: Path) -> None:
         for each in ("partial", "lists/partial"):
@@ -93,10 +96,11 @@ def dnf_packages() -> Path:
     return _packages("dnf", DNF_PACKAGES)
 
 
-def drill_programs() -> Path:
+def drill_programs(suite: str = SUITE) -> Path:
     """Returns a layer for the template with the files of Docker, Compose, a FUSE server and a name server. None of them
     starts by itself."""
-    packages = _packages("drill-packages", DRILL_PACKAGES)
+    client = () if suite == SUITE else ("docker-cli",)  # a package of its own since Debian 13
+    packages = _packages("drill-packages", DRILL_PACKAGES + client, suite)
 
     def make(folder: Path) -> None:
         folder.mkdir()
@@ -110,7 +114,7 @@ def drill_programs() -> Path:
     return made_once(folder_for("drill-programs", packages.name), make)
 
 
-def agent_python() -> Path:
+def agent_python(version: str = PYTHON) -> Path:
     """Returns a folder with conda-forge's Python: as `python/`, and as `python.tar.gz` in the layout of uv's builds.
 
     It stands for the build that `qd deploy` downloads: both are made for old C libraries, and lack the same calls.
@@ -125,13 +129,13 @@ def agent_python() -> Path:
             folder / "python",
             "-c",
             "conda-forge",
-            f"python={PYTHON}",
+            f"python={version}",
             "pip",
         )
         parts = ("python/bin", "python/lib", "python/include")
         run("tar", "--exclude=*.pyc", "-czf", "python.tar.gz", *parts, cwd=folder)
 
-    return made_once(CACHE / f"python-{PYTHON}", make)
+    return made_once(CACHE / f"python-{version}", make)
 
 
 def receiver_programs() -> Path:
@@ -144,7 +148,8 @@ def receiver_programs() -> Path:
 
 
 def dependency_wheels() -> Path:
-    """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt."""
+    """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt:
+    for the operator's Python and for the agent's."""
     pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
     wanted = loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
 
@@ -152,12 +157,20 @@ def dependency_wheels() -> Path:
         folder.mkdir()
         (folder / "pins.txt").write_text(pins)
         pip = (agent_python() / "python/bin/python3", "-m", "pip")
-        run(*pip, "download", "--only-binary=:all:", "-c", "pins.txt", "pip", *wanted, cwd=folder)
+        for version in (SUITE_PYTHON, PYTHON):
+            only = ("--only-binary=:all:", f"--python-version={version}")
+            run(*pip, "download", *only, "-c", "pins.txt", "pip", *wanted, cwd=folder)
 
-    return made_once(folder_for("wheels", f"{PYTHON} {pins} {wanted}"), make)
+    return made_once(folder_for("wheels", f"{SUITE_PYTHON} {PYTHON} {pins} {wanted}"), make)
 
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
-        downloads = (dnf_packages, drill_programs, dependency_wheels, receiver_programs)
+        downloads = (
+            dnf_packages,
+            drill_programs,
+            partial(drill_programs, "trixie"),
+            dependency_wheels,
+            receiver_programs,
+        )
         list(pool.map(lambda download: download(), downloads))

@@ -7,28 +7,13 @@ from typing import Any
 import pytest
 
 from tests.fleet.harness import wait_for
+from tests.hosts.engines import FILES, IMAGE
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
-SETTINGS = """\
-[containers]
-pids_limit = 0
-default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
-[engine]
-cgroup_manager = "cgroupfs"
-runtime = "runc"
-"""
-"""A container within a container may neither raise limits nor make groups through systemd."""
-STORAGE = '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n'
-IMAGE = """\
-set -e
-mkdir /tmp/image && cd /tmp/image
-for file in /bin/sh /bin/sleep $(ldd /bin/sh /bin/sleep | grep -o '/[^ :]*'); do
-  mkdir -p ".$(dirname "$file")"; cp -L "$file" ".$file"
-done
-tar c . | podman import - box
+CONTAINERS = """\
 slow='trap "sleep 3; exit 1" TERM; while :; do sleep 0.1; done'
 podman run -d --name slow --stop-timeout 60 box /bin/sh -c "$slow"
 podman run -d --name deaf --stop-timeout 1 box /bin/sleep 1000
@@ -42,9 +27,9 @@ SPEC = "\n".join(f'[[daemon]]\nname = "{name}"\ncontainer = "{name}"' for name i
 def host(operator: Operator) -> NspawnHost:
     """Returns web-1, deployed, with three adopted containers."""
     (host,) = operator.network.up("web-1")
-    host.write("etc/containers/containers.conf", SETTINGS)
-    host.write("etc/containers/storage.conf", STORAGE)
-    host.output(IMAGE)
+    for name, text in FILES.items():
+        host.write(name, text)
+    host.output(f"set -e\n{IMAGE.format(engine='podman')}{CONTAINERS}")
     operator.make_mesh("web-1")
     operator.apply(SPEC)
     wait_for(lambda: states(operator) == ["running"] * 3, "all containers are adopted", 30)
