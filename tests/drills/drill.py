@@ -21,7 +21,7 @@ Action = str | Callable[[Lab], object] | tuple["Action", ...]
 NOT_WATCHED_S = 20
 SHORT_WAIT = f'[[alert]]\nname = "not watched"\nfor = {NOT_WATCHED_S}\n'
 """The only `for` that is shortened, and only for the troubles that ring this alert."""
-EVENTS = ("unplanned reboot", "undo failed", "out of memory")
+EVENTS = ("unplanned reboot", "undo failed", "out of memory", "patch report")
 LATE_S = 60
 """How long after its bound a message is still awaited, to tell a late one from none."""
 END_S = 150

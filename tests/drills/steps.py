@@ -328,6 +328,22 @@ def package_upgrade(files: Mapping[str, str] | None) -> Action:
     return publish
 
 
+BUILD_INITRD = "head -c 1M /dev/zero >/boot/initrd.img || { echo 'E: mkinitramfs failure'; exit 1; }"
+
+
+def sources_fail_for(days: int) -> Action:
+    """Moves the first failure of each failing source that far into the past."""
+
+    def age(lab: Lab) -> None:
+        (path,) = (lab.host.root / STATE.lstrip("/")).glob("state/*/refresh.json")
+        refresh = json.loads(path.read_text())
+        for source in refresh["failed"]:
+            source["since_ms"] -= days * 86_400_000
+        path.write_text(json.dumps(refresh))
+
+    return age
+
+
 def shop_with_script(script: str) -> dict[str, str]:
     return {**shop("2"), "DEBIAN/postinst": f"#!/bin/sh\n{script}\n"}
 
