@@ -11,7 +11,7 @@ import msgspec
 
 from agent.checks.pages import ask_pages, page_of
 from agent.context.node_context import NodeContext
-from agent.core.lists.checks import CHECKS, UP, ListedCheck
+from agent.core.lists.checks import CHECKS, NO_KEEPER, UP, ListedCheck
 from agent.core.lists.listing import Listing, Note, Query, Unread
 from agent.core.ops.endpoint import parse_check_url
 from agent.mesh.federation.fanout import Fanout
@@ -175,9 +175,12 @@ class CheckManager:
 
     # --- for jobs
 
-    async def up_urls(self) -> list[str]:
-        """Returns the names of the checks with a `url` that are up."""
-        return [row.name for row in await self.rows() if row.state == UP and row.kind != "heartbeat"]
+    async def up_urls(self) -> list[str] | None:
+        """Returns the names of the checks with a `url` that are up; None if no keeper answers."""
+        rows = [row for row in await self.rows() if row.kind != "heartbeat"]
+        return (
+            None if any(row.reason == NO_KEEPER for row in rows) else [r.name for r in rows if r.state == UP]
+        )
 
     async def probe_again(self, names: Collection[str]) -> dict[str, str]:
         """Has these checks probed at once. Returns why each that didn't succeed has failed, by its name."""

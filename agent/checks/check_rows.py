@@ -12,6 +12,7 @@ from agent.core.lists.checks import (
     CONNECT,
     DOWN,
     NAME,
+    NO_KEEPER,
     TLS,
     UNKNOWN,
     UP,
@@ -148,14 +149,13 @@ def _fault(standing: Standing, names_at: Callable[[], dict[Place | None, list[st
 
 def unjudged_rows(keeper: Keeper, query: Query) -> list[ListedCheck]:
     """Returns the rows of a node that reaches no keeper."""
-    reason = "no host that keeps the checks answers"
     return [
         ListedCheck(
             name=name,
             kind=standing.kind,
             target=standing.target_text,
             state=UNKNOWN,
-            reason=reason,
+            reason=NO_KEEPER,
             lost=True,
         )
         for name, standing in keeper.standings.items()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import msgspec
 
 from agent.checks.check_manager import CheckManager
+from agent.core.lists.checks import NO_KEEPER
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.services import SERVICES, ListedService
 from agent.host.services.failing import CALM_MS
@@ -22,7 +23,7 @@ from agent.host.services.systemd_dbus import find_buses, open_systemd
 from agent.host.services.unit_details import waits_at_its_socket
 from agent.jobs.as_before import NAMES_MAX, WELL, Lack, SeenService, find_lacks, has_settled, unsettled_text
 from agent.jobs.round_state import RoundState
-from agent.mesh.federation.fanout import Fanout
+from agent.mesh.federation.fanout import Answers, Fanout
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
@@ -54,10 +55,16 @@ class JobHealth:
         if silent:
             return silent
         well = [each for each in seen if each.enabled and each.is_well and not each.is_unsteady]
-        elsewhere = await self._count_daemons(batch, 0, None, CALM_MS)
-        state.daemons = {each.name: elsewhere[each.name] for each in well if each.kind == "daemon"}
+        daemons = [each.name for each in well if each.kind == "daemon"]
+        answers = await self._ask_daemons(batch) if daemons else Answers()
+        if answers.missing.silent:
+            return [Lack(name, "not answering") for name in sorted(answers.missing.silent)]
+        if (checks := await self._checks.up_urls()) is None:
+            return [Lack("checks", f"not read ({NO_KEEPER})")]
+        elsewhere = _count_daemons(answers, 0, None, CALM_MS)
+        state.daemons = {name: elsewhere[name] for name in daemons}
         state.ports = {each.key: sorted(each.own_ports) for each in well if each.own_ports}
-        state.checks = await self._checks.up_urls()
+        state.checks = checks
         state.by_hand = sorted(each.name for each in seen if each.by_hand)
         state.services = sorted(each.key for each in well if each.kind != "daemon")
         return []
@@ -78,7 +85,7 @@ class JobHealth:
         for since_ms, what in ((0, "not running as before"), (settle_ms, unsettled_text(settle_ms))):
             if not state.daemons.keys() - named:
                 break
-            elsewhere = await self._count_daemons(batch, since_ms, _turn_ms(state))
+            elsewhere = _count_daemons(await self._ask_daemons(batch), since_ms, _turn_ms(state))
             for name, before in state.daemons.items():
                 if name not in named and (name in here) + elsewhere[name] < 1 + before:
                     found.append(Lack(name, what, settling=since_ms > 0))
@@ -115,7 +122,7 @@ class JobHealth:
 
     async def troubles_elsewhere(self, names: Collection[str]) -> list[str]:
         """Says where and why these daemons are not well on other nodes. The fault of a failed turn may lie there."""
-        answers = await self._fanout.ask(self._fanout.live_members(), DAEMONS.own_method, {}, COUNT_S)
+        answers = await self._ask_daemons(())
         return [
             f"{row.name} on {member.record.name}: {row.reason}"
             for member, listed in answers.rows()
@@ -124,20 +131,9 @@ class JobHealth:
             if row.state != "running" or row.health not in WELL
         ][:NAMES_MAX]
 
-    async def _count_daemons(
-        self, without: Collection[str], settle_ms: int, turn_ms: int | None, crashed_ms: int = 0
-    ) -> Counter[str]:
-        """Returns by name how many other nodes run each daemon well, without these hosts. `crashed_ms` takes the place of
-        `settle_ms` for a copy that has crashed before."""
+    async def _ask_daemons(self, without: Collection[str]) -> Answers:
         others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
-        answers = await self._fanout.ask(others, DAEMONS.own_method, {}, COUNT_S)
-        return Counter(
-            row.name
-            for row in DAEMONS.parse(row for _, row in answers.rows())
-            if (row.state, row.intent) == ("running", "run")
-            and row.health in WELL
-            and has_settled(row.age_ms, crashed_ms if row.restarts and crashed_ms else settle_ms, turn_ms)
-        )
+        return await self._fanout.ask(others, DAEMONS.own_method, {}, COUNT_S)
 
     async def _look(self) -> tuple[list[SeenService], list[Lack]]:
         """Returns the services of this host, and the sources that gave no answer. Adopted services are daemons."""
@@ -148,6 +144,20 @@ class JobHealth:
             Lack(each.source, f"not read ({each.reason})") for each in report.unread if not each.is_absent
         ]
         return [_seen(row, ports.get(_key(row), NO_PORTS)) for row in rows if not row.wanted_as], silent
+
+
+def _count_daemons(
+    answers: Answers, settle_ms: int, turn_ms: int | None, crashed_ms: int = 0
+) -> Counter[str]:
+    """Returns by name how many nodes run each daemon well. `crashed_ms` takes the place of `settle_ms` for a copy that has
+    crashed before."""
+    return Counter(
+        row.name
+        for row in DAEMONS.parse(row for _, row in answers.rows())
+        if (row.state, row.intent) == ("running", "run")
+        and row.health in WELL
+        and has_settled(row.age_ms, crashed_ms if row.restarts and crashed_ms else settle_ms, turn_ms)
+    )
 
 
 async def _lacks_of(state: RoundState, seen: Sequence[SeenService], settle_ms: int) -> list[Lack]:
