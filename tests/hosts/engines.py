@@ -1,5 +1,7 @@
-"""Settings and an image for Podman and Docker on a test host. A container within a container may neither raise limits nor make groups through
-systemd."""
+"""Settings and an image for Podman and Docker on a test host.
+
+A container within a container may neither raise limits nor make groups through systemd.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,12 @@ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
 cgroup_manager = "cgroupfs"
 runtime = "runc"
 """
-PODMAN_STORAGE = '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n'
+PODMAN_STORAGE = """\
+[storage]
+driver = "vfs"
+runroot = "/run/containers/storage"
+graphroot = "/var/lib/containers/storage"
+"""
 DOCKER_SETTINGS = {
     "storage-driver": "vfs",
     "iptables": False,

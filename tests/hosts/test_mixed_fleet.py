@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
 
 class Case(NamedTuple):
-    """A container, what is done to it on its host, and the verdict: its state, True if it rings, and a part of its reason."""
+    """A container, what is done to it, and the verdict: its state, True if it rings, and a part of its reason."""
 
     script: str
     settings: dict[str, Any]
@@ -36,6 +36,7 @@ CRASHES = "while test ! -e /srv/app/broken; do sleep 1; done; sleep 1; exit 2"
 ALWAYS = {"restart": "always"}
 CHECK = {"healthcheck": {"test": "test ! -e /srv/app/broken", "interval": "3s", "retries": 1}}
 STOP, KILL = "{engine} stop -t 1 {name}", "kill -KILL $({engine} inspect -f '{{{{.State.Pid}}}}' {name})"
+RUN_ONCE = "! {compose} run -T --name {name} crashed /bin/sh -c 'exit 3'"
 CASES = {
     "stopped": Case(RUNS, ALWAYS, STOP, "stopped", False, "stopped by somebody"),
     "stopped-with-error": Case("trap 'exit 1' TERM; sleep 9999 & wait", {}, STOP, "stopped", False, "stopped by somebody"),
@@ -45,7 +46,7 @@ CASES = {
     "crash-loop": Case(CRASHES, ALWAYS, "", None, True, "exit status 2"),
     "unhealthy": Case(RUNS, CHECK, "", "running", True, "its health check fails"),
     "recreated": Case(RUNS, ALWAYS, "{compose} up -d -t 1 --force-recreate recreated", "running", False),
-    "one-off": Case("", {}, "! {compose} run -T --name {name} crashed /bin/sh -c 'exit 3'", "failed", False, "exit status 3"),
+    "one-off": Case("", {}, RUN_ONCE, "failed", False, "exit status 3"),
 }  # fmt: skip
 SUITES = {"deb-12": "bookworm", "deb-13": "trixie"}
 SOCKETS = {"podman": "/run/podman/podman.sock", "docker": "/run/docker.sock"}
