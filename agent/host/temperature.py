@@ -7,6 +7,8 @@ import re
 import time
 from pathlib import Path
 
+from agent.host.sysfs import entries, read_word
+
 SYS_CLASS = Path("/sys/class")
 FIND_EVERY_S = 60.0
 PLAUSIBLE_C = (-40.0, 150.0)
@@ -17,14 +19,6 @@ _PROCESSOR = re.compile(
 """Names of the drivers and thermal zones that measure a processor."""
 
 
-def read_word(path: Path) -> str:
-    """Returns the text of a file of sysfs; an empty string if it can't be read."""
-    try:
-        return path.read_bytes().decode("ascii", "replace").strip()
-    except OSError:
-        return ""
-
-
 def read_celsius(path: Path) -> float | None:
     """Returns the temperature in a file that has thousandths of a degree; None unless it is plausible."""
     with contextlib.suppress(ValueError, OverflowError):
@@ -32,14 +26,6 @@ def read_celsius(path: Path) -> float | None:
         if celsius and PLAUSIBLE_C[0] < celsius < PLAUSIBLE_C[1]:
             return round(celsius, 1)
     return None
-
-
-def entries(folder: Path, pattern: str) -> list[Path]:
-    """Returns the matching entries of a folder of sysfs in their order, `temp2` before `temp10`."""
-    try:
-        return sorted(folder.glob(pattern), key=lambda path: (len(path.name), path.name))
-    except OSError:
-        return []
 
 
 class ProcessorTemperature:

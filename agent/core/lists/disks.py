@@ -32,6 +32,8 @@ _TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"
 """Words for the states that the name of the built-in alert doesn't say."""
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
 _ALWAYS_FULL = "If it is always this full: `qd ack` keeps it quiet until it gets worse"
+WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
+"""The reason of a missing file system that is no pool."""
 _ON_PURPOSE = "If you have unmounted it on purpose: add noauto to its line in /etc/fstab"
 NO_ROOM_BYTES = 1 << 30
 """With less than this and less than 1 % left, a full file system is worse. `agent.host.disks.space` says when it is full."""
@@ -87,7 +89,7 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
     left = NO_ROOM_BYTES if disk.free_bytes is None else disk.free_bytes
     has_nothing_left = state == FULL and left < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
     looks_inside = state not in _TITLES and disk.mount.startswith("/")
-    is_in_fstab = state == MISSING and "fstab" in (disk.reason or "")
+    is_in_fstab = disk.reason == WANTED_BY_FSTAB
     cause = disk.dataset_id or group
     if is_in_fstab and (disk.device or "").startswith("/dev/"):  # the subvolumes of one disk
         cause = f"{disk.machine or disk.node_id} {disk.device}"

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from agent.core.lists.disks import WANTED_BY_FSTAB
 from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
 from agent.process.host_text import host_text
 
@@ -119,4 +120,4 @@ def why_missing(seen: Seen) -> str:
         return "it was active before this boot; see `lvs`"
     if seen.is_pool:
         return "it was not exported, and is not imported; see `zpool import`"
-    return "fstab wants it mounted; what is written there now fills the disk below"
+    return WANTED_BY_FSTAB

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.disk_lines import DiskLines
-from agent.host.temperature import entries, read_word
+from agent.host.sysfs import entries, read_word
 from agent.process.system.mounts import Mount
 
 ZFS_POOLS = "proc/spl/kstat/zfs"

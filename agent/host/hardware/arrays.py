@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 from agent.host.hardware.members import Member, MemberCounts
 from agent.host.hardware.readings import STOPPED, Device, KnownArray, Verdict
 from agent.host.hardware.signs import MDSTAT
-from agent.host.temperature import entries, read_word
+from agent.host.sysfs import entries, read_word
 from discovery.wording import some_names
 
 _HEAD = re.compile(r"^(md\S*) *: *(.*)\n?((?:[ \t]+\S.*\n?)*)", re.MULTILINE)

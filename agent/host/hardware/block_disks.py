@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agent.host.disks.block_devices import zfs_states
 from agent.host.hardware.drive_reports import VIRTUAL
 from agent.host.hardware.signs import BTRFS, DISK
-from agent.host.temperature import entries, read_word
+from agent.host.sysfs import entries, read_word
 from agent.process.system.mounts import Mount, read_mounts
 
 

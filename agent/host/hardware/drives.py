@@ -22,7 +22,7 @@ from agent.host.hardware.drive_reports import VIRTUAL, Found, Unreadable
 from agent.host.hardware.programs import output_of
 from agent.host.hardware.readings import DAY_MS, Device, Drive, Hardware, HardwareRequest
 from agent.host.hardware.signs import traffic_of
-from agent.host.temperature import read_word
+from agent.host.sysfs import read_word
 
 AT_ONCE = 16
 LEFT_ALONE_MS = 6 * 3_600_000

@@ -16,7 +16,7 @@ from agent.host.hardware.members import Member, MemberCounts
 from agent.host.hardware.programs import output_of
 from agent.host.hardware.readings import STOPPED, Device, Verdict, lost_members
 from agent.host.hardware.signs import BTRFS
-from agent.host.temperature import entries, read_word
+from agent.host.sysfs import entries, read_word
 from agent.process.host_text import host_text
 from discovery.wording import some_names
 

@@ -18,7 +18,8 @@ from agent.host.hardware.members import MemberCounts
 from agent.host.hardware.pools import read_btrfs_pools, read_zfs_pools
 from agent.host.hardware.readings import WEEK_MS, Device, Hardware, HardwareRequest
 from agent.host.hardware.volume_groups import read_volume_groups
-from agent.host.temperature import entries, read_celsius, read_word
+from agent.host.sysfs import entries, read_word
+from agent.host.temperature import read_celsius
 from agent.process.host_text import host_text
 
 LIMIT_S = 25.0

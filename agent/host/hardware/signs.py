@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from agent.host.disks.block_devices import ZFS_POOLS
-from agent.host.temperature import entries, read_word
+from agent.host.sysfs import entries, read_word
 
 MDSTAT, BTRFS = "proc/mdstat", "sys/fs/btrfs"
 DISK = re.compile(r"(?:[shv]d|xvd)[a-z]+|mmcblk\d+|(?P<nvme>nvme\d+)n\d+")

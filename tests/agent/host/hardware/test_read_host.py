@@ -264,6 +264,24 @@ def test_mirrored_volume_is_ok_only_if_dmsetup_says_so(
     assert verdicts(read(host))["vg"][0] == state
 
 
+@pytest.mark.parametrize(
+    ("name", "target", "state"),
+    [
+        ("vg-a", "zero", "ok"),
+        ("vg-a", "error", "ok"),
+        ("vg-a", "linear", "failing"),
+        ("vg-a-missing_0_0", "error", "failing"),
+    ],
+)
+def test_volume_without_a_disk_fails_unless_it_was_made_so(
+    host: FakeHost, monkeypatch, name: str, target: str, state: str
+) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    host.program("dmsetup", f"#!/bin/sh\necho '{name}: 0 8192 {target} '")
+    host.write({"sys/block/dm-0/dm/name": name, "sys/block/dm-0/dm/uuid": "LVM-1", "dev/dm-0": ""})
+    assert verdicts(read(host))["vg"][0] == state
+
+
 def test_sensor_has_its_own_limit_and_phantoms_are_left_out(host: FakeHost) -> None:
     chips = {
         "hwmon0": {"name": "nic", "temp1_input": "91000", "temp1_crit": "110000"},
