@@ -158,9 +158,15 @@ def test_node_that_was_restored_from_a_snapshot_goes_on_and_others_keep_its_reco
     shutil.rmtree(folder)
     snapshot.rename(folder)
     work()
+
+    def a_has(text: bytes) -> bool:
+        return any(text in file.read_bytes() for file in (fleet.home / "state/alpha/a").glob("chains.db*"))
+
+    wait_for(
+        lambda: a_has(b"other nodes hold other records"), "b has noticed; what it wrote before stays with it"
+    )
     assert fleet.qd("run", "b", "--yes", "--", "true", "since the restore").returncode == 0
-    copy = fleet.home / "state/alpha/a"
-    wait_for(lambda: any(b"since the restore" in f.read_bytes() for f in copy.glob("chains.db*")), "a has it")
+    wait_for(lambda: a_has(b"since the restore"), "a has it")
     for name in "ab":
         checks = json.loads(fleet.qd("doctor", "--via", name, "--json").stdout)["checks"]
         assert {check["ok"] for check in checks if check["what"] in ("chains", "journal")} == {True}, checks

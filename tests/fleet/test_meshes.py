@@ -233,16 +233,15 @@ def test_publisher_that_comes_back_at_another_port_is_followed_there(fleet: Flee
 
 def test_three_candidates_settle_on_one_publisher(world: Meshes) -> None:
     alpha = world.mesh("alpha", "console")
-    world.mesh("beta", "gateway", "gateway", "console")
+    beta = world.mesh("beta", "gateway", "gateway", "console")
     with world.views(alpha[0]) as (view,):
-        for _ in range(2):  # on a busy machine one more change may come after the start
-            view.publishers.clear()
-            end = time.monotonic() + TTL_S + 2
-            while time.monotonic() < end:
-                assert not view.blanks
-                time.sleep(0.2)
-            if not view.publishers:
-                break
+        # Candidates that start together may each claim the lease before they have heard of the other's claim.
+        view.wait(lambda v: v.publisher("beta") == agreed_publisher(beta, "beta"), "all name one publisher")
+        view.publishers.clear()
+        end = time.monotonic() + TTL_S + 2
+        while time.monotonic() < end:
+            assert not view.blanks
+            time.sleep(0.2)
         assert not view.publishers
         view.wait(lambda v: v.meshes["beta"]["age_ms"] < 4_000, "the publisher renews its summary")
 

@@ -69,7 +69,7 @@ def mesh_is_live(host: Host, via: Agent, name: str, nodes: int) -> bool:
 
 
 def test_clocks_an_hour_apart_change_nothing_between_meshes(tmp_path: Path, kind: str) -> None:
-    library = libfaketime()
+    library, began = libfaketime(), time.monotonic()
     with lan(tmp_path) as net, contextlib.ExitStack() as stack:
         ahead = {"LD_PRELOAD": library, "FAKETIME": "+1h", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         one, two = first_host(net), net.host(**ahead)
@@ -88,7 +88,7 @@ def test_clocks_an_hour_apart_change_nothing_between_meshes(tmp_path: Path, kind
             row = mesh_row(host, via, other)
             assert row["backbone"] == kind
             assert row["age_ms"] < 8_000 and 0 < row["expires_in_ms"] <= 8_000
-            assert all(r["since_ms"] < 60_000 for r in rows(host, via).values())
+            assert max(r["since_ms"] for r in rows(host, via).values()) < (time.monotonic() - began) * 1000
         (answer,) = asked(one, "drain", "c", "--via", "a")
         assert answer["result"] in ("done", "accepted") and answer["route"] == "direct", answer
         assert 3_590_000 < answer["skew_ms"] < 3_610_000
