@@ -32,8 +32,8 @@ GROUPS = table.GROUPS | machine_table.GROUPS
 ON_MACHINE = {drill.name for drills in machine_table.GROUPS.values() for drill in drills}
 DRILLS = {drill.name: drill for drills in GROUPS.values() for drill in drills}
 PACES = ("calm", "slow")
-AT_ONCE, MACHINES_AT_ONCE = 12, 3
-"""A drill mostly waits. Its four hosts take about 500 MB, and the test machine 1 GB more, and half a processor."""
+AT_ONCE, MACHINES_AT_ONCE = 12, 5
+"""A drill mostly waits. Its four hosts take about 500 MB, and the test machine 1 GB more."""
 FORK = multiprocessing.get_context("fork")
 BOOTS = FORK.Semaphore(os.cpu_count() or 1)
 """Booting takes nearly all of a drill's processor time. More at once would make the calm hosts of other drills slow."""
@@ -61,9 +61,12 @@ def run_drill(folder: Path, records: bool, which: tuple[str, str]) -> tuple[tupl
     with copied_lab(folder / f"disks-{system_of(pace)}", folder / f"{name}-{pace}") as lab:
         run = Run(DRILLS[name], lab, records)
         try:
-            with BOOTS:
+            with contextlib.ExitStack() as booting:
+                booting.enter_context(BOOTS)
                 lab.start()
-            run.prepare()
+                if not system_of(pace):  # the test machine stays busy until it is prepared
+                    booting.close()
+                run.prepare()
             with lab.slowed() if pace == "slow" else contextlib.nullcontext():
                 run.play()
         except Exception as why:
